@@ -53,6 +53,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "pinned_max": (0, 1 << 50),
     "shard": (0, limits.SHARDS_MAX - 1),
     "bulk_port": (0, 65_535),
+    "resp_connections_max": (1, 65_536),
     "staging_max": (0, 1 << 40),
     "poll_s": (0.0, SPAN_S_MAX),
     "cold_max": (0, 1 << 60),
@@ -138,6 +139,9 @@ class NodeConfig:
         http_listen: host:port of the HTTP server for probes, metrics and the status page, or "off";
             empty for the gRPC port plus 2000, or a free port if that one is taken.
         metrics_token_file: path of a file with a token that gives access to /metrics only.
+        resp_port: port for Redis clients on the host of `listen`; "off", or "auto" for the gRPC
+            port plus 3000, or a free port if that one is taken. See docs/guides/redis.md.
+        resp_connections_max: maximum number of connections to the RESP port.
         log_format: format of the log on stderr: "text" or "json".
         memory: size of the arena, a hard limit.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
@@ -213,6 +217,8 @@ class NodeConfig:
     listen: str = ""
     http_listen: str = ""
     metrics_token_file: str = ""
+    resp_port: str = "off"
+    resp_connections_max: int = 1_024
     log_format: str = "text"
     memory: int = 512 * _MIB
     part_max: int = 0
@@ -297,6 +303,7 @@ class NodeConfig:
                     )
         self._check_ranges()
         self._check_listen()
+        self._check_resp()
         if self.eviction not in EVICTIONS:
             raise InvalidArgumentError(
                 f"unknown eviction policy {shown(self.eviction)}",
@@ -445,6 +452,16 @@ class NodeConfig:
                     f"{name} is {value!r}", field=name, limit=f"{low} to {high}"
                 )
 
+    def _check_resp(self) -> None:
+        port = self.resp_port
+        is_number = re.fullmatch(r"[0-9]{1,5}", str(port)) and 0 < int(port) <= 65_535
+        if port not in ("off", "auto") and not is_number:
+            raise InvalidArgumentError(
+                f"invalid resp_port {shown(port)}",
+                field="resp_port",
+                limit='1 to 65535, "auto" or "off"',
+            )
+
     def _check_listen(self) -> None:
         if self.http_listen not in ("", "off"):
             try:
@@ -525,6 +542,8 @@ def _check_names(values: Mapping[str, object], source: str = "") -> dict[str, ob
 def _parse(name: str, value: object) -> object:
     types = {field.name: str(field.type) for field in fields(NodeConfig)}
     kind = "size" if name in SIZES else types[name]
+    if name == "resp_port" and type(value) is int:
+        value = str(value)
     if isinstance(value, str):
         return _FROM_TEXT[kind](value, name)
     wanted: dict[str, type | tuple[type, ...]] = {

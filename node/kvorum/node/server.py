@@ -50,6 +50,9 @@ from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.resp.keyspace import Keyspace
+from kvorum.node.resp.server import RespServer
+from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.context import Authorizer, ServiceContext
 from kvorum.node.service.interceptor import Admission
@@ -262,12 +265,16 @@ class Node:
             await self._driver.tell(ApplyNamespace(_first_record(spec)))
         deps = self._dependencies(child)
         server, streaming = make_server(deps, self.address, child, self._probes.servicer)
+        keyspace = Keyspace(deps.node, deps.keys, self._membership, self._channels)
+        tls = self.certificates.files if self.certificates else None
+        self._workers["resp"] = resp = RespServer(self._config, deps.node, keyspace, tls)
         await self.health.publish()
         name = self._lifecycle.identity.member.name
         try:
             await server.start()
             self._http.open(self._map_store.map)
             self._lifecycle.http_url = self._http.url
+            resp.open()
             await self._groups.open()
             await self._strong.open()
             _LOG.info("node serving: name=%s address=%s", name, self.address)
@@ -276,6 +283,7 @@ class Node:
             await self._run(child)
         finally:
             self._http.close()
+            resp.close()
             for service in streaming:
                 service.end()
             await self._groups.close()
@@ -349,6 +357,7 @@ class Node:
             self._monitor,
             self._routes,
             self._edges,
+            KeyStore(node, self._replicator, self.health.is_refilling, self._config.part_bytes_max),
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

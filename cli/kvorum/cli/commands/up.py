@@ -28,6 +28,7 @@ from kvorum.core.parsing.values import parse_size
 from kvorum.core.validation import check_range
 
 _POLL_S: Final = 0.2
+_RESP_PORT_DEFAULT: Final = 6379
 
 
 class StopSignals:
@@ -73,6 +74,16 @@ class StopSignals:
     help="Port of the first node; the others are consecutive. 0 picks free ports.",
 )
 @click.option(
+    "--resp",
+    "resp_port",
+    type=int,
+    is_flag=False,
+    flag_value=_RESP_PORT_DEFAULT,
+    metavar="[PORT]",
+    help=f"Also serve Redis clients, on consecutive ports from PORT ({_RESP_PORT_DEFAULT} if it is "
+    "omitted). 0 picks free ports.",
+)
+@click.option(
     "--drain",
     "drain_s",
     type=duration(0, 3_600),
@@ -105,6 +116,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     shards: int,
     memory: str,
     port: int,
+    resp_port: int | None,
     drain_s: float,
     cluster_file: Path | None,
     log_dir: Path | None,
@@ -119,6 +131,8 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         shards=shards,
         memory_bytes=parse_size(memory, "memory"),
         port=port,
+        resp=resp_port is not None,
+        resp_port=resp_port or 0,
         drain_s=drain_s,
         directory=log_dir,
         cluster_file=cluster_file,
@@ -221,6 +235,7 @@ def _announce(cluster: LocalCluster, supervisor: Supervisor | None, as_json: boo
         ),
         *([f"  autoscaler  pid {supervisor.pid}"] if supervisor else []),
         *([f"status page: {next(iter(urls.values()))}"] if urls else []),
+        *([f"Redis clients: {', '.join(cluster.resp_endpoints)}"] if settings.resp else []),
         "try, in another terminal:",
         *([] if endpoints == ENDPOINTS_DEFAULT else [f"  export KVORUM_ENDPOINTS={endpoints}"]),
         "  kvorum status",
@@ -246,6 +261,7 @@ def _value(cluster: LocalCluster, urls: Mapping[str, str]) -> dict[str, Any]:
     return {
         "ready": True,
         "endpoints": list(cluster.endpoints),
+        **({"resp_endpoints": list(cluster.resp_endpoints)} if cluster.settings.resp else {}),
         "cluster_file": str(kept.absolute()) if kept else None,
         "members": [
             {

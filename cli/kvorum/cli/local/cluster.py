@@ -68,6 +68,9 @@ class LocalSettings:
         tenants: each tenant's bearer token by name; empty for the open tenant "default".
         node_flags: more flags for `kvorum node`, by name without the leading dashes.
         wrap: maps a member's name and command to the command that is run instead.
+        resp: whether every member serves Redis clients; see `LocalCluster.resp_endpoints`.
+        resp_port: the first member's RESP port; the others are consecutive. 0 picks free ports, as
+            do members that are added later.
 
     Raises:
         InvalidArgumentError: a number is out of range.
@@ -85,13 +88,16 @@ class LocalSettings:
     tenants: Mapping[str, str] = field(default_factory=dict, repr=False)
     node_flags: Mapping[str, str] = field(default_factory=dict)
     wrap: Callable[[str, list[str]], list[str]] | None = None
+    resp: bool = False
+    resp_port: int = 0
 
     def __post_init__(self) -> None:
         _check_range("zones", self.zones, 1, limits.ZONES_MAX)
         _check_range("shards", self.shards, 1, PROCESSES_MAX // self.zones)
         _check_range("spare_shards", self.spare_shards, 0, self.shards - 1)
-        if self.port:
-            _check_range("port", self.port, 1024, 65_536 - self.zones * self.shards)
+        for name in ("port", "resp_port"):
+            if port := getattr(self, name):
+                _check_range(name, port, 1024, 65_536 - self.zones * self.shards)
 
 
 def _check_range(name: str, value: int, low: int, high: int) -> None:
@@ -149,6 +155,7 @@ class LocalCluster:
         self._map: ClusterMap | None = None
         self._processes: dict[str, NodeProcess] = {}
         self._edges: list[str] = []
+        self._resp_ports: dict[str, int] = {}
         self._scratch: ScratchDirectory | None = None
         self._cluster_file: Path | None = None
         self._directory: Path | None = None
@@ -179,6 +186,12 @@ class LocalCluster:
     def endpoints(self) -> tuple[str, ...]:
         """host:port of every member."""
         return tuple(member.address for member in self.members)
+
+    @property
+    def resp_endpoints(self) -> tuple[str, ...]:
+        """host:port of every member's RESP port; none unless the setting `resp` is on."""
+        members = self.members if self.settings.resp else ()
+        return tuple(f"{LOOPBACK}:{self._resp_ports[member.name]}" for member in members)
 
     @property
     def cluster_file(self) -> Path:
@@ -238,8 +251,13 @@ class LocalCluster:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         deadline = time.monotonic() + settings.start_s
         for draw in range(1, _PORT_DRAWS_MAX + 1):
-            ports = self._ports()
+            ports = self._ports(settings.port, "port")
             self._write_cluster_file(directory, ports)
+            if settings.resp:
+                resp_ports = self._ports(settings.resp_port, "resp_port")
+                names = [member.name for member in self.members]
+                self._resp_ports = dict(zip(names, resp_ports, strict=True))
+                ports += resp_ports
             try:
                 self._launch(directory, deadline, cancelled)
             except UnavailableError:
@@ -256,16 +274,16 @@ class LocalCluster:
         self._scratch = ScratchDirectory()
         return self._scratch.path
 
-    def _ports(self) -> list[int]:
+    def _ports(self, first: int, setting: str) -> list[int]:
         count = self.settings.zones * self.settings.shards
-        if not self.settings.port:
+        if not first:
             return free_ports(count)
-        ports = [self.settings.port + index for index in range(count)]
+        ports = [first + index for index in range(count)]
         taken = taken_ports(ports)
         if taken:
             raise UnavailableError(
                 "already in use: " + ", ".join(f"{LOOPBACK}:{port}" for port in taken),
-                field="port",
+                field=setting,
                 limit=f"{count} consecutive free ports, or 0 to pick free ones",
             )
         return ports
@@ -333,6 +351,10 @@ class LocalCluster:
         }
         if is_edge := member.name in self._edges:
             flags = {name: value for name, value in flags.items() if not name.startswith("cold")}
+        elif self.settings.resp:
+            if member.name not in self._resp_ports:
+                (self._resp_ports[member.name],) = free_ports(1)
+            flags["resp-port"] = str(self._resp_ports[member.name])
         command = [sys.executable, "-m", "kvorum.cli.main", "edge" if is_edge else "node"]
         command += [f"--{name}={value}" for name, value in flags.items()]
         wrap = self.settings.wrap

@@ -259,7 +259,7 @@ class DataProcess:
     def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
         """Open a snapshot for replication, promoting the block first if it is cold."""
         found = self._driver.snapshot(request.namespace, request.key)
-        if found is not Miss.OFFLOADED or self._tiers is None:
+        if found is not Miss.OFFLOADED or self._tiers is None or not request.promote:
             return found
         return self._snapshot_of_cold(self._tiers, request)
 

@@ -113,6 +113,10 @@ class HealthMonitor:
             if self._node.config.auto_readmit:
                 group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
 
+    def is_refilling(self) -> bool:
+        """Return whether peers are still sending this node the blocks that it lost in a restart."""
+        return bool(self._refill.pending)
+
     async def _refill_arena(self) -> None:
         # Blocks of a namespace that was recreated meanwhile would be acknowledged and discarded.
         control = self._node.groups.control

@@ -42,7 +42,6 @@ HEAD_BYTES_MAX: Final = 16 << 10
 CONNECTION_S_MAX: Final = 15.0
 """Time to receive an HTTP request and send its response."""
 
-_ACCEPT_RETRY_S: Final = 0.5
 _TLS_HANDSHAKE: Final = b"\x16"
 _HEADERS: Final = (
     ("connection", "close"),
@@ -112,20 +111,12 @@ class HttpServer:
             return
         async with asyncio.TaskGroup() as group:
             while True:
-                await _readable(self._listener)
-                try:
-                    connection, address = self._listener.accept()
-                except (BlockingIOError, ConnectionError):
-                    continue
-                except OSError as error:
-                    _LOG.warning("failed to accept an HTTP connection: %s", error)
-                    await asyncio.sleep(_ACCEPT_RETRY_S)
-                    continue
+                connection, peer = await listener.accept(self._listener, "HTTP")
                 if len(self._connections) >= CONNECTIONS_MAX:
                     oldest = next(iter(self._connections))
                     del self._connections[oldest]
                     oldest.cancel()
-                self._track(group.create_task(self._serve(connection, address[0])), connection)
+                self._track(group.create_task(self._serve(connection, peer)), connection)
 
     def _track(self, task: asyncio.Task[None], connection: socket.socket) -> None:
         def release(_: object) -> None:
@@ -137,10 +128,9 @@ class HttpServer:
 
     async def _serve(self, connection: socket.socket, peer: str) -> None:
         loop = asyncio.get_running_loop()
-        connection.setblocking(False)
         with contextlib.suppress(OSError):  # includes timeouts and TLS errors
             async with asyncio.timeout(CONNECTION_S_MAX):
-                await _readable(connection)
+                await listener.readable(connection)
                 tls = connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
                 context = self._tls_context() if tls else None
                 if tls and context is None:
@@ -193,15 +183,6 @@ class HttpServer:
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the context of the current certificate, or of the last one that was valid."""
         return None if self._tls is None else _https_context(self._tls.current())
-
-
-async def _readable(source: socket.socket) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(source.fileno(), ready.set)
-    try:
-        await ready.wait()
-    finally:
-        loop.remove_reader(source.fileno())
 
 
 def _encode(parser: h11.Connection, response: Response, *, with_body: bool = True) -> bytes:

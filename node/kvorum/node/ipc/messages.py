@@ -51,10 +51,11 @@ class GetTimings(Event[DataTimings]):
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot(Event[Snapshot | Miss]):
-    """See `Engine.snapshot`; a cold block is promoted first."""
+    """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set."""
 
     namespace: NamespaceId
     key: bytes
+    promote: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,28 @@ class DataTimings:
 
 
 @dataclass(slots=True)
+class RespStats:
+    """Counts of the RESP port.
+
+    Attributes:
+        commands: executed commands, by name.
+        errors: error replies, by Redis error code.
+        reads: keys of GET and MGET, by "hit" or "miss".
+        durations: of the batches of commands on keys.
+        connections: open now.
+    """
+
+    commands: Counter[str] = field(default_factory=Counter)
+    errors: Counter[str] = field(default_factory=Counter)
+    reads: Counter[str] = field(default_factory=Counter)
+    durations: Histogram = field(default_factory=Histogram)
+    connections: int = 0
+    refused_connections: int = 0
+    sent_bytes: int = 0
+    received_bytes: int = 0
+
+
+@dataclass(slots=True)
 class CallStats:
     """Counts of the control process's gRPC calls.
 
@@ -33,6 +55,7 @@ class CallStats:
         strong_miss_reasons: the same blocks by reason.
         strong_hit_tokens: tokens that strong-tier lookups found.
         strong_missed_tokens: tokens that they did not find.
+        resp: the counts of the RESP port.
     """
 
     durations: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
@@ -45,6 +68,7 @@ class CallStats:
     strong_miss_reasons: Counter[Miss] = field(default_factory=Counter)
     strong_hit_tokens: int = 0
     strong_missed_tokens: int = 0
+    resp: RespStats = field(default_factory=RespStats)
 
     def count_strong_block(self, namespace: NamespaceId, miss: int, tokens: int) -> None:
         """Count one block of a strong-tier lookup; `miss` is 0 if it was found."""

@@ -66,6 +66,7 @@ _LONG_LIVED: Final = frozenset(
         "/kvorum.v1.PassageService/ExportSlots",
         "/kvorum.v1.RaftService/Connect",
         "/kvorum.v1.ReplicationService/Replicate",
+        "/kvorum.v1.RespService/Forward",
         "/kvorum.v1.StrongService/Stage",
     }
 )

@@ -26,6 +26,8 @@ from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.resp.forwarding import RespService
+from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
 from kvorum.node.service.bulk_sessions import BulkService
@@ -145,6 +147,7 @@ class ServerDependencies:
     monitor: Monitor
     routes: dict[str, Route]
     edges: EdgeRegistry
+    keys: KeyStore
 
 
 def make_server(
@@ -162,11 +165,13 @@ def make_server(
     interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
     server = listening_server(interceptor, address, deps.certificates)
     streaming = _add_services(deps, frames.generic_only(server), child)
+    resp = RespService(deps.node.authorizer, deps.keys)
+    resp.add_to(server)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
-    return server, streaming
+    return server, (*streaming, resp)
 
 
 def listening_server(

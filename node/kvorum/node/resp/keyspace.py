@@ -1,0 +1,244 @@
+"""The Redis databases of the whole cluster, as one node serves them.
+
+A database is a namespace of its tenant. Each operation goes to its key's *primary*: the first
+member in the slot's replica order that is up and accepts it. All nodes choose the same one while
+they agree on who is up, which makes conditions atomic and every write visible to the next read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.control.commands import bump_generation, create_namespace
+from kvorum.core import limits
+from kvorum.core.errors import (
+    KvorumError,
+    NamespaceConflictError,
+    OutcomeUnknownError,
+    TooLargeError,
+    UnavailableError,
+)
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.membership import Membership, MemberState
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.groups.control_view import entry_policy
+from kvorum.node.resp.forwarding import Forwarder
+from kvorum.node.resp.operations import CURSOR_BITS, Action, Batch, Operation, Option, Result
+from kvorum.node.resp.store import KeyStore
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.service.proto_conversion import policy_of
+from kvorum.node.strong.tier import TIER_STRONG
+from kvorum.placement import ClusterMap, Member
+from kvorum.v1 import namespace_pb2
+
+DATABASES_MAX: Final = 16
+"""Redis databases per tenant."""
+RETRY_S_MAX: Final = 10.0
+"""How long a RESP command is retried while no member accepts it."""
+
+FINGERPRINT: Final = Fingerprint(
+    model="resp",
+    weights_revision="1",
+    tokenizer="none",
+    adapter="none",
+    kv_dtype="uint8",
+    layout="opaque",
+    layers=1,
+    kv_heads=1,
+    head_size=1,
+    rope="none",
+    tp_size=1,
+    pp_size=1,
+    cp_size=1,
+    block_tokens=limits.BLOCK_TOKENS_DEFAULT,
+    codec_class="lossless",
+)
+
+_PAUSE_S: Final = 0.1
+
+
+def namespace_of(tenant: str, database: int) -> NamespaceId:
+    """Return the namespace of a database."""
+    return NamespaceId(tenant, f"resp-{database}")
+
+
+class Keyspace:
+    """Routes operations to their primaries. Every method may raise `KvorumError`."""
+
+    def __init__(
+        self, node: ServiceContext, store: KeyStore, membership: Membership, channels: PeerChannels
+    ) -> None:
+        self._node = node
+        self._store = store
+        self._membership = membership
+        self._channels = channels
+        self._identity = node.lifecycle.identity
+        self._forwarders: dict[str, Forwarder] = {}
+        self._creating = asyncio.Lock()
+        self._partitions: tuple[ClusterMap | None, list[int]] = None, []
+
+    async def run(self) -> None:
+        """Stop waiting for members that are down, and close old streams, until cancelled."""
+        while True:
+            await asyncio.sleep(2 * _PAUSE_S)
+            for name, forwarder in self._forwarders.items():
+                forwarder.close_old_streams()
+                if self._membership.state(name) is MemberState.DOWN:
+                    forwarder.abort()
+
+    async def execute(
+        self, name: NamespaceId, operations: Sequence[Operation], inline_bytes: int = 0
+    ) -> list[Result]:
+        """Execute operations, in order for each key. Failures are returned as results."""
+        results: dict[int, Result] = {}
+        failed: dict[str, KvorumError] = {}
+        ends_s, last_resort = time.monotonic() + RETRY_S_MAX, False
+
+        async def attempt(member: Member, positions: list[int], created: int) -> None:
+            chosen = [operations[at] for at in positions]
+            try:
+                batch = Batch(name, created, chosen, inline_bytes, last_resort)
+                results.update(
+                    zip(positions, await self._executor(member).execute(batch), strict=True)
+                )
+            except OutcomeUnknownError as error:
+                failed[member.name] = error
+                # Repeated, a conditional write could fail because of its own first attempt.
+                unsure = {one.key for one in chosen if one.options & ~Option.KEEPTTL}
+                results.update(
+                    {at: Result(error=error) for at in positions if operations[at].key in unsure}
+                )
+            except KvorumError as error:
+                failed[member.name] = error
+
+        try:
+            while len(results) < len(operations):
+                created = (await self._record(name)).created
+                groups: defaultdict[Member | None, list[int]] = defaultdict(list)
+                for at, operation in enumerate(operations):
+                    if at not in results:
+                        groups[self._primary(operation.slot, failed)].append(at)
+                calls = [attempt(one, group, created) for one, group in groups.items() if one]
+                if calls:
+                    await (calls[0] if len(calls) == 1 else asyncio.gather(*calls))
+                    continue
+                _check_retry(failed, ends_s)
+                await asyncio.sleep(_PAUSE_S if last_resort else 0)
+                failed.clear()
+                last_resort = True
+        except KvorumError as error:
+            return [results.get(at, Result(error=error)) for at in range(len(operations))]
+        return [results[at] for at in range(len(operations))]
+
+    async def read_large(self, name: NamespaceId, operation: Operation, found: Result) -> Result:
+        """Repeat a GET whose value was too large for its batch, from a local copy if possible."""
+        try:
+            record = await self._record(name)
+            value = await self._store.read_copy(record, operation.key, found.version)
+        except KvorumError:
+            value = None
+        if value is not None:
+            return found._replace(value=value)
+        return (await self.execute(name, [operation], found.size))[0]
+
+    async def page(self, name: NamespaceId, cursor: int, action: Action) -> Result:
+        """List or count the next keys. The result's cursor is 0 after the last page."""
+        slot, position = divmod(cursor, 1 << CURSOR_BITS)
+        slots = [one for one in self._first_slots() if one >= slot]
+        if not slots:
+            return Result()
+        operation = Operation(action, b"", slots[0], cursor=position if slots[0] == slot else 0)
+        (result,) = await self.execute(name, [operation])
+        if result.error is not None:
+            raise result.error
+        if result.cursor:
+            return result._replace(cursor=slots[0] << CURSOR_BITS | result.cursor)
+        return result._replace(cursor=slots[1] << CURSOR_BITS if slots[1:] else 0)
+
+    async def flush(self, name: NamespaceId) -> None:
+        """Remove all keys of a database."""
+        if await self.exists(name):
+            await self._record(name)
+            await self._submit(Kind.BUMP_GENERATION, bump_generation(name.tenant, name.name, 0))
+
+    async def exists(self, name: NamespaceId) -> bool:
+        """Return whether a database has been used."""
+        if not await self._node.control.wait_synced(RETRY_S_MAX):
+            raise UnavailableError("this node has not synced with the control group yet")
+        record = self._node.driver.record(name)
+        return record is not None and not record.deleted
+
+    async def _record(self, name: NamespaceId) -> NamespaceRecord:
+        """Return a database's namespace, which is created at its first use."""
+        record = self._node.driver.record(name)
+        if record is None or record.deleted:
+            await self._create(name)
+            record = self._node.driver.namespace(name)
+        policy = record.policy
+        if record.fingerprint != FINGERPRINT or policy.tier == TIER_STRONG or policy.at_writer:
+            raise NamespaceConflictError(
+                f"namespace {name.name} exists with another fingerprint, tier or locality",
+                hint="delete it, or SELECT another database",
+            )
+        return record
+
+    async def _create(self, name: NamespaceId) -> None:
+        policy = policy_of(namespace_pb2.NamespacePolicy(), len(self._node.map_store.map.zones))
+        body = create_namespace(*name, FINGERPRINT.canonical(), entry_policy(policy))
+        try:
+            async with asyncio.timeout(2 * RETRY_S_MAX), self._creating:
+                if not await self.exists(name):
+                    await self._submit(Kind.CREATE_NAMESPACE, body)
+        except TimeoutError:
+            raise UnavailableError(f"timed out creating namespace {name.name}") from None
+
+    async def _submit(self, kind: Kind, body: bytes) -> None:
+        control = self._node.control
+        result, revision = await control.submit(kind, body, RETRY_S_MAX)
+        if result.outcome is Outcome.CAPACITY:
+            raise TooLargeError(
+                "the cluster has reached its namespace limit",
+                limit=f"{limits.NAMESPACES_MAX} namespaces",
+            )
+        await control.wait_applied(revision, RETRY_S_MAX)
+
+    def _primary(self, slot: int, failed: dict[str, KvorumError]) -> Member | None:
+        for member in self._node.map_store.map.replicas(slot, limits.ZONES_MAX):
+            is_own = member.name == self._identity.member.name
+            is_up = is_own or self._membership.state(member.name) is not MemberState.DOWN
+            if is_up and member.name not in failed:
+                return member
+        return None
+
+    def _executor(self, member: Member) -> KeyStore | Forwarder:
+        if member.name == self._identity.member.name:
+            return self._store
+        if member.name not in self._forwarders:
+            digest = self._identity.map_digest
+            self._forwarders[member.name] = Forwarder(member, self._channels, digest)
+        return self._forwarders[member.name]
+
+    def _first_slots(self) -> list[int]:
+        """Return the first slot of each set of slots that have the same replica order."""
+        cluster_map = self._node.map_store.map
+        if self._partitions[0] is not cluster_map:
+            size = functools.cache(lambda shard: len(cluster_map.shard_members(shard)))
+            firsts: dict[tuple[int, int], int] = {}
+            for slot, shard in enumerate(cluster_map.slots.owners):
+                firsts.setdefault((shard, slot % size(shard)), slot)
+            self._partitions = cluster_map, list(firsts.values())
+        return self._partitions[1]
+
+
+def _check_retry(failed: dict[str, KvorumError], ends_s: float) -> None:
+    """Raise unless another round over the members could succeed in time."""
+    if not failed or time.monotonic() > ends_s:
+        reasons = "; ".join(error.message for error in failed.values()) or "all are down"
+        raise UnavailableError(f"no member of the key's shard is available: {reasons}")

@@ -1,0 +1,366 @@
+"""Executes operations on the Redis keys that this node holds.
+
+A key is one block of the eventual tier, so it is verified, evicted, tiered and replicated like any
+other. The first frame has the expiry time and the key, and each further frame a chunk of the value.
+An expired key counts as absent, and its block stays until it is evicted or overwritten.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import struct
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final, NamedTuple
+
+from kvorum.core import limits
+from kvorum.core.checksum import crc32c, frame_views
+from kvorum.core.errors import (
+    ArenaFullError,
+    InternalError,
+    KvorumError,
+    NamespaceNotFoundError,
+    NotOwnerError,
+    TooLargeError,
+    UnavailableError,
+)
+from kvorum.core.keys import slot_of
+from kvorum.core.pacing.backoff import Backoff
+from kvorum.node.engine.events import (
+    AbortWriteBatch,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    Condition,
+    Corrupt,
+    Delete,
+    EndRead,
+    EvictAhead,
+    ListBlocks,
+    Miss,
+    NamespaceRecord,
+    Snapshot,
+    Touch,
+    WriteItem,
+    WriteSpan,
+)
+from kvorum.node.ipc.messages import TakeSnapshot
+from kvorum.node.replication.replicator import Replicator
+from kvorum.node.resp.operations import (
+    CURSOR_BITS,
+    NO_EXPIRY,
+    WRITES,
+    Action,
+    Batch,
+    Operation,
+    Option,
+    Result,
+    block_key,
+)
+from kvorum.node.resp.protocol import CHUNK_BYTES, INTEGER_END, Chunks
+from kvorum.node.service.context import ServiceContext
+
+OPERATIONS_MAX: Final = 256
+"""Operations on Redis keys that a node executes at once; further ones wait."""
+
+_HEADER: Final = struct.Struct("<4sq")  # the magic, and the Unix expiry time in ms or NO_EXPIRY
+_MAGIC: Final = b"KVR1"
+_ROOT: Final = bytes(limits.KEY_BYTES)
+_ROW_BITS: Final = 32
+_ROOM_S: Final = 2.0
+"""How long a write waits for transfers in progress to release arena memory."""
+_HANDOVER_S: Final = 1.0
+_POLL_S: Final = 0.002
+
+
+class _Entry(NamedTuple):
+    """A key that is open for reading. `frames` are views of the arena, the header first."""
+
+    key: bytes
+    expires_ms: int
+    snapshot: Snapshot
+    frames: Sequence[memoryview]
+
+
+class KeyStore:
+    """Executes batches on this node.
+
+    Args:
+        node: the node's components.
+        replicator: its replication queues.
+        is_refilling: whether its peers are still sending it the blocks that it lost in a restart.
+        part_bytes_max: the largest block.
+    """
+
+    def __init__(
+        self,
+        node: ServiceContext,
+        replicator: Replicator,
+        is_refilling: Callable[[], bool],
+        part_bytes_max: int,
+    ) -> None:
+        self._node = node
+        self._driver = node.driver
+        self._replicator = replicator
+        self._is_refilling = is_refilling
+        self._part_bytes_max = part_bytes_max
+        self._member = node.lifecycle.identity.member
+        self._slot_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._running = asyncio.Semaphore(OPERATIONS_MAX)
+        self._cursor_tag = secrets.randbits(CURSOR_BITS - _ROW_BITS)
+
+    async def execute(self, batch: Batch) -> list[Result]:
+        """Execute a batch, in order for each key. A failed operation has an error as its result.
+
+        Raises:
+            KvorumError: nothing was executed, and another member should be tried.
+        """
+        record = await self._admit(batch)
+        calls = [self._execute(record, one, batch.inline_bytes) for one in batch.operations]
+        results = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
+        # A substitute passes its writes on before it replies, because the primary may take over.
+        written = {one.slot for one in batch.operations if one.action in WRITES}
+        homes = self._node.map_store.map.homes
+        await self._replicate_to({homes(self._member.shard, slot, 1)[0].name for slot in written})
+        return results
+
+    async def read_copy(self, record: NamespaceRecord, key: bytes, version: int) -> Chunks | None:
+        """Return the local copy of a value if it has this version."""
+        async with self._open(record, block_key(key), promote=False) as entry:
+            if isinstance(entry, Miss) or entry.snapshot.block.group != version:
+                return None
+            return await self._copy(entry)
+
+    async def _admit(self, batch: Batch) -> NamespaceRecord:
+        node = self._node
+        if node.lifecycle.draining and not batch.last_resort:
+            await self._replicate_to(set(self._replicator.streams))
+            node.lifecycle.require_serving()
+        if self._is_refilling() and not batch.last_resort:
+            raise UnavailableError(f"{self._member.name} is refilling after a restart")
+        record = self._driver.record(batch.namespace)
+        if record is None or record.deleted or record.created < batch.created:
+            raise UnavailableError(f"{self._member.name} has not synced the namespace yet")
+        if not all(node.served_slots.serves(one.slot) for one in batch.operations):
+            raise NotOwnerError("the key's slot belongs to another shard")
+        return record
+
+    async def _replicate_to(self, names: set[str]) -> None:
+        """Wait briefly until those of these members that are up have the writes so far."""
+        for stream in filter(None, map(self._replicator.streams.get, names)):
+            queue, last = stream.queue, stream.queue.last
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_HANDOVER_S):
+                    while queue and queue.acknowledged < last and stream.connected and stream.is_up:  # noqa: ASYNC110  # the queue has no event
+                        await asyncio.sleep(_POLL_S)
+
+    async def _execute(
+        self, record: NamespaceRecord, operation: Operation, inline_bytes: int
+    ) -> Result:
+        try:
+            if operation.action in (Action.LIST, Action.COUNT):
+                return await self._list(record, operation)
+            # The lock is fair, so it also keeps the order of a batch.
+            async with self._slot_locks[operation.slot], self._running:
+                return await self._apply(record, operation, inline_bytes)
+        except KvorumError as error:
+            return Result(error=error)
+
+    async def _apply(
+        self, record: NamespaceRecord, operation: Operation, inline_bytes: int
+    ) -> Result:
+        action, key = operation.action, block_key(operation.key)
+        if action is Action.SET and not operation.options:
+            return await self._set(record, operation, None)
+        async with self._open(record, key) as found:
+            entry = None if isinstance(found, Miss) else found
+            if action is Action.SET:
+                return await self._set(record, operation, entry)
+            if action is Action.EXPIRE:
+                return await self._expire(record, operation, entry)
+            if action is Action.DELETE:
+                await self._delete(record, key)  # also if absent: another replica may have it
+                return Result(ok=entry is not None)
+            return await self._read(record, entry, inline_bytes if action is Action.GET else -1)
+
+    @contextlib.asynccontextmanager
+    async def _open(
+        self, record: NamespaceRecord, key: bytes, *, promote: bool = True
+    ) -> AsyncIterator[_Entry | Miss]:
+        found = await self._driver.tell(TakeSnapshot(record.id, key, promote))
+        if isinstance(found, Miss):
+            yield found
+            return
+        try:
+            yield self._entry(found)
+        finally:
+            self._driver.post(EndRead(found.grant_id))
+
+    def _entry(self, snapshot: Snapshot) -> _Entry | Miss:
+        extent = snapshot.extents[0]
+        frames = frame_views(self._driver.view(extent), extent.frame_sizes)
+        header = bytes(frames[0][:CHUNK_BYTES])
+        if not self._is_intact(snapshot, 0, frames[0]):
+            return Miss.CHECKSUM
+        key = header[_HEADER.size :]
+        if not header.startswith(_MAGIC) or block_key(key) != snapshot.block.key:
+            return Miss.NEVER_STORED  # a block that was stored through another protocol
+        _, expires_ms = _HEADER.unpack_from(header)
+        if expires_ms != NO_EXPIRY and expires_ms < self._driver.clock.unix_ms():
+            return Miss.EXPIRED
+        return _Entry(key, expires_ms, snapshot, frames)
+
+    def _is_intact(self, snapshot: Snapshot, index: int, frame: bytes | memoryview) -> bool:
+        """Verify a frame. A corrupt block is dropped, and fetched again from another replica."""
+        is_intact = crc32c(frame) == snapshot.extents[0].frame_crc32c[index]
+        if not is_intact:
+            self._driver.post(Corrupt(snapshot.grant_id))
+        return is_intact
+
+    async def _copy(self, entry: _Entry) -> Chunks | None:
+        chunks: list[bytes] = []
+        for index, frame in enumerate(entry.frames[1:], 1):
+            if chunks:
+                await asyncio.sleep(0)
+            chunks.append(bytes(frame))
+            if not self._is_intact(entry.snapshot, index, chunks[-1]):
+                return None
+        return chunks
+
+    async def _read(self, record: NamespaceRecord, entry: _Entry | None, limit: int) -> Result:
+        if entry is None:
+            return Result()
+        block, size, value = entry.snapshot.block, sum(map(len, entry.frames[1:])), None
+        self._driver.post(Touch(record.id, block.fingerprint_digest, (block.key,), 0))
+        if size <= limit and (value := await self._copy(entry)) is None:
+            return Result()
+        ttl_ms = entry.expires_ms
+        if ttl_ms != NO_EXPIRY:
+            ttl_ms = max(ttl_ms - self._driver.clock.unix_ms(), 0)
+        return Result(ok=True, size=size, ttl_ms=ttl_ms, version=block.group, value=value)
+
+    def _expires_ms(self, ttl_ms: int | None) -> int:
+        if ttl_ms is None:
+            return NO_EXPIRY
+        return min(max(self._driver.clock.unix_ms() + ttl_ms, 0), INTEGER_END - 1)
+
+    async def _set(
+        self, record: NamespaceRecord, operation: Operation, old: _Entry | None
+    ) -> Result:
+        if (Option.XX if old is None else Option.NX) in operation.options:
+            return Result()
+        expires_ms = self._expires_ms(operation.ttl_ms)
+        if old is not None and Option.KEEPTTL in operation.options:
+            expires_ms = old.expires_ms
+        chunks, checksums = list(filter(None, operation.value)), list[int]()
+        for chunk in chunks:
+            if checksums:
+                await asyncio.sleep(0)
+            checksums.append(crc32c(chunk))
+        await self._write(record, operation.key, expires_ms, chunks, checksums)
+        return Result(ok=True)
+
+    async def _expire(
+        self, record: NamespaceRecord, operation: Operation, old: _Entry | None
+    ) -> Result:
+        if old is None:
+            return Result()
+        expires_ms, has_expiry = self._expires_ms(operation.ttl_ms), old.expires_ms != NO_EXPIRY
+        holds = {
+            Option.NX: not has_expiry,
+            Option.XX: has_expiry,
+            Option.GT: has_expiry and expires_ms > old.expires_ms,
+            Option.LT: not has_expiry or expires_ms < old.expires_ms,
+        }
+        if not all(holds[option] for option in operation.options):
+            return Result()
+        if operation.ttl_ms is not None and operation.ttl_ms <= 0:
+            await self._delete(record, old.snapshot.block.key)
+        else:  # with the old checksums, so that a corrupt value stays detectable
+            checksums = old.snapshot.extents[0].frame_crc32c[1:]
+            await self._write(record, old.key, expires_ms, old.frames[1:], checksums)
+        return Result(ok=True)
+
+    async def _delete(self, record: NamespaceRecord, key: bytes) -> None:
+        digest = record.fingerprint.digest()
+        await self._driver.tell(Delete(record.id, digest, (key,), (slot_of(key),)))
+
+    async def _write(
+        self,
+        record: NamespaceRecord,
+        key: bytes,
+        expires_ms: int,
+        chunks: Sequence[bytes | memoryview],
+        checksums: Sequence[int],
+    ) -> None:
+        header, block = _HEADER.pack(_MAGIC, expires_ms) + key, block_key(key)
+        sizes = (len(header), *map(len, chunks))
+        if sum(sizes) > self._part_bytes_max:
+            raise TooLargeError(
+                f"key and value are too large: {sum(sizes)} bytes",
+                field="part_max",
+                limit=f"{self._part_bytes_max} bytes",
+            )
+        item = WriteItem(block, _ROOT, 0, slot_of(block), 0, 1, sizes, (crc32c(header), *checksums))
+        grant_id, span = await self._reserve(record, item)
+        try:
+            target = self._driver.span(span.offset, span.size)
+            for index, (view, frame) in enumerate(
+                zip(frame_views(target, sizes), (header, *chunks), strict=True)
+            ):
+                if index > 1:
+                    await asyncio.sleep(0)
+                view[:] = frame
+        except BaseException:
+            self._driver.post(AbortWriteBatch(grant_id))
+            raise
+        (reply,) = await self._driver.tell(CommitWriteBatch(grant_id, (0,)))
+        # Without the namespace, a concurrent FLUSHDB has removed the key already.
+        if isinstance(reply, KvorumError) and not isinstance(reply, NamespaceNotFoundError):
+            raise reply
+
+    async def _reserve(self, record: NamespaceRecord, item: WriteItem) -> tuple[int, WriteSpan]:
+        # A unique writer name gives every write its own version and timestamp.
+        writer, digest = secrets.token_hex(8), record.fingerprint.digest()
+        event = BeginWriteBatch(record.id, digest, writer, Condition.OVERWRITE, [item])
+        backoff, left_s = Backoff(_POLL_S, 0.1), _ROOM_S
+        while True:
+            grant_id, (span,) = await self._driver.tell(event)
+            if isinstance(span, WriteSpan):
+                return grant_id, span
+            if not isinstance(span, KvorumError):
+                raise InternalError("the engine reported a new value as already stored")
+            if not isinstance(span, ArenaFullError) or left_s <= 0:
+                raise span
+            # One event evicts a limited number of blocks, which may be too few for a large value.
+            freed: int | None = 0
+            parts = [(_ROOT, sum(item.frame_sizes))]
+            while freed is not None:
+                freed = await self._driver.tell(EvictAhead(record.id, parts, freed))
+            left_s -= (delay_s := backoff.next_s())
+            await asyncio.sleep(delay_s)
+
+    async def _list(self, record: NamespaceRecord, operation: Operation) -> Result:
+        cluster_map, shard = self._node.map_store.map, self._member.shard
+        step = len(cluster_map.shard_members(shard))
+        candidates = range(operation.slot % step, limits.SLOTS, step)
+        slots = tuple(filter(self._node.served_slots.serves, candidates))
+        # Rows differ between nodes and restarts, so a cursor from elsewhere starts again.
+        tag, row = divmod(operation.cursor, 1 << _ROW_BITS)
+        start = row if tag == self._cursor_tag else 0
+        page = await self._driver.tell(ListBlocks(record.id, slots, start))
+        wants_keys = operation.action is Action.LIST
+
+        async def find(key: bytes) -> bytes | Miss:
+            async with self._running, self._open(record, key, promote=wants_keys) as entry:
+                return entry if isinstance(entry, Miss) else entry.key
+
+        found = await asyncio.gather(*(find(block.key) for block in page.blocks))
+        keys = [one for one in found if isinstance(one, bytes)]
+        return Result(
+            ok=True,
+            size=len(keys) + found.count(Miss.OFFLOADED),
+            keys=keys if wants_keys else (),
+            cursor=page.following and self._cursor_tag << _ROW_BITS | page.following,
+        )
