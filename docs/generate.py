@@ -148,7 +148,11 @@ def constants(path: Path) -> Iterator[tuple[str, object, str]]:
             if name.endswith("_MAX") or (module == "kvorum.core.limits" and name.isupper()):
                 text = following.value if isinstance(following, ast.Expr) else None
                 doc = str(text.value) if isinstance(text, ast.Constant) else ""
-                if not name.startswith("_"):
+                if name.startswith("_"):
+                    continue
+                if isinstance(node.value, ast.Constant):  # its module may need an engine
+                    yield name, node.value.value, doc
+                else:
                     yield name, getattr(importlib.import_module(module), name), doc
 
 
