@@ -108,6 +108,14 @@ def test_a_used_cache_refuses_another_prompt(worker, length):
     assert worker.restored(other) == 0
 
 
+def test_a_used_cache_refuses_a_continuation_in_chunks(worker):
+    cache = worker.cache()
+    generate(worker.model, cache, PROMPT[:, :2], max_new_tokens=1)
+    chunk = {cache_argument(worker.model): cache, "cache_position": torch.arange(2, 42)}
+    with pytest.raises(InvalidArgumentError, match="does not continue the 2 tokens"):
+        worker.model.prepare_inputs_for_generation(PROMPT, **chunk)
+
+
 def test_misuse_is_a_typed_error(worker, open_client):
     other = Worker(make_model(seed=8), open_client)
     worker.restored()
@@ -158,7 +166,7 @@ def test_assisted_decoding_restores_only_the_prompt(worker, draft):
     expected, _ = generate(worker.model, None, ids, max_new_tokens=20)
     worker.restored(expected)  # stores blocks that extend into the draft tokens
     assistant = {"assistant_model": make_model()}
-    options = assistant if draft == "model" else {"prompt_lookup_num_tokens": 5}
+    options = assistant if draft == "model" else {"prompt_lookup_num_tokens": 5, "eos_token_id": 0}
     cache = worker.cache()
     actual, _ = generate(worker.model, cache, ids, max_new_tokens=20, **options)
     assert (actual.tolist(), cache.cached_tokens) == (expected.tolist(), 16)
@@ -179,6 +187,7 @@ def test_other_architectures(open_client, kind):
 
 
 def test_images_bypass(open_client):
+    pytest.importorskip("transformers", minversion="5", reason="Qwen2-VL always bypasses before")
     rope = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 3, 3]}
     text = make_model(kind="qwen2").config.to_dict() | {"rope_parameters": rope}
     del text["model_type"]
@@ -220,7 +229,7 @@ def test_weights_that_change_during_the_prefill_store_nothing(worker, monkeypatc
 
 def test_a_direct_forward_pass_stores_nothing(worker):
     cache, argument = worker.cache(), cache_argument(worker.model)
-    step = {argument: cache, "logits_to_keep": 1, "cache_position": None}
+    step = {argument: cache, "logits_to_keep": 1, "cache_position": torch.arange(40)}
     worker.model.prepare_inputs_for_generation(PROMPT, **step)
     worker.model(input_ids=PROMPT.flip(1), **{argument: cache})
     assert (cache.bypassed, cache.store_stats.queued) == ({}, 0)

@@ -158,12 +158,21 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
     def __reduce_ex__(self, protocol: object) -> Any:  # noqa: ANN401  # never returns
         raise _misuse("a KvorumCache cannot be copied or pickled")
 
-    def _before_forward(
-        self, observer: _Observer, sequence: torch.Tensor, inputs: dict[str, Any]
-    ) -> None:
-        """Check a step of `generate`. In the first, restore a prefix and trim `inputs`."""
+    def _check_sequence(self, observer: _Observer, sequence: torch.Tensor) -> None:
+        """Raise unless `sequence` starts with the tokens in this cache and has further ones."""
         if observer is not self._observer:
             raise _misuse("this KvorumCache was created for another model")
+        if not (held := self.get_seq_length()):
+            return
+        known = held - self._embedded_tokens
+        if self._seen is None or not self._usage.ok or sequence.shape[1] <= known:
+            raise _not_continued(held)
+        seen = self._seen[:, :known]
+        if not torch.equal(sequence[:, : seen.shape[1]], seen):
+            raise _not_continued(held)
+
+    def _before_forward(self, sequence: torch.Tensor, inputs: dict[str, Any]) -> None:
+        """Start a step of `generate`. In the first, restore a prefix and trim `inputs`."""
         if inputs.get("use_cache") is False:
             raise InvalidArgumentError("use_cache is False", field="use_cache", limit="True")
         started_s, self._prefill = time.perf_counter(), None
@@ -173,24 +182,13 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
             self._embedded_tokens = width - sequence.shape[1]
             self._usage.prompt_tokens += rows * width
             self._restore(inputs)
-        elif ids is None or not self._continues(sequence, held, width):
-            raise _misuse(
-                f"the input does not continue the {held} tokens in this KvorumCache: "
-                "it was used for another prompt, or prefill_chunk_size is set"
-            )
+        elif ids is None or sequence.shape[1] != held - self._embedded_tokens + width:
+            raise _not_continued(held)
         # Beam search reorders the generated tokens of a batch, so only its prompts are compared.
         if not held or rows == 1:
             self._seen = sequence.clone()
         self._usage.output_tokens += rows
         self._step_started_s = started_s
-
-    def _continues(self, sequence: torch.Tensor, held: int, width: int) -> bool:
-        """Whether `sequence` is the `held` tokens of this cache followed by `width` new ones."""
-        known = held - self._embedded_tokens
-        if self._seen is None or not self._usage.ok or sequence.shape[1] != known + width:
-            return False
-        seen = self._seen[:, :known]
-        return bool(torch.equal(sequence[:, : seen.shape[1]], seen))
 
     def _restore(self, inputs: dict[str, Any]) -> None:
         connector = self._connector
@@ -220,16 +218,18 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         started_s, self._step_started_s = self._step_started_s, None
         if started_s is None:
             return
-        usage, connector = self._usage, self._connector
+        usage = self._usage
         if ok and usage.ttft_s is None and self.layers[-1].keys.is_cuda:
             torch.cuda.synchronize(self.layers[-1].keys.device)
         now = time.perf_counter()
         usage.duration_s += now - started_s
         usage.ttft_s = usage.ttft_s or usage.duration_s
         usage.ok &= ok
-        if prefill is None or not ok or input_ids is not prefill.input_ids:
-            return
-        computed = prefill.input_ids.shape[1]
+        if ok and prefill is not None and input_ids is prefill.input_ids:
+            self._finish_prefill(prefill, now)
+
+    def _finish_prefill(self, prefill: _Prefill, now: float) -> None:
+        connector, computed = self._connector, prefill.input_ids.shape[1]
         connector.reader.break_even.observe_prefill(computed, now - prefill.started_s)
         start, end = prefill.stored_tokens, connector.storable_tokens(len(prefill.prompt))
         # Another thread may have changed the model during the pass.
@@ -260,9 +260,11 @@ class _Observer:
         return type(self), (self.__wrapped__,)
 
     def __call__(self, input_ids: torch.Tensor, *args: object, **kwargs: object) -> dict[str, Any]:
+        if (cache := _cache_in(kwargs)) is not None:
+            cache._check_sequence(self, input_ids)  # noqa: SLF001
         inputs = self.__wrapped__(input_ids, *args, **kwargs)
-        if (cache := _cache_in(inputs)) is not None:
-            cache._before_forward(self, input_ids, inputs)  # noqa: SLF001
+        if cache is not None and cache is _cache_in(inputs):
+            cache._before_forward(input_ids, inputs)  # noqa: SLF001
         return inputs
 
     def connect(
@@ -341,6 +343,13 @@ def _is_neutral(name: str, value: object, tokens: int) -> bool:
     if name == "attention_mask":
         return value.ndim == 2 and bool((value == 1).all())
     return name == "mm_token_type_ids" and not value.any()
+
+
+def _not_continued(tokens: int) -> InvalidArgumentError:
+    return _misuse(
+        f"the input does not continue the {tokens} tokens in this KvorumCache: "
+        "it was used for another prompt, or prefill_chunk_size is set"
+    )
 
 
 def _misuse(message: str) -> InvalidArgumentError:
