@@ -153,6 +153,13 @@ def test_other_requests_neither_store_nor_restore(worker, options, reason):
     assert (reason in text, count) == (True, 2)
 
 
+def test_hidden_states_cover_the_whole_prompt(worker):
+    worker.restored()
+    options = {"output_hidden_states": True, "return_dict_in_generate": True}
+    output, _ = generate(worker.model, worker.cache(), **options)
+    assert output.hidden_states[0][0].shape[1] == 40
+
+
 def test_embeddings_bypass(worker):
     embedded = worker.model.get_input_embeddings()(PROMPT.flip(1))
     assert worker.restored(None, inputs_embeds=embedded) == 0
@@ -162,11 +169,11 @@ def test_embeddings_bypass(worker):
 
 @pytest.mark.parametrize("draft", ["model", "lookup"])
 def test_assisted_decoding_restores_only_the_prompt(worker, draft):
-    ids = PROMPT[:, :10].repeat(1, 3)
-    expected, _ = generate(worker.model, None, ids, max_new_tokens=20)
-    worker.restored(expected)  # stores blocks that extend into the draft tokens
+    ids = PROMPT[:, :10].repeat(1, 4)[:, :31]
     assistant = {"assistant_model": make_model()}
     options = assistant if draft == "model" else {"prompt_lookup_num_tokens": 5, "eos_token_id": 0}
+    expected, _ = generate(worker.model, None, ids, max_new_tokens=20, **options)
+    worker.restored(expected)  # stores blocks that extend into the draft tokens
     cache = worker.cache()
     actual, _ = generate(worker.model, cache, ids, max_new_tokens=20, **options)
     assert (actual.tolist(), cache.cached_tokens) == (expected.tolist(), 16)
@@ -227,12 +234,21 @@ def test_weights_that_change_during_the_prefill_store_nothing(worker, monkeypatc
     assert list(cache.bypassed) == ["the weights changed since the model was connected"]
 
 
-def test_a_direct_forward_pass_stores_nothing(worker):
-    cache, argument = worker.cache(), cache_argument(worker.model)
-    step = {argument: cache, "logits_to_keep": 1, "cache_position": torch.arange(40)}
-    worker.model.prepare_inputs_for_generation(PROMPT, **step)
-    worker.model(input_ids=PROMPT.flip(1), **{argument: cache})
-    assert (cache.bypassed, cache.store_stats.queued) == ({}, 0)
+def test_a_direct_forward_pass_neither_stores_nor_restores(worker):
+    worker.restored()
+    for ids in (PROMPT, PROMPT.flip(1)):
+        cache = worker.cache()
+        worker.model(input_ids=ids, logits_to_keep=1, **{cache_argument(worker.model): cache})
+        assert (cache.cached_tokens, cache.store_stats.queued) == (0, 2)
+
+
+def test_a_failed_pass_stores_nothing(worker, monkeypatch):
+    cache = worker.cache()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(worker.model.model.layers[1]), "forward", lambda *_, **__: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            generate(worker.model, cache)
+    assert worker.restored() == 0
 
 
 def test_a_connection_is_reused_until_it_is_closed(cluster, monkeypatch):

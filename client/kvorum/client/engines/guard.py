@@ -53,7 +53,7 @@ _HARMLESS_PEFT_FIELDS: Final = frozenset(
 )
 _ADAPTER_DIGESTS_MAX: Final = 1024
 _OBSERVERS: Final = ("transformers.", "kvorum.client.engines.")
-"""Packages whose forward hooks only read outputs."""
+"""Packages whose forward hooks do not change the KV."""
 
 
 def canonical(value: object) -> Any:  # noqa: ANN401  # JSON

@@ -1,8 +1,8 @@
 """A transformers `Cache` that shares prompt KV through a cluster, for a plain `model.generate`.
 
-The `Cache` interface receives tensors but no tokens. So the model's `prepare_inputs_for_generation`
-is wrapped and a forward hook is added, and keys are derived from the inputs that the model actually
-gets. Neither affects a call without a `KvorumCache`.
+The `Cache` interface receives tensors but no tokens. So hooks around the model's forward pass
+derive the keys from its actual inputs, and a wrapper of `prepare_inputs_for_generation` checks that
+each step continues the cached tokens. They do not affect a call without a `KvorumCache`.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class _Prefill(NamedTuple):
     """The forward pass of a shareable prompt, whose first `stored_tokens` are in the cluster."""
 
     prompt: torch.Tensor
-    input_ids: torch.Tensor
+    computed_tokens: int
     stored_tokens: int
     extras: KeyExtras
     started_s: float
@@ -171,27 +171,28 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         if not torch.equal(sequence[:, : seen.shape[1]], seen):
             raise _not_continued(held)
 
-    def _before_forward(self, sequence: torch.Tensor, inputs: dict[str, Any]) -> None:
-        """Start a step of `generate`. In the first, restore a prefix and trim `inputs`."""
+    def _start_step(self, sequence: torch.Tensor, inputs: Mapping[str, Any]) -> None:
+        """Check and count a step of `generate`, whose `inputs` are the end of `sequence`."""
         if inputs.get("use_cache") is False:
             raise InvalidArgumentError("use_cache is False", field="use_cache", limit="True")
-        started_s, self._prefill = time.perf_counter(), None
         ids, held = inputs.get("input_ids"), self.get_seq_length()
         rows, width = (inputs["inputs_embeds"] if ids is None else ids).shape[:2]
         if not held:
             self._embedded_tokens = width - sequence.shape[1]
             self._usage.prompt_tokens += rows * width
-            self._restore(inputs)
         elif ids is None or sequence.shape[1] != held - self._embedded_tokens + width:
             raise _not_continued(held)
         # Beam search reorders the generated tokens of a batch, so only its prompts are compared.
         if not held or rows == 1:
             self._seen = sequence.clone()
         self._usage.output_tokens += rows
-        self._step_started_s = started_s
+        self._step_started_s = time.perf_counter()
 
-    def _restore(self, inputs: dict[str, Any]) -> None:
-        connector = self._connector
+    def _before_forward(self, inputs: dict[str, Any]) -> None:
+        """In the first step of `generate`, restore a prefix and remove it from `inputs`."""
+        connector, self._prefill = self._connector, None
+        if self._step_started_s is None or self.get_seq_length():
+            return
         if reason := _bypass_reason(inputs):
             connector.bypass(reason)
             return
@@ -210,9 +211,9 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
             if inputs.get(name) is not None:
                 inputs[name] = inputs[name][..., known:]
         stored = prefix.tokens + prefix.skipped_tokens
-        self._prefill = _Prefill(prompt, inputs["input_ids"], stored, extras, read_at)
+        self._prefill = _Prefill(prompt, ids.shape[1] - known, stored, extras, read_at)
 
-    def _after_forward(self, input_ids: torch.Tensor | None, *, ok: bool) -> None:
+    def _after_forward(self, *, ok: bool) -> None:
         """Time a step of `generate`. After the first, queue the prompt's new blocks."""
         prefill, self._prefill = self._prefill, None
         started_s, self._step_started_s = self._step_started_s, None
@@ -225,11 +226,11 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         usage.duration_s += now - started_s
         usage.ttft_s = usage.ttft_s or usage.duration_s
         usage.ok &= ok
-        if ok and prefill is not None and input_ids is prefill.input_ids:
+        if ok and prefill is not None:
             self._finish_prefill(prefill, now)
 
     def _finish_prefill(self, prefill: _Prefill, now: float) -> None:
-        connector, computed = self._connector, prefill.input_ids.shape[1]
+        connector, computed = self._connector, prefill.computed_tokens
         connector.reader.break_even.observe_prefill(computed, now - prefill.started_s)
         start, end = prefill.stored_tokens, connector.storable_tokens(len(prefill.prompt))
         # Another thread may have changed the model during the pass.
@@ -252,6 +253,7 @@ class _Observer:
         observer = inspect.unwrap(prepare, stop=lambda one: isinstance(one, cls))
         if not isinstance(observer, cls):
             observer = base.prepare_inputs_for_generation = cls(prepare)
+            base.register_forward_pre_hook(_forward_pre_hook, with_kwargs=True)
             base.register_forward_hook(_forward_hook, with_kwargs=True, always_call=True)
         return observer
 
@@ -264,7 +266,7 @@ class _Observer:
             cache._check_sequence(self, input_ids)  # noqa: SLF001
         inputs = self.__wrapped__(input_ids, *args, **kwargs)
         if cache is not None and cache is _cache_in(inputs):
-            cache._before_forward(input_ids, inputs)  # noqa: SLF001
+            cache._start_step(input_ids, inputs)  # noqa: SLF001
         return inputs
 
     def connect(
@@ -302,9 +304,17 @@ class _Observer:
         return self.connectors[key]
 
 
+def _forward_pre_hook(
+    _module: Model, args: object, kwargs: dict[str, Any]
+) -> tuple[object, dict[str, Any]]:
+    if (cache := _cache_in(kwargs)) is not None:
+        cache._before_forward(kwargs)  # noqa: SLF001
+    return args, kwargs
+
+
 def _forward_hook(_module: Model, _args: object, kwargs: Mapping[str, Any], output: object) -> None:
     if (cache := _cache_in(kwargs)) is not None:
-        cache._after_forward(kwargs.get("input_ids"), ok=output is not None)  # noqa: SLF001
+        cache._after_forward(ok=output is not None)  # noqa: SLF001
 
 
 def _flush_all() -> None:
