@@ -11,13 +11,14 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
 PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
+ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
 
-.PHONY: help demo test test-smoke test-all test-k8s k8s-tools sim chaos docs fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-engines test-vllm-smoke test-k8s k8s-tools sim chaos docs fix check proto proto-check lock bench clean
 
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 demo: $(VENV)/demo.stamp ## Serve a real model's KV from a three-zone cluster; ARGS="--json"
 	@$(BIN)/kvorum demo $(ARGS)
@@ -32,6 +33,13 @@ test-all: $(VENV)/engines.stamp ## Run every test; installs torch
 	@# Exit code 5 means that ARGS selected no test in that pass.
 	@$(PYTEST) -m "not alone" $(ARGS); shared=$$?; $(BIN)/pytest -m alone $(ARGS); \
 	    case $$shared$$? in 00|05|50) ;; *) exit 1;; esac
+
+test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
+	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)))
+	@failed=0; for engine in $(ENGINES); do $(BIN)/python -m tests.engines --engine $$engine $(ARGS) || failed=1; done; exit $$failed
+
+test-vllm-smoke: $(VENV)/engines/vllm.stamp ## Run requests through the connector in a real vLLM, on a tiny model
+	@$(VENV)/engines/vllm/bin/pytest -q -W ignore -m smoke tests/engines/vllm $(ARGS)
 
 test-k8s: export PATH := $(K8S)/bin:$(PATH)
 test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control plane, as root; ARGS="--steps scale-out"
@@ -110,6 +118,15 @@ $(VENV)/demo.stamp: $(VENV)/run.stamp
 $(VENV)/engines.stamp: $(VENV)/dev.stamp $(VENV)/demo.stamp
 	@$(PIP) --constraint requirements.lock --group engines
 	@touch $@
+
+# Engines pin conflicting versions, so each has its own environment.
+$(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN)/python
+	@$(PYTHON) -m venv $(VENV)/engines/$*
+	@$(VENV)/engines/$*/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps \
+	    --requirement $< --editable .
+	@touch $@
+
+$(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 
 # The code generator has a venv of its own: it pins an old protobuf on purpose.
 $(VENV)/proto.stamp: proto/generate.py | $(BIN)/python

@@ -36,7 +36,7 @@ def engine_environment():
 
 def run_pytest(engine, path, *arguments):
     """Run tests in an engine's environment, with output on stderr; return whether all pass."""
-    command = [python_of(engine), "-m", "pytest", "-q", str(path), *arguments]
+    command = [python_of(engine), "-m", "pytest", "-q", "-W", "ignore", str(path), *arguments]
     done = subprocess.run(
         command, cwd=ROOT, env=engine_environment(), stdout=sys.stderr, check=False
     )

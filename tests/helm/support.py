@@ -53,10 +53,14 @@ def helm(*arguments: str | Path, values: Object | None = None) -> str:
 
 
 def render(
-    values: Object | None = None, *flags: str, chart: Path = CHART, namespace: str = "ml"
+    values: Object | None = None,
+    *flags: str,
+    chart: Path = CHART,
+    namespace: str = "ml",
+    release: str = "kv",
 ) -> dict[str, Object]:
-    """Return the objects of the production release `kv` with `values`, by "Kind/name"."""
-    arguments = ("template", "kv", chart, f"--namespace={namespace}", "--kube-version=1.34.0")
+    """Return the objects of a production release with `values`, by "Kind/name"."""
+    arguments = ("template", release, chart, f"--namespace={namespace}", "--kube-version=1.34.0")
     text = helm(*arguments, *flags, values=PRODUCTION | (values or {}))
     documents = [one for one in yaml.load_all(text, _LOADER) if one]
     found = {f"{one['kind']}/{one['metadata']['name']}": one for one in documents}

@@ -11,6 +11,7 @@ import yaml
 from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
@@ -278,3 +279,18 @@ def test_cluster_scoped_names_differ_between_namespaces(default):
     assert len(scoped(default)) == 2
     assert not scoped(default) & scoped(render(namespace="other"))
     assert not scoped(render({"admissionPolicy.enabled": False}))
+
+
+def test_the_vllm_example_uses_the_charts_client_objects():
+    deployment, _ = yaml.safe_load_all(
+        (DEPLOY.parent / "examples/kubernetes/vllm.yaml").read_text()
+    )
+    pod, objects = deployment["spec"]["template"]["spec"], render(release="kvorum")
+    (container,) = pod["containers"]
+    variables = objects[f"ConfigMap/{container['envFrom'][0]['configMapRef']['name']}"]["data"]
+    assert variables["KVORUM_ENDPOINTS"]
+    assert variables["KVORUM_TLS_CA"].startswith(container["volumeMounts"][0]["mountPath"] + "/")
+    secret = pod["volumes"][0]["secret"]["secretName"]
+    assert objects["KvorumCluster/kvorum"]["spec"]["tls"]["clientSecret"] == secret
+    options = json.loads(container["args"][-1])["kv_connector_extra_config"]
+    assert ConnectorSettings.parse(options).metrics_port == container["ports"][1]["containerPort"]

@@ -1,0 +1,61 @@
+# Two vLLM replicas that share KV through the Helm release "kvorum" in the same namespace.
+# Build the image in the Kvorum checkout, push it, and put its name below:
+#   docker build -f examples/kubernetes/vllm.Dockerfile -t vllm-kvorum:0.32.0 .
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: vllm
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app.kubernetes.io/name: vllm}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: vllm}
+    spec:
+      # Otherwise the Service below sets VLLM_PORT to a URL, which vLLM rejects.
+      enableServiceLinks: false
+      containers:
+        - name: vllm
+          image: vllm-kvorum:0.32.0
+          args:
+            - HuggingFaceTB/SmolLM2-135M-Instruct
+            - --enable-prompt-tokens-details
+            - --kv-transfer-config
+            - >-
+              {"kv_connector": "KvorumConnector",
+              "kv_connector_module_path": "kvorum.client.engines.vllm",
+              "kv_role": "kv_both",
+              "kv_connector_extra_config": {"metrics_host": "0.0.0.0", "metrics_port": 9400}}
+          # The endpoints, and the paths of the certificates in the volume.
+          envFrom:
+            - configMapRef: {name: kvorum-client}
+          env:
+            - name: KVORUM_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: kvorum-metrics, containerPort: 9400}
+          readinessProbe:
+            httpGet: {path: /health, port: http}
+          resources:
+            limits: {nvidia.com/gpu: 1}
+          volumeMounts:
+            - {name: kvorum, mountPath: /etc/kvorum/client, readOnly: true}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - name: kvorum
+          secret: {secretName: kvorum-client}
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: 2Gi}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm
+spec:
+  selector: {app.kubernetes.io/name: vllm}
+  ports:
+    - {name: http, port: 8000}

@@ -1,0 +1,33 @@
+"""Fixtures of the tests that run in vLLM's environment."""
+
+import functools
+import importlib.util
+import os
+
+import pytest
+
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.client import Client
+from tests.engines.environments import engine_environment
+
+if importlib.util.find_spec("vllm") is None:
+    collect_ignore_glob = ["test_*.py"]  # `make test-engines` runs them
+else:
+    os.environ.update(engine_environment())
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling the sampler takes longer than all tests
+    os.environ["VLLM_USE_AOT_COMPILE"] = "0"
+
+
+@pytest.fixture(scope="package")
+def cluster():
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=256 << 20)) as running:
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def long_time_limits(monkeypatch):
+    """A shared machine may stall any process, which must not turn a hit into a miss."""
+    monkeypatch.setattr(Client, "lookup", functools.partialmethod(Client.lookup, budget_s=30.0))
+    for limit in ("_LOOKUP_WAIT_S_MAX", "_LOAD_BASE_S", "_SAVE_BASE_S"):
+        monkeypatch.setattr(f"kvorum.client.engines.vllm.scheduler.{limit}", 60.0)

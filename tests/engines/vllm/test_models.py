@@ -1,0 +1,231 @@
+"""Models and engine configurations: each restores exactly, or is refused at startup."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+from vllm.lora.request import LoRARequest
+
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.client.engines.vllm.identity import block_tokens_of
+from kvorum.core.errors import (
+    FingerprintError,
+    InvalidArgumentError,
+    TooLargeError,
+    UnauthenticatedError,
+)
+from tests.engines.environments import MODEL
+from tests.engines.vllm.engine import SIZES, save_model, start, tokens
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory):
+    return save_model(tmp_path_factory.mktemp("llama"))
+
+
+@pytest.mark.parametrize(("block_size", "cached"), [(96, 672), (256, 512)])
+def test_block_sizes(cluster, llama, block_size, cached):
+    with start(llama, cluster, block_size=block_size, enable_prefix_caching=False) as engine:
+        engine.assert_restores(tokens(700, "sizes"), cached)
+
+
+def test_blocks_shrink_to_the_size_limit():
+    assert block_tokens_of(16, 2 << 20) == 128  # Llama 3 8B
+    assert block_tokens_of(16, 16 * 819_200) == 80  # Llama 2 13B
+    with pytest.raises(TooLargeError, match="too large"):
+        block_tokens_of(256, 256 * 819_200)
+
+
+def test_engines_share_exactly_when_weights_and_settings_are_equal(cluster, llama, tmp_path):
+    prompt = tokens(300, "identity")
+
+    def cached(model, **arguments):
+        with start(model, cluster, **arguments) as engine:
+            return engine.generate(prompt).cached_tokens
+
+    assert cached(llama, kv_role="kv_consumer") == 0
+    assert cached(llama) == 0
+    assert cached(llama, kv_role="kv_producer") == 0
+    copy = shutil.copytree(llama, tmp_path / "copy")
+    assert cached(copy, max_model_len=1024, kv_cache_memory_bytes=32 << 20) == 256
+    assert cached(copy, hf_overrides={"rms_norm_eps": 0.1}) == 0
+    assert cached(copy, dtype="float16") == 0
+    assert cached(copy, dtype="bfloat16") == 0
+    assert cached(save_model(copy, seed=1)) == 0
+
+
+TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+
+
+@pytest.mark.parametrize("kv_heads", [2, 1])
+def test_tensor_parallelism(cluster, tmp_path, kv_heads):
+    with start(save_model(tmp_path, num_key_value_heads=kv_heads), cluster, **TWO_RANKS) as engine:
+        engine.assert_restores(tokens(700, "ranks"), 640)
+
+
+def test_pipeline_parallelism(cluster, llama):
+    # On the CPU, later stages work only after the warm-up that eager mode leaves out.
+    arguments = {"distributed_executor_backend": "mp", "enforce_eager": False}
+    with start(llama, cluster, pipeline_parallel_size=2, **arguments) as engine:
+        engine.assert_restores(tokens(700, "stages"), 640)
+
+
+def test_latent_attention_is_stored_once_for_all_ranks(cluster, tmp_path):
+    model = save_model(
+        tmp_path,
+        "deepseek_v2",
+        num_key_value_heads=4,
+        first_k_dense_replace=2,
+        q_lora_rank=None,
+        kv_lora_rank=512,
+        qk_rope_head_dim=64,
+        qk_nope_head_dim=128,
+        v_head_dim=128,
+        initializer_range=0.05,
+    )
+    prompt = tokens(300, "latent")
+    with start(model, cluster, dtype="bfloat16", **TWO_RANKS) as engine:
+        assert engine.llm.llm_engine.model_config.use_mla
+        assert engine.client.fingerprint.parts == 1
+        engine.generate(prompt)
+        # In bfloat16 only a hit of the same length has the same rounding.
+        (local,) = engine.generate_all([prompt[:257]])
+        restored = engine.generate(prompt[:257])
+        assert (local.cached_tokens, restored.cached_tokens) == (256, 256)
+        restored.assert_equals(local, tolerance=0)
+
+
+def test_alternating_sliding_and_full_attention(cluster, tmp_path):
+    layers = ["sliding_attention", "full_attention"]
+    model = save_model(tmp_path, "gemma3_text", head_dim=32, sliding_window=64, layer_types=layers)
+    with start(model, cluster) as engine:
+        engine.assert_restores(tokens(700, "hybrid"), 640)
+
+
+def save_adapter(directory, seed):
+    directory.mkdir(exist_ok=True)
+    torch.manual_seed(seed)
+    name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+    weights = {name.format("A"): torch.randn(8, 128), name.format("B"): torch.randn(64, 8) / 8}
+    save_file(weights, directory / "adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["v_proj"]}
+    (directory / "adapter_config.json").write_text(json.dumps(config))
+    return str(directory)
+
+
+def test_adapters_share_by_content(cluster, llama, tmp_path):
+    prompt = tokens(300, "lora")
+    first = LoRARequest("sql", 1, save_adapter(tmp_path / "first", 0))
+    renamed = LoRARequest("copy", 2, save_adapter(tmp_path / "copy", 0))
+    other = LoRARequest("sql", 3, save_adapter(tmp_path / "other", 1))
+    with start(llama, cluster, enable_lora=True, dtype="bfloat16") as engine:
+
+        def cached(lora):
+            return engine.generate(prompt, lora=lora).cached_tokens
+
+        assert [cached(one) for one in (None, first, first, renamed, other)] == [0, 0, 256, 256, 0]
+        save_adapter(tmp_path / "first", 2)  # vLLM still runs the earlier weights under id 1
+        assert [cached(first), cached(first)] == [0, 0]
+        assert cached(LoRARequest("new", 4, first.lora_path)) == 0
+
+
+@pytest.fixture(scope="module")
+def listener(tmp_path_factory):
+    """A model that takes audio, and a prompt with a clip in its second block.
+
+    vLLM's image models need torchvision, which does not load beside a CPU build of torch.
+    """
+    directory = tmp_path_factory.mktemp("audio")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
+    markers = ["<|audio_bos|>", "<|AUDIO|>", "<|audio_eos|>"]
+    tokenizer.add_tokens(markers, special_tokens=True)
+    clip = tokenizer.convert_tokens_to_ids(markers)
+    encoder = {"d_model": 64, "encoder_ffn_dim": 64, "encoder_attention_heads": 2}
+    config = transformers.Qwen2AudioConfig(
+        audio_config=encoder | {"encoder_layers": 1},
+        text_config=SIZES | {"model_type": "qwen2", "vocab_size": len(tokenizer)},
+        audio_token_index=clip[1],
+    )
+    torch.manual_seed(0)
+    transformers.Qwen2AudioForConditionalGeneration(config).save_pretrained(directory)
+    weights = load_file(directory / "model.safetensors")  # rename them as in the published model
+    renamed = {name.replace(".model.model.", ".model."): one for name, one in weights.items()}
+    save_file(renamed, directory / "renamed")
+    (directory / "renamed").replace(directory / "model.safetensors")
+    features = transformers.WhisperFeatureExtractor(feature_size=128)
+    transformers.Qwen2AudioProcessor(features, tokenizer).save_pretrained(directory)
+    return directory, [100] * 150 + clip + [200] * 200
+
+
+def audio(seed):
+    samples = np.random.default_rng(seed).normal(size=32_000).astype(np.float32)
+    return {"multi_modal_data": {"audio": (samples, 16_000)}}
+
+
+def test_other_media_share_only_the_blocks_before_them(cluster, listener):
+    model, prompt = listener
+    with start(model, cluster, skip_tokenizer_init=False) as engine:
+        engine.assert_restores(prompt, 384, **audio(1))
+        other = engine.generate(prompt, **audio(2))
+        assert other.cached_tokens == 128
+        other.assert_equals(engine.recompute(prompt, **audio(2)))
+
+
+def test_media_that_vllm_does_not_hash_bypass_the_cache(cluster, listener):
+    model, prompt = listener
+    arguments = {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
+    with start(model, cluster, skip_tokenizer_init=False, **arguments) as engine:
+        engine.assert_restores([300, *prompt], 0, **audio(1))
+        assert engine.client.stats.lookup_tokens == 0
+
+
+def test_prompt_embeddings_bypass_the_cache(cluster, llama):
+    with start(llama, cluster, enable_prompt_embeds=True) as engine:
+        engine.llm.generate({"prompt_embeds": torch.randn(300, 128)}, use_tqdm=False)
+        engine.settle()
+        assert engine.client.stats.lookup_tokens == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "config"), [("mistral", {"sliding_window": 64}), ("mamba", {"state_size": 16})]
+)
+def test_models_without_per_token_kv_are_refused(cluster, tmp_path, kind, config):
+    model = save_model(tmp_path, kind, **config)
+    with (
+        pytest.raises(InvalidArgumentError, match="cannot cache this model"),
+        start(model, cluster),
+    ):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments", "error", "message"),
+    [
+        ({"endpont": "x"}, {}, InvalidArgumentError, "unknown Kvorum option 'endpont'"),
+        ({"memory_bytes": "1MiB"}, {"block_size": 512}, InvalidArgumentError, "at least 2097152"),
+        ({}, {"load_format": "dummy"}, FingerprintError, "weights_revision"),
+    ],
+)
+def test_bad_options_stop_the_start(cluster, llama, options, arguments, error, message):
+    with pytest.raises(error, match=message), start(llama, cluster, options, **arguments):
+        pass
+
+
+def test_a_wrong_token_stops_the_start_and_a_dead_cluster_does_not(llama, tmp_path):
+    token = tmp_path / "token"
+    with LocalCluster(LocalSettings(zones=1, tenants={"team": "t" * 32})) as cluster:
+        token.write_text("w" * 32)
+        with pytest.raises(UnauthenticatedError), start(llama, cluster, {"token_file": str(token)}):
+            pass
+        token.write_text("t" * 32)
+        with start(llama, cluster, {"token_file": str(token)}) as engine:
+            engine.assert_restores(tokens(300, "token"), 256)
+        cluster.process(cluster.members[0].name).kill()
+        with start(llama, cluster, {"token_file": str(token)}) as engine:
+            assert len(engine.generate(tokens(100, "dead")).token_ids) == 6

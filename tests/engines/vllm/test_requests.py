@@ -1,0 +1,233 @@
+"""What happens to requests in one engine with chunked prefill and four pages per block."""
+
+import threading
+
+import pytest
+from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+from kvorum.client import Client
+from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.vllm import scheduler
+from tests.engines.vllm.engine import sampling, save_model, start, tokens
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
+PAGES = 96
+BLOCK_BYTES = 128 << 10
+
+
+@pytest.fixture(scope="module")
+def engine(cluster, tmp_path_factory):
+    with start(
+        save_model(tmp_path_factory.mktemp("model")),
+        cluster,
+        {"memory_bytes": 8 * BLOCK_BYTES},  # two blocks per window
+        block_size=32,
+        max_num_batched_tokens=200,
+        max_num_seqs=32,
+        num_gpu_blocks_override=PAGES,
+    ) as running:
+        yield running
+
+
+def metric(name):
+    families = process_metrics().collect()
+    return sum(one.value for family in families for one in family.samples if one.name == name)
+
+
+def intercept(monkeypatch, method, before):
+    original = getattr(Client, method)
+
+    def call(client, *args, **kwargs):
+        before(*args, **kwargs)
+        return original(client, *args, **kwargs)
+
+    monkeypatch.setattr(Client, method, call)
+
+
+def submit(engine, prompt, **options):
+    return engine.llm.llm_engine.add_request(
+        f"test-{id(prompt)}", {"prompt_token_ids": prompt}, sampling(**options)
+    )
+
+
+def step_until(engine, condition):
+    while not condition():
+        engine.llm.llm_engine.step()
+
+
+@pytest.mark.parametrize(("length", "cached"), [(100, 0), (128, 127), (129, 128), (1200, 1152)])
+def test_a_prompt_is_restored_in_whole_blocks(engine, length, cached):
+    before = metric("kvorum_client_cached_tokens_total")
+    engine.assert_restores(tokens(length, f"whole {length}"), cached)
+    assert metric("kvorum_client_cached_tokens_total") - before == cached
+
+
+def test_a_prompt_that_diverges_restores_the_common_blocks(engine):
+    first = tokens(700, "diverges")
+    second = first[:500] + tokens(200, "other")
+    engine.generate(first)
+    output = engine.generate(second)
+    assert output.cached_tokens == 384
+    output.assert_equals(engine.recompute(second))
+    assert engine.generate(second).cached_tokens == 640
+
+
+def test_generated_tokens_are_stored_for_the_next_turn(engine):
+    prompt = tokens(200, "turns")
+    second = prompt + engine.generate(prompt, max_tokens=70).token_ids + tokens(9, "question")
+    output = engine.generate(second)
+    assert output.cached_tokens == 256
+    output.assert_equals(engine.recompute(second))
+
+
+@pytest.mark.parametrize("local", [33, 170, 257])
+def test_a_load_continues_a_hit_in_vllms_own_cache(engine, local):
+    prompt = tokens(900, f"local {local}")
+    cold = engine.generate(prompt)
+    engine.generate(prompt[:local], max_tokens=1)
+    before = engine.client.stats.lookup_tokens, metric("kvorum_client_cached_tokens_total")
+    (warm,) = engine.generate_all([prompt])
+    assert warm.cached_tokens == 896
+    assert metric("kvorum_client_cached_tokens_total") - before[1] == 896 - local // 32 * 32
+    warm.assert_equals(cold)
+
+
+def test_a_batch_stores_its_common_prefix_once_and_is_restored(engine, monkeypatch):
+    prompts = [tokens(256, "batch") + tokens(140, f"batch {at}") for at in range(32)]
+    stored = []
+    intercept(monkeypatch, "store", lambda _tokens, kv, **_: stored.append(len(kv)))
+    cold = engine.generate_all(prompts)
+    assert sum(stored) == 2 + 32
+    assert engine.llm.reset_prefix_cache()
+    for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
+        assert warm.cached_tokens == 384
+        warm.assert_equals(expected)
+
+
+def test_preempted_requests_resume_and_store_the_right_pages(engine, monkeypatch):
+    prompts = [tokens(500, f"preempt {at}") for at in range(6)]  # they fit until they grow
+    preempted = []
+    preempt = engine.core.scheduler._preempt_request
+    monkeypatch.setattr(
+        engine.core.scheduler,
+        "_preempt_request",
+        lambda request, *args, **kwargs: preempted.append(preempt(request, *args, **kwargs)),
+    )
+    outputs = engine.generate_all(prompts, max_tokens=150)
+    assert preempted
+    for prompt, output in zip(prompts, outputs, strict=True):
+        turn = prompt + output.token_ids[:144]
+        restored = engine.generate(turn)
+        assert restored.cached_tokens == 640
+        assert restored.token_ids == output.token_ids[144:]
+        restored.assert_equals(engine.recompute(turn))
+
+
+def test_a_slow_save_keeps_its_pages_after_an_abort(engine, monkeypatch):
+    prompt, gate = tokens(1000, "abort save"), threading.Event()
+    intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
+    request_id = submit(engine, prompt, max_tokens=500)
+    step_until(engine, lambda: len(engine.scheduler._saves) == 5)
+    engine.llm.llm_engine.abort_request([request_id], internal=True)
+    for at in range(12):  # overwrites every free page; too short to be saved
+        fillers = [{"prompt_token_ids": tokens(100, f"filler {at} {one}")} for one in range(4)]
+        engine.llm.generate(fillers, sampling(1), use_tqdm=False)
+    gate.set()
+    engine.settle()
+    restored = engine.generate(prompt)
+    assert restored.cached_tokens == 896
+    restored.assert_equals(engine.recompute(prompt))
+
+
+@pytest.mark.parametrize("method", ["lookup", "fetch"])
+def test_others_run_while_a_request_waits_and_it_can_be_aborted(engine, monkeypatch, method):
+    prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()
+    engine.generate(prompt)
+    assert engine.llm.reset_prefix_cache()
+    intercept(monkeypatch, method, lambda *_, **__: (entered.set(), gate.wait(60)))
+    request_id = submit(engine, prompt)
+    step_until(engine, entered.is_set)
+    submit(engine, tokens(50, "short"))
+    while not any(output.finished for output in engine.llm.llm_engine.step()):
+        pass
+    assert list(engine.core.scheduler.requests) == [request_id]
+    engine.llm.llm_engine.abort_request([request_id], internal=True)
+    gate.set()
+    engine.settle()
+
+
+@pytest.mark.parametrize("lost", [0, 3, 6])
+def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, monkeypatch, lost):
+    prompt = tokens(900, f"lost {lost}")
+    cold = engine.generate(prompt)
+    engine.recompute(tokens(2000, "overwrite the pages"))
+    engine.recompute(tokens(2000, "and the others"))
+    with monkeypatch.context() as patch:
+        allocated = engine.scheduler.allocated
+
+        def lose(request, pages, external_tokens):
+            if external_tokens:
+                engine.client.delete(prompt)
+                if lost:
+                    writer.store(prompt[: lost * 128], kept)
+            allocated(request, pages, external_tokens)
+
+        writer = get_kv_transfer_group()._worker._client.result()
+        kept = engine.client.fetch(engine.client.lookup(prompt)).blocks[:lost]
+        patch.setattr(engine.scheduler, "allocated", lose)
+        before = metric("kvorum_client_cached_tokens_total")
+        engine.generate(prompt).assert_equals(cold)
+        assert metric("kvorum_client_cached_tokens_total") - before == lost * 128
+    assert engine.generate(prompt).cached_tokens == 896
+
+
+@pytest.mark.parametrize("method", ["lookup", "fetch", "store"])
+def test_an_unexpected_error_fails_no_request(engine, monkeypatch, method):
+    prompt = tokens(400, f"error {method}")
+    cold = engine.generate(prompt[:300] if method == "store" else prompt)
+    intercept(monkeypatch, method, lambda *_, **__: 1 / 0)
+    output = engine.generate(prompt)
+    output.assert_equals(engine.recompute(prompt) if method == "store" else cold)
+
+
+def test_a_block_of_the_wrong_size_is_not_loaded(engine):
+    prompt = tokens(300, "wrong size")
+    engine.client.store(prompt, [b"x" * (BLOCK_BYTES - 8)] * 2)
+    engine.generate(prompt).assert_equals(engine.recompute(prompt))
+
+
+def test_a_request_waits_only_so_long_for_its_lookup(engine, monkeypatch):
+    gate = threading.Event()
+    monkeypatch.setattr(scheduler, "_LOOKUP_WAIT_S_MAX", 0.05)
+    intercept(monkeypatch, "lookup", lambda *_, **__: gate.wait())
+    try:
+        assert len(engine.generate(tokens(300, "stuck")).token_ids) == 6
+    finally:
+        gate.set()
+
+
+def test_only_requests_with_the_same_salt_share(engine):
+    prompt = tokens(300, "salt")
+    engine.assert_restores(prompt, 256, cache_salt="alice")
+    assert engine.generate(prompt, cache_salt="bob").cached_tokens == 0
+    assert engine.generate(prompt).cached_tokens == 0
+
+
+def test_a_fetch_slower_than_the_prefill_is_skipped(engine, monkeypatch):
+    prompt = tokens(300, "break-even")
+    engine.generate(prompt)
+    monkeypatch.setattr(engine.scheduler, "_uses_break_even", True)
+    assert engine.scheduler.break_even.prefill_s(256) > 0
+    for _ in range(5):
+        engine.scheduler.break_even.observe_fetch(256, 3_600.0)
+    before = metric("kvorum_client_skipped_fetch_tokens_total")
+    assert engine.generate(prompt).cached_tokens == 0
+    assert metric("kvorum_client_skipped_fetch_tokens_total") - before == 256
+
+
+def test_a_reset_for_new_weights_stops_using_earlier_blocks(engine):
+    prompt = tokens(300, "reset")
+    engine.assert_restores(prompt, 256)
+    assert engine.llm.reset_prefix_cache(reset_connector=True)
+    engine.assert_restores(prompt, 256)

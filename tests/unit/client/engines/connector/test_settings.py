@@ -1,0 +1,80 @@
+"""Connector options as users write them in JSON or YAML."""
+
+from dataclasses import fields, replace
+from pathlib import Path
+
+import pytest
+
+from kvorum.client.engines.connector.settings import ConnectorSettings, derived_namespace
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.validation import check_name
+from tests.unit.client.samples import build
+
+GUIDE = Path(__file__).parents[5] / "docs/guides/vllm.md"
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (None, {}),
+        ({"zone": "", "namespace": None, "endpoints": []}, {}),
+        ({"endpoints": " a:1, b:2 "}, {"endpoints": ("a:1", "b:2")}),
+        ({"endpoints": ["a:1", "[::1]:2"]}, {"endpoints": ("a:1", "[::1]:2")}),
+        ({"endpoint": "a:1"}, {"endpoints": ("a:1",)}),
+        ({"memory-bytes": "1Gi"}, {"memory_bytes": 1 << 30}),
+        ({"memory_bytes": 2e9}, {"memory_bytes": 2 * 10**9}),
+        (
+            {"break_even": False, "metrics_port": "9400"},
+            {"break_even": False, "metrics_port": 9400},
+        ),
+        ({"break_even": 0, "metrics_port": 9400}, {"break_even": False, "metrics_port": 9400}),
+        ({"token_file": "~/token"}, {"token_file": Path.home() / "token"}),
+    ],
+)
+def test_ordinary_spellings(options, expected):
+    assert ConnectorSettings.parse(options) == ConnectorSettings(**expected)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"endpoints": "no-port"},
+        {"namespace": "Has Spaces"},
+        {"memory_bytes": 1024},
+        {"memory_bytes": -1},
+        {"break_even": "perhaps"},
+        {"metrics_port": 70_000},
+        {"metrics_port": True},
+    ],
+)
+def test_an_invalid_value_names_its_option(options):
+    with pytest.raises(InvalidArgumentError) as caught:
+        ConnectorSettings.parse(options)
+    assert caught.value.field in options
+
+
+def test_a_token_among_the_options_is_rejected_without_showing_it():
+    with pytest.raises(InvalidArgumentError, match="token_file") as caught:
+        ConnectorSettings.parse({"token": "secret-value"})
+    assert "secret-value" not in str(caught.value)
+
+
+@pytest.mark.parametrize("option", ["token_file", "tls_ca"])
+def test_an_unreadable_file_is_a_typed_error_without_the_path(option):
+    settings = ConnectorSettings.parse({"endpoints": "127.0.0.1:1", option: "secret-value"})
+    with pytest.raises(InvalidArgumentError, match=option) as caught:
+        settings.open_client(build())
+    assert "secret-value" not in str(caught.value)
+
+
+@pytest.mark.parametrize("model", ["org/Llama-3.1-8B", "模型", "x" * 1000])
+def test_each_fingerprint_has_its_own_valid_namespace(model):
+    fingerprint = build(model=model)
+    name = check_name(derived_namespace(fingerprint), "namespace")
+    assert name != derived_namespace(replace(fingerprint, weights_revision="other"))
+
+
+def test_the_guide_lists_every_option():
+    assert [
+        one.name for one in fields(ConnectorSettings) if f"`{one.name}`" not in GUIDE.read_text()
+    ] == []
