@@ -32,7 +32,7 @@ SET_BY_CHART: Final = frozenset(
     {
         *("name", "zone", "shard", "address", "join", "rejoin", "discard_retired_state"),
         *("listen", "http_listen", "bulk_port", "unix_dir", "state_dir", "cold_dir", "cold_max"),
-        *("peer_token_file", "metrics_token_file", "tls_ca", "tls_cert", "tls_key"),
+        *("resp_port", "peer_token_file", "metrics_token_file", "tls_ca", "tls_cert", "tls_key"),
         *("actuator", "local_dir", "aws", "kubernetes"),
     }
 )
@@ -242,6 +242,7 @@ def schema() -> Schema:
         edge=_object(
             "resources", "logLevel", "replicas", enabled=flag, replicas=_integer(0, 64), **node
         ),
+        resp=_record(enabled=flag),
         controller=_object(**pod),
         autoscaler=_object(
             "replicas",
@@ -277,7 +278,7 @@ def schema() -> Schema:
     )
     # A key without a value removes the default, and the templates would fail on that obscurely.
     optional = {"shards", "global", "fullnameOverride", "imagePullSecrets", "commonLabels"}
-    optional |= {"podSecurityContext", "securityContext"}
+    optional |= {"podSecurityContext", "securityContext", "resp"}
     values["required"] = [name for name in values["properties"] if name not in optional]
     peer = _object(podSelector=mapping, namespaceSelector=mapping, ipBlock=mapping)
     definitions = {

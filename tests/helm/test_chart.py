@@ -254,6 +254,26 @@ def test_cert_manager_names_every_member_in_the_node_certificate_only(everything
     assert everything["KvorumCluster/kv-kvorum"]["spec"]["tls"]["generate"] is False
 
 
+@smoke
+def test_the_resp_port_reaches_only_the_cache_pods_and_is_off_by_default(default, everything):
+    assert "6379" not in json.dumps(default)
+    objects = render(EVERYTHING | {"resp.enabled": True})
+    config = load_config({}, environment(objects[FIRST]))
+    without = load_config({}, environment(everything[FIRST]))
+    assert config.resp_port == "6379"
+    assert without.memory - config.memory > 1.2 * GIB
+    assert objects["StatefulSet/kv-kvorum-edge"] == everything["StatefulSet/kv-kvorum-edge"]
+    service, pod = objects["Service/kv-kvorum-resp"]["spec"], pods(objects)[FIRST]
+    assert service["selector"].items() <= pod["metadata"]["labels"].items()
+    assert service["selector"]["app.kubernetes.io/component"] == "node"
+    ports = {one["name"]: one["containerPort"] for one in pod["spec"]["containers"][0]["ports"]}
+    assert [ports[one["targetPort"]] for one in service["ports"]] == [6379]
+    clients, _ = objects["NetworkPolicy/kv-kvorum"]["spec"]["ingress"]
+    assert {"port": 6379, "protocol": "TCP"} in clients["ports"]
+    names = objects["Certificate/kv-kvorum-node-tls"]["spec"]["dnsNames"]
+    assert "kv-kvorum-resp.ml.svc.cluster.local" in names
+
+
 def test_existing_secrets_replace_the_generated_ones():
     existing = {"nodeSecret": "my-node", "clientSecret": "my-client"}
     text = json.dumps(render(EVERYTHING | {"tls.mode": "existing", "tls.existing": existing}))

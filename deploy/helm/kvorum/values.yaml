@@ -71,6 +71,10 @@ node:
   extraVolumes: []
   extraVolumeMounts: []
 
+# Serves Redis clients on port 6379 of the Service NAME-resp; see docs/guides/redis.md.
+resp:
+  enabled: false
+
 # Read-through caches in front of the cache pods; see docs/design/edge.md.
 edge:
   enabled: false

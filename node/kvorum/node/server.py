@@ -357,7 +357,7 @@ class Node:
             self._monitor,
             self._routes,
             self._edges,
-            KeyStore(node, self._replicator, self.health.is_refilling, self._config.part_bytes_max),
+            KeyStore(node, self._replicator, self.health.is_refilling, self._config),
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

@@ -15,6 +15,7 @@ import pytest
 from kvorum.cli.local.ports import free_ports
 from kvorum.placement import ClusterFile
 from tests.integration.cli.commands import Kvorum, call, command, environment, gone, nodes_of
+from tests.integration.resp.support import Wire
 
 WAIT_S = 60.0
 SMALL = ("--memory", "16MiB", "--port", "0")
@@ -90,6 +91,14 @@ def test_people_are_told_what_to_try(up: Up) -> None:
     _, err = process.communicate(timeout=WAIT_S)
     assert err == b"stopping; Ctrl-C again to stop at once\n"
     assert process.returncode == 0
+
+
+@pytest.mark.slow
+def test_redis_clients_are_served_on_request(up: Up) -> None:
+    process = up(*SMALL, "--zones", "1", "--json", "--resp", "0")
+    (endpoint,) = json.loads(line_of(process))["resp_endpoints"]
+    with Wire(endpoint) as wire:
+        assert wire.call("SET", "key", "value") == "OK"
 
 
 @pytest.mark.slow

@@ -100,7 +100,8 @@ class ClusterCredentials:
     async def _issue_certificates(self, cluster: Cluster) -> None:
         name, spec = cluster.metadata.name, cluster.spec
         members = [cluster.member(zone, n) for zone in spec.zones for n in range(spec.max_shards)]
-        wanted = {f"{name}-node-tls": [*members, f"*.{spec.domain}"], spec.tls.client_secret: []}
+        domains = [f"*.{spec.domain}", f"{name}-resp.{spec.domain.partition('.')[2]}"]
+        wanted = {f"{name}-node-tls": [*members, *domains], spec.tls.client_secret: []}
         found = {secret: await self._api.secret(secret) for secret in wanted}
 
         def create() -> dict[str, bytes]:

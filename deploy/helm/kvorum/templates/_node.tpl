@@ -1,5 +1,10 @@
 {{/* The pods of cache nodes and edges. Each template takes root and component. */}}
 
+{{/* "true" if the pods serve Redis clients. Values reused from an older chart have no `resp`. */}}
+{{- define "kvorum.resp" -}}
+{{- if and (eq .component "node") (.root.Values.resp | default dict).enabled }}true{{ end -}}
+{{- end -}}
+
 {{/*
 The arena's bytes: the memory limit without everything else that counts against it. See "Size" in
 docs/guides/kubernetes.md.
@@ -13,6 +18,10 @@ docs/guides/kubernetes.md.
 {{- $calls := add ($settings.concurrent_gets_max | default $known.concurrent_gets_max.default) ($settings.concurrent_puts_max | default $known.concurrent_puts_max.default) -}}
 {{- /* The node's two processes, a `kvorum` command such as the preStop hook, and RPC buffers. */ -}}
 {{- $fixed := add 150000000 100000000 (mul $calls 3000000) (include "kvorum.bytes" ($settings.staging_max | default 0)) -}}
+{{- if include "kvorum.resp" . -}}
+{{- /* The node-wide buffers of the RESP port, and those of each connection. */ -}}
+{{- $fixed = add $fixed (mul 448 $mib) (mul ($settings.resp_connections_max | default $known.resp_connections_max.default) 1000000) -}}
+{{- end -}}
 {{- $index := include "kvorum.bytes" ($settings.index_max | default 0) | int64 -}}
 {{- /* Page tables take 1/256 of the arena. The default index takes 16/256, and at least 48 MiB. */ -}}
 {{- $reserved := add $fixed ($index | default (mul 48 $mib)) -}}
@@ -53,6 +62,7 @@ docs/guides/kubernetes.md.
 {{- $_ := set $settings "zone" .zone -}}
 {{- $_ := set $settings "state_dir" "/var/lib/kvorum/data/state" -}}
 {{- $_ := set $settings "discard_retired_state" true -}}
+{{- if include "kvorum.resp" . }}{{ $_ := set $settings "resp_port" 6379 }}{{ end -}}
 {{- if $values.coldTier.enabled -}}
 {{- $_ := set $settings "cold_dir" "/var/lib/kvorum/cold/blocks" -}}
 {{- /* The file system needs the rest. */ -}}
@@ -96,6 +106,9 @@ ports:
   - {name: grpc, containerPort: 7411, protocol: TCP}
   - {name: bulk, containerPort: 7412, protocol: TCP}
   - {name: http, containerPort: 9411, protocol: TCP}
+  {{- if include "kvorum.resp" . }}
+  - {name: resp, containerPort: 6379, protocol: TCP}
+  {{- end }}
 resources:
   {{- merge (dict "requests" (dict "memory" $values.resources.limits.memory)) $values.resources | toYaml | nindent 2 }}
 {{- /* 15 minutes: a new node waits up to 10 for its shard, maps its arena and replays its logs. */}}
@@ -109,7 +122,7 @@ livenessProbe:
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
-{{- /* Readiness routes no requests. It gates evictions, so one failure counts. */}}
+{{- /* Readiness routes only Redis clients. It gates evictions, so one failure counts. */}}
 readinessProbe:
   httpGet: {path: /readyz, port: http}
   periodSeconds: 2

@@ -3,6 +3,9 @@
 {{- $issuer := .Values.tls.certManager.issuerRef | default (dict "name" (printf "%s-ca" $name) "kind" "Issuer") -}}
 {{- $secret := dict "labels" (dict "kvorum.io/cluster" $name) | toJson -}}
 {{- $dnsNames := list (printf "*.%s" (include "kvorum.domain" .)) -}}
+{{- if include "kvorum.resp" (dict "root" . "component" "node") -}}
+{{- $dnsNames = append $dnsNames (printf "%s-resp.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain) -}}
+{{- end -}}
 {{- range $set := include "kvorum.statefulSets" . | fromJsonArray -}}
 {{- range until (int $.Values.maxShards) }}{{ $dnsNames = append $dnsNames (printf "%s-%d" $set .) }}{{ end -}}
 {{- end -}}

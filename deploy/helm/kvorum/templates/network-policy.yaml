@@ -14,6 +14,9 @@ spec:
       ports:
         - {port: 7411, protocol: TCP}
         - {port: 7412, protocol: TCP}
+        {{- if include "kvorum.resp" (dict "root" . "component" "node") }}
+        - {port: 6379, protocol: TCP}
+        {{- end }}
     - from:
         {{- concat (list (dict "podSelector" $release)) (.Values.networkPolicy.monitoring | default list) | toYaml | nindent 8 }}
       ports:

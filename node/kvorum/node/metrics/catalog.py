@@ -232,6 +232,57 @@ _RESOURCES: Final = (
     _counter("bulk_connections", "Open connections of the bulk plane.", "bulk_connections"),
 )
 
+
+def _labelled(counts: Counter[str], *always: str) -> Series:
+    return {(name,): counts[name] for name in (*always, *counts)}
+
+
+_RESP: Final = (
+    _metric(
+        "resp_commands_total",
+        "Commands that the RESP port executed.",
+        "command",
+        lambda now: _labelled(now.calls.resp.commands),
+    ),
+    _metric(
+        "resp_errors_total",
+        "Error replies of the RESP port, by Redis error code.",
+        "code",
+        lambda now: _labelled(now.calls.resp.errors, "ERR", "OOM", "TRYAGAIN", "WRONGPASS"),
+    ),
+    _metric(
+        "resp_reads_total",
+        "Keys of GET and MGET. By result: hit, miss.",
+        "result",
+        lambda now: _labelled(now.calls.resp.reads, "hit", "miss"),
+    ),
+    _metric(
+        "resp_bytes_total",
+        "Traffic with RESP clients. By direction: received, sent.",
+        "direction",
+        lambda now: {
+            ("received",): now.calls.resp.received_bytes,
+            ("sent",): now.calls.resp.sent_bytes,
+        },
+    ),
+    _metric(
+        "resp_connections", "Open RESP connections.", "", lambda now: now.calls.resp.connections
+    ),
+    _metric(
+        "resp_refused_connections_total",
+        "Connections that `resp_connections_max` refused.",
+        "",
+        lambda now: now.calls.resp.refused_connections,
+    ),
+    Metric[Snapshot](
+        "kvorum_resp_batch_duration_seconds",
+        "histogram",
+        "Time to execute the commands on keys that arrived together, without sending the replies.",
+        (),
+        lambda now: now.calls.resp.durations,
+    ),
+)
+
 _REQUESTS: Final = (
     Metric[Snapshot](
         "kvorum_request_duration_seconds",
@@ -421,6 +472,7 @@ SECTIONS: Final[Mapping[str, Sequence[Metric[Snapshot]]]] = {
     "Node": _NODE,
     "Resources": _RESOURCES,
     "Requests": _REQUESTS,
+    "RESP port": _RESP,
     "Cache": _CACHE,
     "Replication and migration": _REPLICATION,
     "Consensus": _RAFT,

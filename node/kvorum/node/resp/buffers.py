@@ -109,6 +109,11 @@ class Outbox:
         self._reserved_bytes = 0  # of the node's budget
         self._queue: asyncio.Queue[tuple[list[bytes], int]] = asyncio.Queue()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the socket has accepted all replies so far."""
+        return not self._reserved_bytes and not self._writer.transport.get_write_buffer_size()
+
     async def reserve(self, size: int) -> None:
         """Wait for memory for a reply. Pass it on to `send`, or `release` it."""
         await self._own_budget.acquire(size)
@@ -129,7 +134,7 @@ class Outbox:
                 raise ConnectionResetError
             if size <= 2 * SMALL_BYTES_MAX:
                 pieces = [b"".join(pieces)]
-                if not self._reserved_bytes and not transport.get_write_buffer_size():
+                if self.is_idle:
                     transport.write(pieces[0])
                     return
             await self.reserve(reserved_bytes := size + _QUEUE_ENTRY_BYTES)

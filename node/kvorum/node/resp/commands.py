@@ -202,7 +202,7 @@ def _expire(unit: bytes, request: Request, now_ms: int) -> Iterator[Step]:
     options = Option.NONE
     for word in request.words[3:]:
         if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
-            raise CommandError(f"ERR Unsupported option {quoted(word)}")
+            raise CommandError(f"ERR Unsupported option {quoted(word, KEY_BYTES_MAX)}")
         options |= Option[word.upper().decode()]
     if Option.NX in options and options != Option.NX:
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")

@@ -50,6 +50,14 @@ _SERVICE: Final = "kvorum.v1.RespService"
 _REUSE_S: Final = 60.0
 """Age at which a stream is replaced, so that it follows tokens, certificates and addresses."""
 
+_CALL_FAILURES: Final = (
+    grpc.aio.AioRpcError,
+    grpc.aio.BaseError,
+    asyncio.InvalidStateError,
+    TimeoutError,
+    EOFError,
+)
+
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
 
@@ -155,7 +163,7 @@ class Forwarder:
                         results = await self._exchange(stream.call, batch)
                 finally:
                     self._timeouts.discard(timeout)
-        except (grpc.aio.BaseError, asyncio.InvalidStateError, TimeoutError, EOFError) as cause:
+        except _CALL_FAILURES as cause:
             error: KvorumError = UnavailableError(f"{self._name} did not respond")
             if isinstance(cause, grpc.aio.AioRpcError):
                 error = status.from_rpc_error(cause, self._name)

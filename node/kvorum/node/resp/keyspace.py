@@ -18,6 +18,7 @@ from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control.commands import bump_generation, create_namespace
 from kvorum.core import limits
 from kvorum.core.errors import (
+    DrainingError,
     KvorumError,
     NamespaceConflictError,
     OutcomeUnknownError,
@@ -102,20 +103,12 @@ class Keyspace:
         ends_s, last_resort = time.monotonic() + RETRY_S_MAX, False
 
         async def attempt(member: Member, positions: list[int], created: int) -> None:
-            chosen = [operations[at] for at in positions]
-            try:
-                batch = Batch(name, created, chosen, inline_bytes, last_resort)
-                results.update(
-                    zip(positions, await self._executor(member).execute(batch), strict=True)
-                )
-            except OutcomeUnknownError as error:
-                failed[member.name] = error
-                # Repeated, a conditional write could fail because of its own first attempt.
-                unsure = {one.key for one in chosen if one.options & ~Option.KEEPTTL}
-                results.update(
-                    {at: Result(error=error) for at in positions if operations[at].key in unsure}
-                )
-            except KvorumError as error:
+            batch = Batch(
+                name, created, [operations[at] for at in positions], inline_bytes, last_resort
+            )
+            found, error = await _attempt(self._executor(member), batch)
+            results.update((at, one) for at, one in zip(positions, found, strict=True) if one)
+            if error is not None:
                 failed[member.name] = error
 
         try:
@@ -235,6 +228,29 @@ class Keyspace:
                 firsts.setdefault((shard, slot % size(shard)), slot)
             self._partitions = cluster_map, list(firsts.values())
         return self._partitions[1]
+
+
+async def _attempt(
+    executor: KeyStore | Forwarder, batch: Batch
+) -> tuple[list[Result | None], KvorumError | None]:
+    """Return the results, with None for operations to repeat on another member, and the reason."""
+    operations = batch.operations
+    try:
+        results = await executor.execute(batch)
+    except OutcomeUnknownError as error:
+        # Repeated, a conditional write could fail because of its own first attempt.
+        unsure = {one.key for one in operations if one.options & ~Option.KEEPTTL}
+        return [Result(error=error) if one.key in unsure else None for one in operations], error
+    except KvorumError as error:
+        return [None] * len(operations), error
+    # A member that stops during the batch rejects its writes. Later reads of those keys are stale.
+    stopped: dict[bytes, KvorumError] = {}
+    final: list[Result | None] = []
+    for operation, result in zip(operations, results, strict=True):
+        if isinstance(result.error, DrainingError):
+            stopped[operation.key] = result.error
+        final.append(None if operation.key in stopped else result)
+    return final, next(iter(stopped.values()), None)
 
 
 def _check_retry(failed: dict[str, KvorumError], ends_s: float) -> None:

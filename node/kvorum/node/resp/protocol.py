@@ -190,9 +190,14 @@ def integer(word: bytes, error: str = "ERR value is not an integer or out of ran
     return int(word)
 
 
-def quoted(word: bytes) -> str:
-    """Return the start of an argument for an error text."""
-    return word[:128].decode("latin-1")
+def keyword(word: bytes) -> str:
+    """Return an argument in lower case, for looking up a command."""
+    return word[:128].lower().decode("latin-1")
+
+
+def quoted(word: bytes, bytes_max: int = 128) -> str:
+    """Return the start of an argument for an error text. As in Redis, it ends at a zero byte."""
+    return word[:bytes_max].partition(b"\0")[0].decode("latin-1")
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ from kvorum.node.resp.protocol import (
     encode,
     error_text,
     integer,
+    keyword,
     quoted,
 )
 from kvorum.node.service.context import ServiceContext
@@ -60,6 +61,11 @@ REDIS_VERSION: Final = "7.0.0"
 _SCAN_PAGES_MAX: Final = 16
 _NAME: Final = re.compile(rb"[!-~]{0,1024}")
 _SETTINGS: Final = {b"save": b"", b"appendonly": b"no", b"databases": b"%d" % DATABASES_MAX}
+_SUBCOMMANDS: Final = {
+    "client": {"id": 2, "getname": 2, "setname": 3, "setinfo": 4, "info": 2, "list": 2, "help": 2},
+    "command": {"count": 2, "list": 2, "info": -2, "docs": -2, "help": 2},
+    "config": {"get": -3, "help": 2},
+}
 _BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _NOT_QUEUED: Final = frozenset({"multi", "exec", "discard", "quit"})
 
@@ -196,19 +202,18 @@ class Session:
                 f"ERR request is too large: {size} bytes; limit: {REQUEST_BYTES_MAX} bytes"
             )
         words = request.words
-        name = quoted(words[0].lower())
+        name = keyword(words[0])
         if name in ("post", "host:"):  # a web page can make a browser send HTTP to this port
             self._is_closing = True
         command = KEY_COMMANDS.get(name) or _COMMANDS.get(name)
         if command is None:
             start = ""
             for word in words[1:64]:
-                start += f"'{quoted(word)[: 128 - len(start)]}' " if len(start) < 128 else ""
+                start += f"'{quoted(word, 128 - len(start))}' " if len(start) < 128 else ""
             raise CommandError(
                 f"ERR unknown command '{quoted(words[0])}', with args beginning with: {start}"
             )
-        if len(words) != command.arity and not len(words) >= -command.arity > 0:
-            raise arity_error(name)
+        _check_arity(name, command.arity, words)
         if self.tenant is None and name not in _BEFORE_AUTH:
             raise CommandError("NOAUTH Authentication required.")
         return name
@@ -219,6 +224,8 @@ class Session:
             if name in KEY_COMMANDS:
                 for step in KEY_COMMANDS[name].steps(request, self._node.driver.clock.unix_ms()):
                     await self._add(step)
+            elif name in _SUBCOMMANDS and b"".join(request.words[1:2]).lower() == b"help":
+                await self._add(constant([f"{name} {one}".upper() for one in _SUBCOMMANDS[name]]))
             else:
                 await self._execute_steps()
                 await _COMMANDS[name].serve(self, request)
@@ -286,6 +293,8 @@ class Session:
 
     async def _send_replies(self) -> None:
         if self._replies:
+            if self.tenant is None and not self._outbox.is_idle:
+                raise ConnectionAbortedError("an unauthenticated client is not receiving")
             replies, self._replies, self._reply_bytes = self._replies, [], 0
             await self._outbox.send(replies)
 
@@ -365,8 +374,6 @@ class Session:
             case b"info" | b"list", []:  # other connections may belong to other tenants
                 text = f"id={self._number} name={self._name.decode()} db={self._database}"
                 await self._reply(f"{text} user={self.tenant} resp={self._version}\n".encode())
-            case _:
-                raise _subcommand_error(request, b"id", b"getname", b"setname", b"setinfo", b"info")
 
     async def _select(self, request: Request) -> None:
         if not 0 <= (database := integer(request.words[1])) < DATABASES_MAX:
@@ -402,7 +409,7 @@ class Session:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         await self._reply(ArrayStart(len(transaction.requests)))
         for count, request in enumerate(transaction.requests, 1):
-            await self._dispatch(request.words[0].lower().decode(), request)
+            await self._dispatch(keyword(request.words[0]), request)
             if count % BATCH_OPERATIONS_MAX == 0:
                 await asyncio.sleep(0)
 
@@ -484,8 +491,6 @@ class Session:
         await self._reply(text.encode())
 
     async def _config(self, request: Request) -> None:
-        if request.words[1].lower() != b"get" or not request.words[2:]:
-            raise _subcommand_error(request, b"get")
         found: dict[bytes, Reply] = {}
         for word in request.words[2:]:
             pattern = compile_glob(word.lower())
@@ -507,8 +512,6 @@ class Session:
                     await asyncio.sleep(0)
             case [b"docs", *_]:
                 await self._reply({})
-            case _:
-                raise _subcommand_error(request, b"count")
 
 
 class _Command(NamedTuple):
@@ -543,19 +546,24 @@ _COMMANDS: Final[Mapping[str, _Command]] = {
 
 def _describe(name: bytes) -> Reply:
     """Return a command's entry in the reply to COMMAND."""
-    if (key_command := KEY_COMMANDS.get(quoted(name))) is not None:
+    if (key_command := KEY_COMMANDS.get(keyword(name))) is not None:
         arity, _, writes, step = key_command
         flag = "write" if writes else "readonly"
         return [name, arity, [flag], 1, -1 if step else 1, step or 1, [], [], [], []]
-    command = _COMMANDS.get(quoted(name))
+    command = _COMMANDS.get(keyword(name))
     return None if command is None else [name, command.arity, [], 0, 0, 0, [], [], [], []]
 
 
-def _subcommand_error(request: Request, *known: bytes) -> CommandError:
-    name, word = request.words[0].decode(), request.words[1]
-    if word.lower() in known:
-        return arity_error(f"{name}|{word.decode()}".lower())
-    return CommandError(f"ERR unknown subcommand '{quoted(word)}'. Try {name.upper()} HELP.")
+def _check_arity(name: str, arity: int, words: list[bytes]) -> None:
+    if name in _SUBCOMMANDS and words[1:]:
+        subcommand = keyword(words[1])
+        if subcommand not in _SUBCOMMANDS[name]:
+            raise CommandError(
+                f"ERR unknown subcommand '{quoted(words[1])}'. Try {name.upper()} HELP."
+            )
+        name, arity = f"{name}|{subcommand}", _SUBCOMMANDS[name][subcommand]
+    if len(words) != arity and not len(words) >= -arity > 0:
+        raise arity_error(name)
 
 
 def _check_name(name: bytes) -> bytes:

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import secrets
 import struct
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, NamedTuple
@@ -23,11 +24,14 @@ from kvorum.core.errors import (
     KvorumError,
     NamespaceNotFoundError,
     NotOwnerError,
+    OverloadedError,
+    QuotaError,
     TooLargeError,
     UnavailableError,
 )
 from kvorum.core.keys import slot_of
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     BeginWriteBatch,
@@ -47,6 +51,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.resp.buffers import MemoryBudget
 from kvorum.node.resp.operations import (
     CURSOR_BITS,
     NO_EXPIRY,
@@ -61,16 +66,19 @@ from kvorum.node.resp.operations import (
 from kvorum.node.resp.protocol import CHUNK_BYTES, INTEGER_END, Chunks
 from kvorum.node.service.context import ServiceContext
 
-OPERATIONS_MAX: Final = 256
-"""Operations on Redis keys that a node executes at once; further ones wait."""
+OPERATIONS_MAX: Final = 32
+"""Operations on Redis keys that a node executes at once; further ones wait.
+
+It keeps each iteration of the event loop short, so that heartbeats and Raft are not delayed.
+"""
 
 _HEADER: Final = struct.Struct("<4sq")  # the magic, and the Unix expiry time in ms or NO_EXPIRY
 _MAGIC: Final = b"KVR1"
 _ROOT: Final = bytes(limits.KEY_BYTES)
 _ROW_BITS: Final = 32
-_ROOM_S: Final = 2.0
+_ROOM_S: Final = 10.0
 """How long a write waits for transfers in progress to release arena memory."""
-_HANDOVER_S: Final = 1.0
+_HANDOVER_S: Final = 3.0
 _POLL_S: Final = 0.002
 
 
@@ -90,7 +98,7 @@ class KeyStore:
         node: the node's components.
         replicator: its replication queues.
         is_refilling: whether its peers are still sending it the blocks that it lost in a restart.
-        part_bytes_max: the largest block.
+        config: its settings.
     """
 
     def __init__(
@@ -98,13 +106,15 @@ class KeyStore:
         node: ServiceContext,
         replicator: Replicator,
         is_refilling: Callable[[], bool],
-        part_bytes_max: int,
+        config: NodeConfig,
     ) -> None:
         self._node = node
         self._driver = node.driver
         self._replicator = replicator
         self._is_refilling = is_refilling
-        self._part_bytes_max = part_bytes_max
+        self._part_bytes_max = config.part_bytes_max
+        # Half of what the engine may stage, so that it does not refuse the blocks of peers.
+        self._staging = MemoryBudget(config.capacity_bytes // 4)
         self._member = node.lifecycle.identity.member
         self._slot_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._running = asyncio.Semaphore(OPERATIONS_MAX)
@@ -134,7 +144,8 @@ class KeyStore:
 
     async def _admit(self, batch: Batch) -> NamespaceRecord:
         node = self._node
-        if node.lifecycle.draining and not batch.last_resort:
+        is_read = all(one.action not in WRITES for one in batch.operations)
+        if node.lifecycle.draining and not (batch.last_resort and is_read):
             await self._replicate_to(set(self._replicator.streams))
             node.lifecycle.require_serving()
         if self._is_refilling() and not batch.last_resort:
@@ -303,12 +314,17 @@ class KeyStore:
                 limit=f"{self._part_bytes_max} bytes",
             )
         item = WriteItem(block, _ROOT, 0, slot_of(block), 0, 1, sizes, (crc32c(header), *checksums))
-        grant_id, span = await self._reserve(record, item)
+        ends_s = time.monotonic() + _ROOM_S
+        async with self._staging.hold(sum(sizes)):
+            grant_id, span = await self._reserve(record, item, ends_s)
+            await self._commit(grant_id, span, (header, *chunks))
+
+    async def _commit(
+        self, grant_id: int, span: WriteSpan, frames: Sequence[bytes | memoryview]
+    ) -> None:
         try:
-            target = self._driver.span(span.offset, span.size)
-            for index, (view, frame) in enumerate(
-                zip(frame_views(target, sizes), (header, *chunks), strict=True)
-            ):
+            views = frame_views(self._driver.span(span.offset, span.size), map(len, frames))
+            for index, (view, frame) in enumerate(zip(views, frames, strict=True)):
                 if index > 1:
                     await asyncio.sleep(0)
                 view[:] = frame
@@ -320,26 +336,33 @@ class KeyStore:
         if isinstance(reply, KvorumError) and not isinstance(reply, NamespaceNotFoundError):
             raise reply
 
-    async def _reserve(self, record: NamespaceRecord, item: WriteItem) -> tuple[int, WriteSpan]:
+    async def _reserve(
+        self, record: NamespaceRecord, item: WriteItem, ends_s: float
+    ) -> tuple[int, WriteSpan]:
         # A unique writer name gives every write its own version and timestamp.
         writer, digest = secrets.token_hex(8), record.fingerprint.digest()
         event = BeginWriteBatch(record.id, digest, writer, Condition.OVERWRITE, [item])
-        backoff, left_s = Backoff(_POLL_S, 0.1), _ROOM_S
+        backoff = Backoff(_POLL_S, 0.1)
         while True:
             grant_id, (span,) = await self._driver.tell(event)
             if isinstance(span, WriteSpan):
                 return grant_id, span
             if not isinstance(span, KvorumError):
                 raise InternalError("the engine reported a new value as already stored")
-            if not isinstance(span, ArenaFullError) or left_s <= 0:
+            if time.monotonic() > ends_s or not self._may_fit_later(record, item, span):
                 raise span
             # One event evicts a limited number of blocks, which may be too few for a large value.
-            freed: int | None = 0
+            freed = 0 if isinstance(span, ArenaFullError) else None
             parts = [(_ROOT, sum(item.frame_sizes))]
             while freed is not None:
                 freed = await self._driver.tell(EvictAhead(record.id, parts, freed))
-            left_s -= (delay_s := backoff.next_s())
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(backoff.next_s())
+
+    def _may_fit_later(self, record: NamespaceRecord, item: WriteItem, error: KvorumError) -> bool:
+        quotas = (record.policy.quota_bytes, self._node.groups.view.quotas.get(record.id.tenant))
+        if isinstance(error, QuotaError):
+            return all(2 * sum(item.frame_sizes) <= quota for quota in quotas if quota)
+        return isinstance(error, OverloadedError)
 
     async def _list(self, record: NamespaceRecord, operation: Operation) -> Result:
         cluster_map, shard = self._node.map_store.map, self._member.shard
