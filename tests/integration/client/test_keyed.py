@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
+import trustme
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
@@ -117,7 +118,9 @@ def test_only_a_buffer_of_the_stored_size_hits(open_store, size):
     assert read(store, [b"k"], size, cuts=(size // 2,)) == [data]
     for other in {size + 1, size + 1_000, max(size - 1, 2), 1_000} - {size}:
         assert read(store, [b"k"], other) == [None]
-    assert store.client.stats.corrupt_blocks == 0
+    assert store.exists([b"k"]) == [True]
+    stats = store.client.stats
+    assert (stats.corrupt_blocks, stats.hit_tokens) == (0, 64)
 
 
 def test_another_layout_of_equal_size_misses_until_it_is_stored(open_store, caplog):
@@ -253,3 +256,26 @@ def test_values_survive_a_hung_or_dead_zone_and_a_dead_cluster_is_a_miss(open_st
         assert not any(read(store, keys, 20_000))
         assert not any(store.exists(keys))
         assert store.put([value(b"k", b"a")]) == [False]
+
+
+@pytest.mark.slow
+def test_a_tenant_fills_the_arena_twice_and_clears_it_over_tls(open_store, tmp_path):
+    authority, pem, ca = trustme.CA(), tmp_path / "node.pem", tmp_path / "ca.pem"
+    issued = authority.issue_cert("127.0.0.1", "kvorum-a-0")
+    issued.private_key_and_cert_chain_pem.write_to_path(pem)
+    authority.cert_pem.write_to_path(ca)
+    (token_file := tmp_path / "token").write_text("the-token-of-the-tenant")
+    settings = LocalSettings(
+        zones=1,
+        memory_bytes=32 * MIB,
+        tenants={"acme": token_file.read_text()},
+        node_flags={"tls-ca": str(ca), "tls-cert": str(pem), "tls-key": str(pem)},
+    )
+    with LocalCluster(settings) as cluster:
+        files = {"tls_ca": ca, "tls_cert": pem, "tls_key": pem, "token_file": token_file}
+        store = open_store("tcp", endpoints=cluster.endpoints, **files)
+        for batch in range(16):
+            keys = [b"%d %d" % (batch, at) for at in range(4)]
+            assert fill(store, keys, MIB) == read(store, keys, MIB, cuts=(70_000,))
+        store.clear()
+        assert not any(store.exists(keys))

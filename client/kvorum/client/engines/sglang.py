@@ -175,10 +175,10 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
 
     def _put(self, pages: Sequence[Value]) -> list[bool]:
         """Store the missing pages: SGLang also backs up those that another server has stored."""
-        present = self._store.exists([page.key for page in pages])
-        missing = [page for page, is_present in zip(pages, present, strict=True) if not is_present]
+        sizes = self._store.sizes([page.key for page in pages])
+        missing = [page for page, size in zip(pages, sizes, strict=True) if not size]
         stored = iter(self._store.put(missing))
-        return [is_present or next(stored) for is_present in present]
+        return [size > 0 or next(stored) for size in sizes]
 
     def _pool_pages(self, keys: Sequence[str], host_indices: torch.Tensor) -> list[Value]:
         pool = self.mem_pool_host

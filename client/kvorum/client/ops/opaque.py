@@ -57,8 +57,13 @@ class OpaqueOps:
         self._sync_driver = SyncDriver(self._driver)
 
     def lookup(self, names: Sequence[bytes], tokens: int, lease_s: float) -> list[int]:
-        """Lease blocks and return the size of each; 0 if it is missing."""
+        """Lease blocks and return the size of each; 0 if it is missing.
+
+        The default budget grows with `tokens`. Without any, it is the longest.
+        """
         budget_s = self._driver.planner.settings.lookup_budget_s
+        if budget_s is None and not tokens:
+            budget_s = limits.LOOKUP_BUDGET_S_CAP
         keys = OpaqueKeys(names, tokens)
         call = LookupCall(keys, len(names), budget_s, lease_s, budget_is_default=True)
         sizes = [0] * len(names)
@@ -108,11 +113,17 @@ class OpaqueOps:
     def _locate(
         self, meta: ClusterMetadata, keys: OpaqueKeys, sizes: Sequence[int]
     ) -> tuple[tuple[LocatedBlock, ...], dict[str, list[int]]]:
-        """Assign each block to its nearest reader; return the blocks, and positions by node."""
+        """Assign each block to a reader; return the blocks, and their positions by node.
+
+        Outside the client's zone, a node that already has a request saves another request.
+        """
         located, by_node = [], defaultdict[str, list[int]](list)
         for at, key in enumerate(meta.chain(keys).keys):
             slot = slot_of(key)
-            node = meta.readers_of(slot)[0].name
+            readers = meta.readers_of(slot)
+            node = readers[0].name
+            if node not in by_node and readers[0].zone != meta.zone:
+                node = next((one.name for one in readers if one.name in by_node), node)
             by_node[node].append(at)
             located.append(_NEW(LocatedBlock, (at, key, slot, _ANY_GROUP, sizes[at], 1, (node,))))
         return tuple(located), by_node

@@ -2,7 +2,7 @@
 
 A value is stored as pieces of up to `PIECE_BYTES`, each an independent block with a trailer:
 
-    layout   8 bytes   digest of the value's size and of the caller's description of its layout
+    layout   8 bytes   digest of the caller's description of the value's layout
     write    8 bytes   random for each put of several pieces, so that two puts never mix; else 0
     padding            first piece only: a byte per further piece, so a lookup learns their number
 """
@@ -15,6 +15,7 @@ import os
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.client.admin import AsyncAdmin
@@ -99,14 +100,17 @@ class KeyedStore:
 
     def exists(self, keys: Sequence[bytes]) -> list[bool]:
         """Return whether each value is present, and lease those that are."""
-        return [size > 0 for size in self.sizes(keys)]
+        return [size > 0 for size in self._sizes(keys, self.tokens_per_key, limits.LEASE_S_DEFAULT)]
 
     def sizes(self, keys: Sequence[bytes]) -> list[int]:
-        """Like `exists`, but return each value's size in bytes; 0 if it is missing."""
-        heads = self._lookup([_name(key, 0) for key in keys], self.tokens_per_key)
+        """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
+        return self._sizes(keys, 0, 0.0)
+
+    def _sizes(self, keys: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
+        heads = self._lookup([_name(key, 0) for key in keys], tokens_each, lease_s)
         counts = [_piece_count(size) for size in heads]
         names = [_name(key, at) for key, n in zip(keys, counts, strict=True) for at in range(1, n)]
-        tails, sizes = iter(self._lookup(names, 0)), []
+        tails, sizes = iter(self._lookup(names, 0, lease_s)), []
         for head, count in zip(heads, counts, strict=True):
             pieces = [head, *(next(tails) for _ in range(1, count))]
             overhead = count * _TRAILER_BYTES + count - 1
@@ -179,9 +183,7 @@ class KeyedStore:
         """Close the client. No other call may be running."""
         self.client.close()
 
-    def _lookup(
-        self, names: Sequence[bytes], tokens_each: int, lease_s: float = limits.LEASE_S_DEFAULT
-    ) -> list[int]:
+    def _lookup(self, names: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
         sizes: list[int] = []
         for begin in range(0, len(names), limits.BATCH_ITEMS_MAX):
             batch = names[begin : begin + limits.BATCH_ITEMS_MAX]
@@ -206,10 +208,8 @@ class KeyedStore:
                 _LOG.debug("transfer failed: blocks=%d: %s", len(batch), error)
                 positions = ()
             done += [at in positions for at in range(len(batch))]
-        if len(pieces) == len(values):
-            return done
-        outcomes = iter(done)
-        return [all([next(outcomes) for _ in value.pieces]) for value in values]  # noqa: C419  # consumes all
+        ends = accumulate((len(value.pieces) for value in values), initial=0)
+        return [all(done[begin:end]) for begin, end in pairwise(ends)]
 
 
 class _Split(NamedTuple):
@@ -230,7 +230,7 @@ def _split(value: Value) -> _Split:
         trailer = memoryview(bytearray(_TRAILER_BYTES + (0 if at else count - 1)))
         payload = runs if count == 1 else slice_runs(runs, begin, end)
         pieces.append(OpaqueBlock(_name(key, at), [*payload, trailer], end - begin + len(trailer)))
-    return _Split(_layout_tag(size, layout), pieces)
+    return _Split(_layout_tag(layout), pieces)
 
 
 def _name(key: bytes, piece: int) -> bytes:
@@ -242,8 +242,8 @@ def _piece_count(first_piece_bytes: int) -> int:
 
 
 @lru_cache(maxsize=64)
-def _layout_tag(size: int, layout: str) -> bytes:
-    return hashlib.blake2b(f"{size} {layout}".encode(), digest_size=_TAG_BYTES).digest()
+def _layout_tag(layout: str) -> bytes:
+    return hashlib.blake2b(layout.encode(), digest_size=_TAG_BYTES).digest()
 
 
 @lru_cache(maxsize=64)
