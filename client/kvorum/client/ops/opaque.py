@@ -100,33 +100,35 @@ class OpaqueOps:
         if meta is None:
             meta, _ = client.run(self._driver.begin())
         names, runs, sizes = zip(*blocks, strict=True)
-        located, by_node = self._locate(meta, OpaqueKeys(names, tokens), sizes)
+        is_small = sum(sizes) <= _PIPELINED_BYTES_MAX
+        located, by_node = _locate(meta, OpaqueKeys(names, tokens), sizes, few_nodes=is_small)
         hit = Hit(tokens, located, None, None, meta.namespace, meta.fingerprint_digest)
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
-        if len(by_node) <= _PIPELINED_NODES_MAX and sum(sizes) <= _PIPELINED_BYTES_MAX:
+        if is_small and len(by_node) <= _PIPELINED_NODES_MAX:
             call.partial = _PipelinedFetch(self._sync_driver, call, blocks, by_node.values()).run()
             if call.partial.reason is None:
                 return self._driver.record_fetch(call, call.partial).positions
         return client.run(client.core.finish_fetch(call)).positions
 
-    def _locate(
-        self, meta: ClusterMetadata, keys: OpaqueKeys, sizes: Sequence[int]
-    ) -> tuple[tuple[LocatedBlock, ...], dict[str, list[int]]]:
-        """Assign each block to a reader; return the blocks, and their positions by node.
 
-        Outside the client's zone, a node that already has a request saves another request.
-        """
-        located, by_node = [], defaultdict[str, list[int]](list)
-        for at, key in enumerate(meta.chain(keys).keys):
-            slot = slot_of(key)
-            readers = meta.readers_of(slot)
-            node = readers[0].name
-            if node not in by_node and readers[0].zone != meta.zone:
-                node = next((one.name for one in readers if one.name in by_node), node)
-            by_node[node].append(at)
-            located.append(_NEW(LocatedBlock, (at, key, slot, _ANY_GROUP, sizes[at], 1, (node,))))
-        return tuple(located), by_node
+def _locate(
+    meta: ClusterMetadata, keys: OpaqueKeys, sizes: Sequence[int], *, few_nodes: bool
+) -> tuple[tuple[LocatedBlock, ...], dict[str, list[int]]]:
+    """Assign each block to a reader; return the blocks, and their positions by node.
+
+    With `few_nodes`, a block that is not in the client's zone joins an existing request if it can.
+    """
+    located, by_node = [], defaultdict[str, list[int]](list)
+    for at, key in enumerate(meta.chain(keys).keys):
+        slot = slot_of(key)
+        readers = meta.readers_of(slot)
+        node = readers[0].name
+        if few_nodes and node not in by_node and readers[0].zone != meta.zone:
+            node = next((one.name for one in readers if one.name in by_node), node)
+        by_node[node].append(at)
+        located.append(_NEW(LocatedBlock, (at, key, slot, _ANY_GROUP, sizes[at], 1, (node,))))
+    return tuple(located), by_node
 
 
 class _PipelinedFetch:

@@ -62,6 +62,8 @@ VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of shared memory."""
 _VIEW_BYTES_MAX: Final = 16 << 20
 _ARENA_SHARES: Final = 16
+_COPY_CHUNK_BYTES: Final = 1 << 20
+"""Chunk of a copy that releases the GIL; with smaller ones, threads spend their time on that."""
 _from_bytes: Final = int.from_bytes
 
 
@@ -494,7 +496,7 @@ class BulkGet:
         self, part: Part, runs: Sequence[memoryview], sums: FrameSums, shared: SharedMemory
     ) -> None:
         at = part.offset
-        for group in chunks(runs):
+        for group in chunks(runs, _COPY_CHUNK_BYTES):
             if not self._conn.open:
                 raise DeadlineError(f"transfer with {self._conn.node} was aborted")
             for piece in group:
