@@ -134,6 +134,18 @@ def test_a_graceful_restart_hides_no_write(cluster):
         check_all(wire, b"%d" % number)
 
 
+def test_keys_are_served_while_their_slots_migrate(cluster):
+    def is_moving():
+        return not administer(cluster, lambda admin: admin.shards.moves()).is_over
+
+    with Wire(cluster.resp_endpoints[0]) as wire:
+        write_and_check(wire, b"before")
+        assert administer(cluster, lambda admin: admin.shards.rebalance(weights={0: 9, 1: 7}))
+        while is_moving():
+            assert wire.call("MGET", *KEYS) == [b"before"] * len(KEYS)
+        check_all(wire, b"before")
+
+
 def test_a_hung_node_only_delays_commands(cluster):
     with Wire(cluster.resp_endpoints[0]) as wire:
         write_and_check(wire, b"before")

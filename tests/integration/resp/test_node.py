@@ -1,4 +1,4 @@
-"""One node in this process: the setting, TLS, timeouts and damaged memory."""
+"""Nodes in this process: the setting, TLS, timeouts, damaged memory and a slow refill."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.node.config import load_config
 from kvorum.node.resp import buffers, session
 from kvorum.node.resp.server import PORT_OFFSET
 from tests.integration.node.rig import local_file, running
-from tests.integration.resp.support import MIB, Wire, client, port_of, request
+from tests.integration.resp.support import MIB, WAIT_S, Wire, client, port_of, request
 from tests.integration.support.settling import eventually
 
 
@@ -119,6 +119,8 @@ async def test_clients_that_stall_are_disconnected(monkeypatch):
             wire.socket.sendall(request("GET", "k") * 1_000)
             eventually(lambda: stats.reads["hit"] > 0 and stats.connections == 0, "it is closed")
             assert stats.sent_bytes < buffers.UNSENT_BYTES_MAX + 32 * MIB
+        budgets = node._workers["resp"]._shared.budgets
+        assert budgets.requests.used_bytes == budgets.replies.used_bytes == 0
         monkeypatch.setattr(session, "AUTHENTICATION_S_MAX", 0.1)
         monkeypatch.setattr(node._authenticator, "_callers", {})  # no tenant without a token
         with Wire(endpoint) as wire:
@@ -150,11 +152,40 @@ async def test_a_damaged_key_or_value_is_a_miss():
 
 
 @in_ci
-async def test_a_large_value_displaces_more_small_ones_than_one_eviction_step():
+async def test_keys_in_the_cold_tier_are_found_although_they_do_not_fit_at_once(tmp_path):
     def use():
         with Wire(endpoint) as wire:
-            assert wire.call("MSET", *(word for n in range(20_000) for word in (n, ""))) == "OK"
-            assert wire.call("SET", "large", bytes(MIB - 100)) == "OK"
+            values = {}
 
-    async with serving(memory=4 * MIB) as (_, endpoint):
+            def write_another():
+                key = b"%04d" % len(values)
+                values[key] = key * (MIB // 2)
+                assert wire.call("SET", key, values[key]) == "OK"
+                return wire.call("DBSIZE") >= 28
+
+            eventually(write_another, "the cold tier has keys", deadline_s=WAIT_S)
+            keys = wire.scan()
+            found = zip(keys, wire.call("MGET", *keys), strict=True)
+            assert sum(value == values[key] for key, value in found) >= 20  # the arena holds 7
+
+    async with serving(cold_dir=str(tmp_path), cold_max=256 * MIB) as (_, endpoint):
         await asyncio.to_thread(use)
+
+
+@in_ci
+async def test_a_restarted_node_leaves_its_keys_to_the_next_replica_until_it_is_refilled():
+    def call(*words):
+        with Wire(endpoint) as wire:
+            return wire.call(*words)
+
+    file, value, keys = local_file(zones=2), bytes(50_000), range(40)
+    async with serving(file, repair_max=50_000) as (_, endpoint):
+        async with running(file, ["kvorum-b-0"]):
+            await asyncio.to_thread(eventually, lambda: call("SET", 0, 0) == "OK", "a leader")
+            pairs = (word for key in keys for word in (key, value))
+            assert await asyncio.to_thread(call, "MSET", *pairs) == "OK"
+        async with running(file, ["kvorum-b-0"], incarnation=2_000) as [restarted]:
+            for _ in range(20):
+                assert await asyncio.to_thread(call, "EXISTS", *keys) == len(keys)
+                await asyncio.sleep(0.1)
+            assert restarted._driver.records()

@@ -50,8 +50,8 @@ from kvorum.node.resp.protocol import (
 )
 from kvorum.node.service.context import ServiceContext
 
-AUTHENTICATION_S_MAX: Final = 10.0
-"""Time for a RESP client to authenticate."""
+AUTHENTICATION_S_MAX: Final = 60.0
+"""Time for a RESP client to complete the TLS handshake, and then to authenticate."""
 RECEIVE_S_MAX: Final = limits.CALL_S_MAX
 """Time to receive a large RESP request or transaction, including the wait for memory."""
 
@@ -459,7 +459,7 @@ class Session:
         await self._reply(Bulk(request.value(1)) if request.words[1:] else "PONG")
 
     async def _info(self, request: Request) -> None:
-        lifecycle = self._node.lifecycle
+        lifecycle, status = self._node.lifecycle, await self._node.driver.status()
         sections: dict[str, dict[str, object]] = {
             "Server": {
                 "redis_version": REDIS_VERSION,
@@ -472,6 +472,7 @@ class Session:
                 // 1_000,
             },
             "Clients": {"connected_clients": self._stats.connections},
+            "Memory": {"used_memory": status.used_bytes, "maxmemory": status.arena_bytes},
             "Persistence": {"loading": 0},
             "Stats": {
                 "total_commands_processed": self._stats.commands.total(),

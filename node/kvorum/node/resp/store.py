@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c, frame_views
 from kvorum.core.errors import (
-    ArenaFullError,
     InternalError,
     KvorumError,
     NamespaceNotFoundError,
@@ -40,11 +39,11 @@ from kvorum.node.engine.events import (
     Corrupt,
     Delete,
     EndRead,
-    EvictAhead,
     ListBlocks,
     Miss,
     NamespaceRecord,
     Snapshot,
+    Stat,
     Touch,
     WriteItem,
     WriteSpan,
@@ -199,7 +198,12 @@ class KeyStore:
     async def _open(
         self, record: NamespaceRecord, key: bytes, *, promote: bool = True
     ) -> AsyncIterator[_Entry | Miss]:
-        found = await self._driver.tell(TakeSnapshot(record.id, key, promote))
+        found = await self._driver.tell(TakeSnapshot(record.id, key, promote=False))
+        if found is Miss.OFFLOADED and promote:
+            # A promotion without room fails, which would turn a key on disk into a miss.
+            (info,) = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), (key,)))
+            async with self._staging.hold(info.size_bytes):
+                found = await self._driver.snapshot(record.id, key)
         if isinstance(found, Miss):
             yield found
             return
@@ -351,12 +355,8 @@ class KeyStore:
                 raise InternalError("the engine reported a new value as already stored")
             if time.monotonic() > ends_s or not self._may_fit_later(record, item, span):
                 raise span
-            # One event evicts a limited number of blocks, which may be too few for a large value.
-            freed = 0 if isinstance(span, ArenaFullError) else None
-            parts = [(_ROOT, sum(item.frame_sizes))]
-            while freed is not None:
-                freed = await self._driver.tell(EvictAhead(record.id, parts, freed))
-            await asyncio.sleep(backoff.next_s())
+            # No pause is due if the event only reached its limit of evictions.
+            await asyncio.sleep(0 if span.retry_after_s == 0 else backoff.next_s())
 
     def _may_fit_later(self, record: NamespaceRecord, item: WriteItem, error: KvorumError) -> bool:
         quotas = (record.policy.quota_bytes, self._node.groups.view.quotas.get(record.id.tenant))
@@ -368,7 +368,8 @@ class KeyStore:
         cluster_map, shard = self._node.map_store.map, self._member.shard
         step = len(cluster_map.shard_members(shard))
         candidates = range(operation.slot % step, limits.SLOTS, step)
-        slots = tuple(filter(self._node.served_slots.serves, candidates))
+        # By owner, because both shards serve a slot while it migrates.
+        slots = tuple(slot for slot in candidates if cluster_map.slots.owners[slot] == shard)
         # Rows differ between nodes and restarts, so a cursor from elsewhere starts again.
         tag, row = divmod(operation.cursor, 1 << _ROW_BITS)
         start = row if tag == self._cursor_tag else 0
