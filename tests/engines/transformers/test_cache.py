@@ -70,6 +70,20 @@ def worker(open_client):
     return Worker(make_model(), open_client)
 
 
+def test_a_reset_does_not_change_the_blocks_that_wait_to_be_stored(worker, monkeypatch):
+    # As in transformers 4.56.
+    layer = transformers.cache_utils.DynamicLayer
+    monkeypatch.setattr(layer, "reset", lambda self: (self.keys.zero_(), self.values.zero_()))
+    cache = worker.cache()
+    jobs = []
+    with monkeypatch.context() as patch:
+        patch.setattr(cache._connector.queue, "submit", lambda job: jobs.append(job) or job.blocks)
+        generate(worker.model, cache, max_new_tokens=1)
+    cache.reset()
+    assert all(job.run() for job in jobs)
+    assert worker.restored() > 0
+
+
 @pytest.mark.smoke
 def test_the_longest_stored_prefix_is_restored(worker):
     longer = torch.cat([PROMPT, make_prompt(24, seed=2)[None]], dim=1)

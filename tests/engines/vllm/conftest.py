@@ -27,7 +27,8 @@ def cluster():
 
 @pytest.fixture(autouse=True)
 def long_time_limits(monkeypatch):
-    """A shared machine may stall any process, which must not turn a hit into a miss."""
+    """A shared machine may stall any process, which must not cost a hit or a save."""
     monkeypatch.setattr(Client, "lookup", functools.partialmethod(Client.lookup, budget_s=30.0))
     for limit in ("_LOOKUP_WAIT_S_MAX", "_LOAD_BASE_S", "_SAVE_BASE_S"):
         monkeypatch.setattr(f"kvorum.client.engines.vllm.scheduler.{limit}", 60.0)
+    monkeypatch.setattr("kvorum.client.engines.vllm.scheduler._HELD_SHARE_MAX", 100.0)

@@ -69,6 +69,13 @@ def test_tensor_parallelism(cluster, tmp_path, kv_heads):
         engine.assert_restores(tokens(700, "ranks"), 640)
 
 
+def test_a_producer_saves_a_request_of_one_step(cluster, llama):
+    prompt = tokens(300, "producer")
+    with start(llama, cluster, kv_role="kv_producer") as engine:
+        engine.generate(prompt, max_tokens=1)
+        assert engine.client.lookup(prompt).tokens == 256
+
+
 def test_pipeline_parallelism(cluster, llama):
     # On the CPU, later stages work only after the warm-up that eager mode leaves out.
     arguments = {"distributed_executor_backend": "mp", "enforce_eager": False}

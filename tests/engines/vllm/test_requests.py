@@ -140,6 +140,20 @@ def test_a_slow_save_keeps_its_pages_after_an_abort(engine, monkeypatch):
     restored.assert_equals(engine.recompute(prompt))
 
 
+def test_a_stalled_cluster_holds_a_limited_share_of_the_pages(engine, monkeypatch):
+    gate = threading.Event()
+    monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.25)
+    intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
+    for at in range(16):  # their blocks would fill the pool
+        prompt = {"prompt_token_ids": tokens(300, f"stalled {at}")}
+        engine.llm.generate(prompt, sampling(1), use_tqdm=False)
+    pool = engine.core.scheduler.kv_cache_manager.block_pool
+    assert pool.get_num_free_blocks() == PAGES - 1 - PAGES // 4
+    gate.set()
+    engine.settle()
+    engine.assert_restores(tokens(300, "after the stall"), 256)
+
+
 @pytest.mark.parametrize("method", ["lookup", "fetch"])
 def test_others_run_while_a_request_waits_and_it_can_be_aborted(engine, monkeypatch, method):
     prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()

@@ -155,6 +155,10 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
             if target is not connector.client:
                 connector.client.close()
 
+    def reset(self) -> None:
+        """Empty the cache. Some versions zero the tensors in place, which a queued store reads."""
+        self.layers = new_cache(self._model).layers
+
     def __reduce_ex__(self, protocol: object) -> Any:  # noqa: ANN401  # never returns
         raise _misuse("a KvorumCache cannot be copied or pickled")
 

@@ -15,10 +15,8 @@ from kvorum.client.metrics import ClientMetrics
 from kvorum.client.settings import Tls
 from kvorum.client.sync import Client
 from kvorum.core.errors import (
-    DeadlineError,
     InvalidArgumentError,
     KvorumError,
-    UnavailableError,
     shown,
 )
 from kvorum.core.fingerprint import Fingerprint
@@ -129,13 +127,13 @@ class ConnectorSettings:
             if self.metrics_port is not None:
                 _EXPORTER.serve(self.metrics_host, self.metrics_port)
             client.connect()
-        except (UnavailableError, DeadlineError) as error:
+        except KvorumError as error:
+            if not error.retryable:
+                client.close()
+                raise
             _LOG.warning(
                 "Kvorum is unreachable, continuing without it until it responds: %s", error
             )
-        except KvorumError:
-            client.close()
-            raise
         return client
 
     def _tls(self) -> Tls | None:

@@ -174,11 +174,13 @@ class KvorumConnector(KVConnectorBase_V1):  # type: ignore[misc]  # vLLM is unty
     def wait_for_save(self) -> None:
         """Start this step's saves, without waiting for them."""
         worker, transfers = self._step()
-        for save in transfers.saves:
-            worker.start_save(save)
+        while transfers.saves:
+            worker.start_save(transfers.saves.pop(0))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """Collect the transfers that have ended; return the requests whose loads did."""
+        if not get_pp_group().is_last_rank:
+            self.wait_for_save()  # with speculation, vLLM may call it on the last stage only
         if self._worker is not None:
             self._results, self._failed_pages = self._worker.take_results()
         return None, {load.request_id for load in self._results.loads}

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import vllm
+import vllm.envs
 from huggingface_hub import try_to_load_from_cache
 from vllm.v1.kv_cache_interface import FullAttentionSpec, MLAAttentionSpec, iter_layer_specs
 
@@ -27,7 +28,13 @@ from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeE
 
 _OTHER_WEIGHTS: Final = (".bin", ".pt", ".pth", ".gguf")
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
-_MODEL_OPTIONS: Final = ("dtype", "quantization", "disable_sliding_window", "model_impl")
+_MODEL_OPTIONS: Final = (
+    "dtype",
+    "quantization",
+    "quantization_config",
+    "disable_sliding_window",
+    "model_impl",
+)
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
 _HASH_THREADS: Final = 8
 _ADAPTERS_MAX: Final = 4_096
@@ -50,8 +57,26 @@ def check_supported(vllm_config: Any, kv_cache_config: Any) -> None:
         raise InvalidArgumentError(
             "Kvorum cannot cache this model: its attention is not causal", field="model"
         )
+    _check_processes(vllm_config)
+
+
+def _check_processes(vllm_config: Any) -> None:
+    parallel = vllm_config.parallel_config
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        # Each rank has its own scheduler, and the timing of lookups would make them disagree.
+        raise InvalidArgumentError(
+            "Kvorum does not support several ranks under an external launcher",
+            field="distributed_executor_backend",
+        )
+    if vllm_config.model_config.enable_sleep_mode and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
+        # Such an engine does not step between calls, so saves would still hold their pages.
+        raise InvalidArgumentError(
+            "Kvorum does not support sleep mode in an in-process engine",
+            field="enable_sleep_mode",
+            hint="unset VLLM_ENABLE_V1_MULTIPROCESSING",
+        )
     for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if (size := getattr(vllm_config.parallel_config, name)) > 1:
+        if (size := getattr(parallel, name)) > 1:
             raise InvalidArgumentError(
                 f"Kvorum does not support context parallelism: {name} is {size}",
                 field=name,

@@ -42,6 +42,8 @@ _LOAD_BASE_S: Final = 1.0
 _SAVE_BASE_S: Final = 10.0
 _BYTES_PER_S_MIN: Final = 100 << 20
 """Slowest transfer that the time limits allow for."""
+_HELD_SHARE_MAX: Final = 0.25
+"""No save starts while saves hold this share of vLLM's pages, so a slow cluster cannot fill it."""
 _BYPASS_REASONS_MAX: Final = 32
 
 
@@ -128,6 +130,7 @@ class Scheduler:
         self._loads: list[Load] = []
         self._saves: dict[int, _RunningSave] = {}
         self._save_ids = itertools.count()
+        self._held_pages = 0
         self._saved_pages: dict[int, tuple[object, float]] = {}
         """For the last page of each saved block: vLLM's hash of it, and when the save ended."""
         self._bypass_reasons: set[str] = set()
@@ -138,14 +141,14 @@ class Scheduler:
         state.local_tokens = local_tokens
         # vLLM must compute the last token itself.
         usable = min(request.num_tokens - 1, self._whole_blocks(request.num_tokens))
-        if not (may_load and state.may_load) or request.skip_reading_prefix_cache:
-            return 0
-        if local_tokens >= usable:
+        if not state.may_load or request.skip_reading_prefix_cache or local_tokens >= usable:
             return 0
         lookup, now = self._poll(state), time.monotonic()
         if lookup is None:
             is_waiting = state.pending and now < state.pending_since_s + _LOOKUP_WAIT_S_MAX
             return None if is_waiting else 0
+        if not may_load:  # it has waited all the same, since its first step may be its last to save
+            return 0
         if state.pending is None and now > lookup.started_s + _REFRESH_S:
             self._start_lookup(state)
         tokens = min(usable, lookup.hit.tokens) - local_tokens
@@ -285,6 +288,8 @@ class Scheduler:
         first, end = state.stored_blocks, tokens // self._block_tokens
         if lookup is None or not state.may_save or first >= end:
             return None
+        if self._held_pages >= _HELD_SHARE_MAX * len(self._pool.blocks):
+            return None  # a later step of the request tries again
         (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
             first += 1
@@ -294,6 +299,7 @@ class Scheduler:
         page_ids = table[first * self._block_pages : end * self._block_pages]
         pages = [self._pool.blocks[page_id] for page_id in page_ids]
         self._pool.touch(pages)
+        self._held_pages += len(pages)
         self._mark_saved(pages, float("inf"))
         save_id = next(self._save_ids)
         self._saves[save_id] = _RunningSave(state, pages, self._workers)
@@ -319,6 +325,7 @@ class Scheduler:
         if not save.workers:
             del self._saves[result.save_id]
             self._mark_saved(save.pages, time.monotonic() if save.state.may_save else 0.0)
+            self._held_pages -= len(save.pages)
             self._pool.free_blocks(reversed(save.pages))
 
     def _end_load(self, result: LoadResult) -> None:
