@@ -25,8 +25,11 @@ from tests.integration.support.settling import eventually
 
 MIB = 1 << 20
 WAIT_S = 60.0
-IN_CI = [pytest.mark.slow, pytest.mark.smoke]
 needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="Redis is not installed")
+
+
+def in_ci(test):
+    return pytest.mark.slow(pytest.mark.smoke(test))
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ import pytest
 from kvorum.client.admin import AsyncAdmin
 from tests.integration.resp import differential
 from tests.integration.resp.support import (
-    IN_CI,
     MIB,
     Wire,
     administer,
     client,
+    in_ci,
     needs_redis,
     redis_server,
     request,
@@ -25,8 +25,6 @@ from tests.integration.resp.support import (
     wait_ready,
 )
 from tests.integration.support.settling import eventually
-
-pytestmark = IN_CI
 
 KEYS = [b"key%d" % number for number in range(60)]
 
@@ -45,6 +43,7 @@ def cluster(running):
 
 
 @needs_redis
+@in_ci
 def test_random_commands_get_the_same_replies_as_from_redis(cluster):
     seed = int(os.environ.get("KVORUM_SEED", "17"))
     with redis_server() as reference:
@@ -52,6 +51,7 @@ def test_random_commands_get_the_same_replies_as_from_redis(cluster):
 
 
 @needs_redis
+@in_ci
 def test_redis_cli(cluster):
     first, *_, last = cluster.resp_endpoints
     piped = b"".join(request("SET", key, key) for key in KEYS)
@@ -65,6 +65,7 @@ def test_redis_cli(cluster):
 
 @needs_redis
 @pytest.mark.parametrize("flags", [("-c", 10), ("-c", 4, "-P", 16, "-3")])
+@in_ci
 def test_redis_benchmark(cluster, flags):
     arguments = ("-t", "ping,set,get,mset", "-n", 128, "-r", 50, "--csv", *flags)
     rows = csv.DictReader(
@@ -79,6 +80,7 @@ def test_redis_benchmark(cluster, flags):
     ]
 
 
+@in_ci
 def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster):
     """Twice the arenas' capacity for two copies, in the value sizes of LMCache."""
     noise = random.Random(0).randbytes(32 * MIB)
@@ -121,6 +123,7 @@ def wait_replicated(cluster):
     eventually(backlog, "replication has caught up", holds=lambda entries: entries == 0)
 
 
+@in_ci
 def test_a_graceful_restart_hides_no_write(cluster):
     with Wire(cluster.resp_endpoints[0]) as wire, ThreadPoolExecutor(1) as pool:
         write_and_check(wire, b"0")
@@ -134,6 +137,7 @@ def test_a_graceful_restart_hides_no_write(cluster):
         check_all(wire, b"%d" % number)
 
 
+@pytest.mark.slow
 def test_keys_are_served_while_their_slots_migrate(cluster):
     def is_moving():
         return not administer(cluster, lambda admin: admin.shards.moves()).is_over
@@ -146,6 +150,7 @@ def test_keys_are_served_while_their_slots_migrate(cluster):
         check_all(wire, b"before")
 
 
+@in_ci
 def test_a_hung_node_only_delays_commands(cluster):
     with Wire(cluster.resp_endpoints[0]) as wire:
         write_and_check(wire, b"before")
@@ -161,6 +166,7 @@ def test_a_hung_node_only_delays_commands(cluster):
         check_all(wire, b"during")
 
 
+@in_ci
 def test_every_key_is_served_with_a_zone_dead(cluster):
     """The last test of this module: the zone stays dead."""
     with Wire(cluster.resp_endpoints[2]) as wire, Wire(cluster.resp_endpoints[5]) as other:

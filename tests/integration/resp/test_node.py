@@ -16,12 +16,8 @@ from kvorum.node.config import load_config
 from kvorum.node.resp import buffers, session
 from kvorum.node.resp.server import PORT_OFFSET
 from tests.integration.node.rig import local_file, running
-from tests.integration.resp.support import MIB, WAIT_S, Wire, client, port_of, request
+from tests.integration.resp.support import MIB, WAIT_S, Wire, client, in_ci, port_of, request
 from tests.integration.support.settling import eventually
-
-
-def in_ci(test):
-    return pytest.mark.slow(pytest.mark.smoke(test))
 
 
 @asynccontextmanager

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import socket
+import ssl
 from typing import Final
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.bulk.channel import server_context
 from kvorum.node.config import NodeConfig
 from kvorum.node.http.listener import accept, bind_near, listen
 from kvorum.node.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets, Outbox
@@ -18,7 +19,7 @@ from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.session import AUTHENTICATION_S_MAX, Session, Shared
 from kvorum.node.service.context import ServiceContext
 from kvorum.placement import split_address
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -130,7 +131,7 @@ class RespServer:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         reader = asyncio.StreamReader(SMALL_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)
-        context = None if self._tls is None else server_context(self._tls.loaded)
+        context = None if self._tls is None else _tls_context(self._tls.loaded)
         async with asyncio.timeout(AUTHENTICATION_S_MAX):
             transport, _ = await loop.connect_accepted_socket(
                 lambda: protocol, connection.dup(), ssl=context
@@ -152,6 +153,11 @@ class RespServer:
                 sending.cancel()
         finally:
             outbox.close()
+
+
+@functools.lru_cache(maxsize=1)
+def _tls_context(material: TlsMaterial) -> ssl.SSLContext:
+    return material.context(server_side=True)
 
 
 async def _close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
