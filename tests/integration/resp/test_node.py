@@ -174,12 +174,18 @@ async def test_a_restarted_node_leaves_its_keys_to_the_next_replica_until_it_is_
         with Wire(endpoint) as wire:
             return wire.call(*words)
 
+    def is_replicated():
+        backlog = len(first._replicator.streams["kvorum-a-0"].queue)
+        return not backlog and not node.health.is_refilling()
+
     file, value, keys = local_file(zones=2), bytes(50_000), range(40)
-    async with serving(file, repair_max=50_000) as (_, endpoint):
-        async with running(file, ["kvorum-b-0"]):
+    async with serving(file, repair_max=50_000) as (node, endpoint):
+        async with running(file, ["kvorum-b-0"]) as [first]:
             await asyncio.to_thread(eventually, lambda: call("SET", 0, 0) == "OK", "a leader")
             pairs = (word for key in keys for word in (key, value))
             assert await asyncio.to_thread(call, "MSET", *pairs) == "OK"
+            # The stop is not graceful, so the other node must have everything before it.
+            await asyncio.to_thread(eventually, is_replicated, "replication has caught up")
         async with running(file, ["kvorum-b-0"], incarnation=2_000) as [restarted]:
             for _ in range(20):
                 assert await asyncio.to_thread(call, "EXISTS", *keys) == len(keys)
