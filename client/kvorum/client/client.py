@@ -213,6 +213,8 @@ class AsyncClient:
             into: an array or tensor [layers, 2, kv_heads, tokens, head_size] of the fingerprint's
                 element type with at least the hit's tokens, or a writable buffer for the
                 consecutive blocks; None allocates memory. Do not access it until the fetch returns.
+                Opaque blocks also take a list with a buffer of exactly each part's size; those
+                after the returned prefix then have undefined contents.
             deadline_s: time limit in seconds; None for `ClientSettings.fetch_deadline_s`.
             layers: range (begin, end) of layers to read, and of `into`; None for all.
 

@@ -142,6 +142,7 @@ def test_pieces_of_different_puts_never_mix(open_store, monkeypatch):
         patch.setattr(store._ops, "store", lambda blocks, tokens: send(blocks[:1], tokens))
         assert store.put([value(b"k", b"b" * 2_500)]) == [False]
     eventually(lambda: read(store, [b"k"], 2_500) == [None], "a miss")
+    eventually(lambda: store.exists([b"k"]) == [False], "it can be stored again")
 
 
 @pytest.mark.usefixtures("small_pieces")

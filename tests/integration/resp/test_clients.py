@@ -24,7 +24,9 @@ from tests.integration.resp.support import (
 )
 from tests.integration.support.settling import eventually
 
-TOKENS = {name: f"token-of-the-tenant-{name}" for name in ("red", "blue", "small", "leaving")}
+TOKENS = {
+    name: f"token-of-the-tenant-{name}" for name in ("red", "blue", "small", "leaving", "slow")
+}
 CONNECTIONS_MAX = 24
 
 
@@ -159,6 +161,20 @@ def test_a_revoked_token_stops_working_on_an_open_connection(cluster):
         )
         assert wire.call("AUTH", TOKENS["leaving"]).code == "WRONGPASS"
         assert wire.pipeline([("AUTH", change.token), ("GET", "k")]) == ["OK", b"v"]
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_a_revoked_token_ends_a_pipeline_in_progress(cluster):
+    value, count = bytes(8 * MIB), 40  # far more than the unsent replies of a connection
+    with connect(cluster, "slow") as wire, connect(cluster, "slow") as other:
+        assert wire.call("SET", "k", value) == "OK"
+        wire.socket.sendall(request("GET", "k") * count)
+        assert wire.reply() == value
+        administer(cluster, lambda admin: admin.credentials.rotate("slow", overlap_s=0))
+        eventually(lambda: isinstance(other.call("PING"), Error), "NOAUTH")
+        with pytest.raises((ConnectionError, AssertionError)):  # the end may cut a reply
+            [wire.reply() for _ in range(count - 1)]
 
 
 def test_a_quota_evicts_the_tenants_own_keys_and_refuses_what_cannot_fit(cluster, wire):

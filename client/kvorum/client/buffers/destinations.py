@@ -381,11 +381,18 @@ def open_destination(
 def _open_opaque(into: Into | None, fingerprint: Fingerprint, sizes: Sequence[int]) -> Destination:
     if into is None:
         return PerBlockDestination(max(sizes, default=1))
+    if isinstance(into, list):
+        if len(into) < len(sizes):
+            raise InvalidArgumentError(
+                f"into has {len(into)} buffers", field="into", limit=f"at least {len(sizes)}"
+            )
+        views = [byte_view(one, "into", writable=True) for one in into[: len(sizes)]]
+        return ScatterDestination([[view] for view in views], [view.nbytes for view in views])
     if fingerprint.parts > 1:
         raise InvalidArgumentError(
             "cannot fetch multi-part opaque blocks into a buffer: part sizes are unknown",
             field="into",
-            limit="None for opaque blocks of several parts",
+            limit="None, or a list of buffers, for opaque blocks of several parts",
         )
     return PackedDestination(_checked_buffer(into, sizes), sizes, None, fingerprint.kv_dtype)
 

@@ -47,8 +47,9 @@ class Tensor(Protocol):
 Kv: TypeAlias = "Array | Tensor | Sequence[Array | Tensor | ReadableBuffer]"
 """What a store takes: [layers, 2, kv_heads, tokens, head_size], or a buffer for each block."""
 
-Into: TypeAlias = "Array | Tensor | WriteableBuffer"
-"""What a fetch fills: [layers, 2, kv_heads, tokens, head_size], or one contiguous buffer."""
+Into: TypeAlias = "Array | Tensor | WriteableBuffer | list[WriteableBuffer]"
+"""What a fetch fills: [layers, 2, kv_heads, tokens, head_size], one contiguous buffer, or for
+opaque blocks a buffer for each."""
 
 STORAGE_DTYPE: Final[dict[str, np.dtype[Any]]] = {
     "float32": np.dtype("<f4"),

@@ -27,6 +27,7 @@ _SGLANG_OPTIONS: Final = frozenset(
     {
         "backend_name",
         "class_name",
+        "file_storage_path",
         "hicache_storage_pass_prefix_keys",
         "interface_v1",
         "module_path",

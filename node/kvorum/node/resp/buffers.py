@@ -40,6 +40,13 @@ class MemoryBudget:
                 await self._released.wait()
             self.used_bytes += size
 
+    def try_acquire(self, size: int) -> bool:
+        """Take `size` bytes if they are free and no other request waits."""
+        if self._turn.locked() or self.used_bytes + size > self._capacity_bytes:
+            return False
+        self.used_bytes += size
+        return True
+
     def release(self, size: int) -> None:
         """Return bytes to the budget."""
         self.used_bytes -= size
@@ -68,7 +75,7 @@ class RequestMemory:
     """The memory reserved for a connection's current request or transaction.
 
     The size of a request is known only argument by argument. Requests that each waited for more of
-    the same budget could deadlock, so one that outgrows its reservation takes the maximum from
+    the same budget could deadlock, so one that cannot grow at once waits for the maximum from
     another.
     """
 
@@ -81,7 +88,11 @@ class RequestMemory:
 
     async def cover(self, size: int) -> None:
         """Wait until the request may have `size` bytes."""
-        if size <= SMALL_BYTES_MAX + sum(held for _, held in self._held):
+        held_bytes = sum(held for _, held in self._held)
+        if size <= SMALL_BYTES_MAX + held_bytes:
+            return
+        if self._held and self._budgets.requests.try_acquire(size - held_bytes):
+            self._held.append((self._budgets.requests, size - held_bytes))
             return
         budget = self._budgets.growing_request if self._held else self._budgets.requests
         size = REQUEST_BYTES_MAX if self._held else size

@@ -58,6 +58,8 @@ RECEIVE_S_MAX: Final = limits.CALL_S_MAX
 REDIS_VERSION: Final = "7.0.0"
 """The release of Redis whose replies the commands follow. Clients choose features by it."""
 
+_QUEUED_REQUEST_BYTES: Final = 256
+"""Memory of a request in a transaction, besides its arguments."""
 _SCAN_PAGES_MAX: Final = 16
 _NAME: Final = re.compile(rb"[!-~]{0,1024}")
 _SETTINGS: Final = {b"save": b"", b"appendonly": b"no", b"databases": b"%d" % DATABASES_MAX}
@@ -191,7 +193,7 @@ class Session:
             return
         if not transaction.is_failed:
             transaction.requests.append(request)
-            transaction.size_bytes += request.size_bytes
+            transaction.size_bytes += request.size_bytes + _QUEUED_REQUEST_BYTES
         await self._add(constant("QUEUED"))
 
     def _check(self, request: Request) -> str:
@@ -250,6 +252,7 @@ class Session:
         operations = [step.operation for step in steps if step.operation is not None]
         results = []
         if operations:
+            self._check_token()
             reads, started_s = sum(one.action is Action.GET for one in operations), time.monotonic()
             inline_bytes = SMALL_BYTES_MAX // max(reads, 1)
             results = await self._keyspace.execute(self._namespace, operations, inline_bytes)
@@ -273,6 +276,7 @@ class Session:
         while result.ok and result.value is None:  # repeats if the value has grown
             self._outbox.release(reserved_bytes)
             await self._outbox.reserve(reserved_bytes := result.size)
+            self._check_token()
             result = await self._keyspace.read_large(self._namespace, operation, result)
         (reply,) = replies(result)
         await self._outbox.send(self._encode(reply), reserved_bytes)
@@ -310,6 +314,11 @@ class Session:
             metadata = None if token is None else credentials(token)
             return self._node.authorizer.authenticator.tenant(metadata)
         return None
+
+    def _check_token(self) -> None:
+        """End a pipeline that was received before its token was revoked."""
+        if self._tenant_of(self._token) != self.tenant:
+            raise ConnectionAbortedError("the token was revoked")
 
     def _authenticate(self, user: bytes, password: bytes) -> None:
         token = password.decode(errors="replace")

@@ -66,7 +66,7 @@ from kvorum.node.resp.protocol import CHUNK_BYTES, INTEGER_END, Chunks
 from kvorum.node.service.context import ServiceContext
 
 OPERATIONS_MAX: Final = 32
-"""Operations on Redis keys that a node executes at once; further ones wait.
+"""Reads, and writes, of Redis keys that a node executes at once; further ones wait.
 
 It keeps each iteration of the event loop short, so that heartbeats and Raft are not delayed.
 """
@@ -77,6 +77,8 @@ _ROOT: Final = bytes(limits.KEY_BYTES)
 _ROW_BITS: Final = 32
 _ROOM_S: Final = 10.0
 """How long a write waits for transfers in progress to release arena memory."""
+_ROOM_AFTER_TIMEOUT_S: Final = 0.5
+"""The same until a write succeeds again, so that the waits of queued writes do not add up."""
 _HANDOVER_S: Final = 3.0
 _POLL_S: Final = 0.002
 
@@ -116,7 +118,10 @@ class KeyStore:
         self._staging = MemoryBudget(config.capacity_bytes // 4)
         self._member = node.lifecycle.identity.member
         self._slot_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._running = asyncio.Semaphore(OPERATIONS_MAX)
+        # Separate, so that writes that wait for arena memory do not hold up reads.
+        self._reads = asyncio.Semaphore(OPERATIONS_MAX)
+        self._writes = asyncio.Semaphore(OPERATIONS_MAX)
+        self._room_s = _ROOM_S
         self._cursor_tag = secrets.randbits(CURSOR_BITS - _ROW_BITS)
 
     async def execute(self, batch: Batch) -> list[Result]:
@@ -171,8 +176,9 @@ class KeyStore:
         try:
             if operation.action in (Action.LIST, Action.COUNT):
                 return await self._list(record, operation)
+            running = self._writes if operation.action in WRITES else self._reads
             # The lock is fair, so it also keeps the order of a batch.
-            async with self._slot_locks[operation.slot], self._running:
+            async with self._slot_locks[operation.slot], running:
                 return await self._apply(record, operation, inline_bytes)
         except KvorumError as error:
             return Result(error=error)
@@ -318,7 +324,7 @@ class KeyStore:
                 limit=f"{self._part_bytes_max} bytes",
             )
         item = WriteItem(block, _ROOT, 0, slot_of(block), 0, 1, sizes, (crc32c(header), *checksums))
-        ends_s = time.monotonic() + _ROOM_S
+        ends_s = time.monotonic() + self._room_s
         async with self._staging.hold(sum(sizes)):
             grant_id, span = await self._reserve(record, item, ends_s)
             await self._commit(grant_id, span, (header, *chunks))
@@ -350,10 +356,14 @@ class KeyStore:
         while True:
             grant_id, (span,) = await self._driver.tell(event)
             if isinstance(span, WriteSpan):
+                self._room_s = _ROOM_S
                 return grant_id, span
             if not isinstance(span, KvorumError):
                 raise InternalError("the engine reported a new value as already stored")
-            if time.monotonic() > ends_s or not self._may_fit_later(record, item, span):
+            if not self._may_fit_later(record, item, span):
+                raise span
+            if time.monotonic() > ends_s:
+                self._room_s = _ROOM_AFTER_TIMEOUT_S
                 raise span
             # No pause is due if the event only reached its limit of evictions.
             await asyncio.sleep(0 if span.retry_after_s == 0 else backoff.next_s())
@@ -377,7 +387,7 @@ class KeyStore:
         wants_keys = operation.action is Action.LIST
 
         async def find(key: bytes) -> bytes | Miss:
-            async with self._running, self._open(record, key, promote=wants_keys) as entry:
+            async with self._reads, self._open(record, key, promote=wants_keys) as entry:
                 return entry if isinstance(entry, Miss) else entry.key
 
         found = await asyncio.gather(*(find(block.key) for block in page.blocks))

@@ -201,6 +201,16 @@ def test_what_cannot_take_two_blocks_is_refused(into: Any) -> None:
     assert caught.value.limit
 
 
+def test_opaque_parts_go_into_a_buffer_each() -> None:
+    fingerprint, buffers = build(layout="opaque", tp_size=2), [bytearray(3), bytearray(2)]
+    destination = open_destination(buffers, fingerprint, [6, 4], None)
+    destination.begin(1, 2)
+    destination.write(1, 0, memoryview(b"ab"))
+    assert buffers == [bytes(3), b"ab"]
+    with pytest.raises(InvalidArgumentError, match="2 buffers"):
+        open_destination(buffers, fingerprint, [6, 4, 4], None)
+
+
 def test_opaque_parts_cannot_go_into_one_buffer() -> None:
     parts = build(layout="opaque", tp_size=2)
     with pytest.raises(InvalidArgumentError) as caught:

@@ -39,3 +39,12 @@ async def test_requests_that_fill_the_budget_and_then_grow_all_finish():
     await asyncio.gather(*(receive() for _ in range(9)))
     assert max(peaks) == REQUESTS_BYTES_MAX
     assert budgets.requests.used_bytes == budgets.growing_request.used_bytes == 0
+
+
+async def test_an_open_transaction_does_not_block_another_while_memory_is_free():
+    budgets = Budgets()
+    for memory in (RequestMemory(budgets), RequestMemory(budgets)):
+        await memory.cover(200_000)
+        await memory.cover(800_000)
+        assert not budgets.growing_request.used_bytes
+    assert budgets.requests.used_bytes == 1_600_000

@@ -22,7 +22,6 @@ from kvorum.client.admin import AsyncAdmin
 from kvorum.client.buffers.tensors import slice_runs
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.ops.opaque import OpaqueBlock, OpaqueOps
-from kvorum.client.settings import Tls
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
@@ -127,12 +126,17 @@ class KeyedStore:
             raise InvalidArgumentError("a buffer is read-only", field="values", limit="writable")
         split = [_split(value) for value in values]
         found = self._transfer(self._ops.fetch, self._reads, split)
+        mixed = []
         for at, (tag, pieces) in enumerate(split):
             expected = tag + pieces[0].runs[-1][_TAG_BYTES:_TRAILER_BYTES]
             if found[at] and any(one.runs[-1][:_TRAILER_BYTES] != expected for one in pieces):
                 found[at] = False
                 if pieces[0].runs[-1][:_TAG_BYTES] != tag:
                     _warn_once(self.client.namespace, values[at].layout)
+                else:
+                    mixed.append(values[at].key)
+        if mixed:  # they would count as present, so the engine would never store them again
+            self.delete(mixed)
         return found
 
     def put(self, values: Sequence[Value]) -> list[bool]:
@@ -170,8 +174,7 @@ class KeyedStore:
             KvorumError: values may still be readable.
         """
         settings = self._settings
-        ca, cert, key = settings.tls_ca, settings.tls_cert, settings.tls_key
-        tls = Tls.from_files(ca=ca, cert=cert, key=key) if ca or cert else None
+        tls = settings.tls()
 
         async def invalidate() -> None:
             async with AsyncAdmin(settings.endpoints, token=settings.token_file, tls=tls) as admin:

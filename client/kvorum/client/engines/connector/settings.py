@@ -108,7 +108,7 @@ class ConnectorSettings:
         endpoints, zone = self.endpoints, self.zone
         if endpoints is None:
             zone = zone or environment.preferred_zone()
-        addresses, token, tls = environment.complete(endpoints, self.token_file, self._tls())
+        addresses, token, tls = environment.complete(endpoints, self.token_file, self.tls())
         try:
             client = Client(
                 addresses,
@@ -136,7 +136,8 @@ class ConnectorSettings:
             )
         return client
 
-    def _tls(self) -> Tls | None:
+    def tls(self) -> Tls | None:
+        """Read the certificates, if any; raises `InvalidArgumentError`."""
         if not (self.tls_ca or self.tls_cert or self.tls_key):
             return None
         try:

@@ -61,8 +61,7 @@ class StagingBuffer:
         with self._copying(None):
             shape = (blocks, block_pages * kv.page_bytes)
             memory = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_cuda)
-        self.array = memory.numpy()
-        """The bytes, as [blocks, bytes of a block]."""
+        self.blocks: list[memoryview] = [row.data for row in memory.numpy()]
         sizes = [block_pages * layer[0].nbytes for layer in kv.layers]
         self._layers = [
             piece.view(layer.dtype).view(blocks, block_pages, *layer.shape[1:])

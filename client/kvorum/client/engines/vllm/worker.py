@@ -14,8 +14,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import numpy as np
-
 from kvorum.client import Client
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
@@ -149,22 +147,14 @@ class Worker:
         hit = replace(
             hit, tokens=len(blocks) * self._block_tokens, blocks=blocks, zones=hit.zones[window]
         )
-        # The sizes of single parts are unknown before they arrive.
-        into = buffer.array if client.fingerprint.parts == 1 else None
-        fetched = client.fetch(hit, into=into, deadline_s=_remaining_s(deadline))
+        fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=_remaining_s(deadline))
         if fetched.reason is not None:
             _LOG.warning(
                 "Kvorum load incomplete, recomputing the rest: request=%s reason=%s",
                 running.load.request_id,
                 fetched.reason.name,
             )
-        intact = 0
-        for row, data in zip(buffer.array, fetched.blocks, strict=False):
-            if data.nbytes != row.nbytes:
-                break
-            if into is None:
-                row[:] = np.frombuffer(data, np.uint8)
-            intact += 1
+        intact = fetched.tokens // self._block_tokens
         skipped = 0 if first else running.load.skipped
         if pages := pages[: max(0, intact * self._block_pages - skipped)]:
             buffer.scatter(pages, skipped, running.after)
@@ -190,7 +180,7 @@ class Worker:
         buffer.gather(pages, after)
         result = self._client.result().store(
             save.tokens[: (first_block + blocks) * self._block_tokens],
-            [row.data for row in buffer.array[:blocks]],
+            buffer.blocks[:blocks],
             extras=save.extras,
             first_block=first_block,
             deadline_s=_remaining_s(deadline),
