@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from kvorum.v1 import malloc
+
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -29,6 +31,9 @@ def engine_environment():
         # Bound OpenMP threads spin, which starves everything else on a small machine.
         "OMP_NUM_THREADS": "1",
         "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        # Kvorum's client sets these, which also speeds up CPU inference. Baselines get them too.
+        "MALLOC_MMAP_THRESHOLD_": str(malloc.MMAP_BYTES),
+        "MALLOC_TRIM_THRESHOLD_": str(malloc.TRIM_BYTES),
         "VLLM_HOST_IP": "127.0.0.1",
         "GLOO_SOCKET_IFNAME": "lo",
     }
