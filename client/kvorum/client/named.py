@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
@@ -12,6 +13,7 @@ from kvorum.client.ops.named import NamedValueOps, check_value_name, prepare_put
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.sync import Client
+from kvorum.core.validation import check_range
 
 T = TypeVar("T")
 
@@ -104,17 +106,23 @@ class AsyncNamedValues:
             )
 
     async def list(
-        self, prefix: str = "", *, consistency: Consistency | str = Consistency.LINEARIZABLE
+        self,
+        prefix: str = "",
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        limit: int | None = None,
     ) -> list[NamedEntry]:
-        """Return the entries whose names start with `prefix`, sorted by name.
+        """Return the entries whose names start with `prefix`, sorted by name; at most `limit`.
 
         Raises:
             KvorumError: a shard could not serve the request.
         """
         check_value_name(prefix, "prefix", size_min=0)
         level = check_consistency(consistency)
+        count = sys.maxsize if limit is None else limit
+        check_range(count, 1, sys.maxsize, "limit")
         ops, meta, deadline, _ = await self._begin()
-        return await ops.list(meta, prefix, level, deadline)
+        return await ops.list(meta, prefix, level, deadline, count)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[NamedChange]:
         """Yield future changes to the values whose names start with `prefix`.
@@ -179,7 +187,11 @@ class NamedValues:
         return self._client.run(self._values.delete(name, if_version=if_version))
 
     def list(
-        self, prefix: str = "", *, consistency: Consistency | str = Consistency.LINEARIZABLE
+        self,
+        prefix: str = "",
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        limit: int | None = None,
     ) -> list[NamedEntry]:
-        """Return the entries whose names start with `prefix`, sorted by name."""
-        return self._client.run(self._values.list(prefix, consistency=consistency))
+        """Return the entries whose names start with `prefix`, sorted by name; at most `limit`."""
+        return self._client.run(self._values.list(prefix, consistency=consistency, limit=limit))

@@ -158,14 +158,18 @@ class Client:
                 hint="create a new client in this process",
             )
 
-    def run(self, call: Coroutine[Any, Any, T]) -> T:
-        """Internal: run a coroutine on the client's loop; its own deadline bounds the wait."""
+    def submit(self, call: Coroutine[Any, Any, T]) -> Future[T]:
+        """Internal: start a coroutine on the client's loop."""
         try:
             self._check_usable()
         except InvalidArgumentError:
             call.close()
             raise
-        running = self._runner.submit(call)
+        return self._runner.submit(call)
+
+    def run(self, call: Coroutine[Any, Any, T]) -> T:
+        """Internal: run a coroutine on the client's loop; its own deadline bounds the wait."""
+        running = self.submit(call)
         try:
             return running.result()
         except CancelledError:

@@ -207,3 +207,31 @@ def _check_count(name: str, value: object) -> None:
             field=f"fingerprint.{name}",
             limit="1 to 2**32 - 1",
         )
+
+
+def opaque_fingerprint(
+    model: str,
+    *,
+    weights_revision: str = "1",
+    tokenizer: str = "none",
+    adapter: str = "none",
+    block_tokens: int = limits.BLOCK_TOKENS_DEFAULT,
+) -> Fingerprint:
+    """Return the fingerprint of a namespace whose blocks are plain bytes in one part."""
+    return Fingerprint(
+        model=model,
+        weights_revision=weights_revision,
+        tokenizer=tokenizer,
+        adapter=adapter,
+        kv_dtype="uint8",
+        layout="opaque",
+        layers=1,
+        kv_heads=1,
+        head_size=1,
+        rope="none",
+        tp_size=1,
+        pp_size=1,
+        cp_size=1,
+        block_tokens=block_tokens,
+        codec_class="lossless",
+    )

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from datetime import timedelta
+from numbers import Real
 from typing import Final
 
 from kvorum.core import limits
@@ -91,3 +93,13 @@ def check_name(value: object, field: str) -> str:
     if not _NAME.fullmatch(value):
         raise InvalidArgumentError(f"{field} is {shown(value)}", field=field, limit=rule)
     return value
+
+
+def check_duration(value: object, field: str) -> float:
+    """Return a positive number of seconds, given as a number or a `timedelta`."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not 0 < float(seconds) < 2**40:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit="a positive number of seconds"
+        )
+    return float(seconds)

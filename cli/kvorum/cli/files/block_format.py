@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError
-from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import opaque_fingerprint
 
 BLOCK_TOKENS: Final = 16
 BLOCK_BYTES: Final = 4 << 20
@@ -35,22 +35,8 @@ _RECORD: Final = struct.Struct("<4sIIQ32s12x")
 _MAGIC: Final = b"KVF1"
 INLINE_BYTES_MAX: Final = BLOCK_BYTES - _RECORD.size
 
-FINGERPRINT: Final = Fingerprint(
-    model="kvorum/file",
-    weights_revision="1",
-    tokenizer="kvorum/file-address-1",
-    adapter="none",
-    kv_dtype="uint8",
-    layout="opaque",
-    layers=1,
-    kv_heads=1,
-    head_size=1,
-    rope="none",
-    tp_size=1,
-    pp_size=1,
-    cp_size=1,
-    block_tokens=BLOCK_TOKENS,
-    codec_class="lossless",
+FINGERPRINT: Final = opaque_fingerprint(
+    "kvorum/file", tokenizer="kvorum/file-address-1", block_tokens=BLOCK_TOKENS
 )
 """The fingerprint of namespaces that hold files."""
 

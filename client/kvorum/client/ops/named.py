@@ -246,19 +246,24 @@ class NamedValueOps:
         )
 
     async def list(
-        self, meta: ClusterMetadata, prefix: str, consistency: Consistency, deadline: float
+        self,
+        meta: ClusterMetadata,
+        prefix: str,
+        consistency: Consistency,
+        deadline: float,
+        limit: int,
     ) -> list[NamedEntry]:
-        """Return the entries of all shards whose names start with `prefix`, sorted by name."""
+        """Return the first `limit` entries of all shards whose names start with `prefix`."""
         found: list[NamedEntry] = []
         for replicas in _shards(meta, meta.map.slots.counts()):
-            after = ""
+            after, left = "", limit
             while True:
                 request = named_pb2.ListNamedRequest(
                     context=request_context(meta.map_digest),
                     namespace=meta.namespace,
                     prefix=prefix,
                     after=after,
-                    count=_PAGE,
+                    count=min(left, _PAGE),
                     consistency=consistency.number,
                 )
 
@@ -274,10 +279,11 @@ class NamedValueOps:
 
                 page = await self._with_failover(replicas, attempt, deadline, writes=False)
                 found += [NamedEntry(one.name, one.version, one.size_bytes) for one in page.entries]
-                if len(page.entries) < _PAGE:
+                left -= len(page.entries)
+                if len(page.entries) < _PAGE or not left:
                     break
                 after = page.entries[-1].name
-        return sorted(found, key=lambda entry: entry.name)
+        return sorted(found, key=lambda entry: entry.name)[:limit]
 
     async def watch(
         self, meta: ClusterMetadata, prefix: str, latest: Callable[[], ClusterMetadata | None]

@@ -25,7 +25,7 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
@@ -44,23 +44,7 @@ DATABASES_MAX: Final = 16
 RETRY_S_MAX: Final = 10.0
 """How long a RESP command is retried while no member accepts it."""
 
-FINGERPRINT: Final = Fingerprint(
-    model="resp",
-    weights_revision="1",
-    tokenizer="none",
-    adapter="none",
-    kv_dtype="uint8",
-    layout="opaque",
-    layers=1,
-    kv_heads=1,
-    head_size=1,
-    rope="none",
-    tp_size=1,
-    pp_size=1,
-    cp_size=1,
-    block_tokens=limits.BLOCK_TOKENS_DEFAULT,
-    codec_class="lossless",
-)
+FINGERPRINT: Final = opaque_fingerprint("resp")
 
 _PAUSE_S: Final = 0.1
 

@@ -10,26 +10,11 @@ import numpy as np
 
 from kvorum.cli.bench.clients.base import Blocks, Buffers, cut
 from kvorum.cli.bench.results import Cell
-from kvorum.client import Client, ClientSettings, Fingerprint, Hit, KvView, NamespacePolicy
+from kvorum.client import Client, ClientSettings, Hit, KvView, NamespacePolicy
+from kvorum.core.fingerprint import opaque_fingerprint
 
 BLOCK_TOKENS: Final = 16
-FINGERPRINT: Final = Fingerprint(
-    model="kvorum/bench",
-    weights_revision="1",
-    tokenizer="none",
-    adapter="none",
-    kv_dtype="uint8",
-    layout="opaque",
-    layers=1,
-    kv_heads=1,
-    head_size=1,
-    rope="none",
-    tp_size=1,
-    pp_size=1,
-    cp_size=1,
-    block_tokens=BLOCK_TOKENS,
-    codec_class="lossless",
-)
+FINGERPRINT: Final = opaque_fingerprint("kvorum/bench", block_tokens=BLOCK_TOKENS)
 TRANSPORTS: Final = {
     "grpc": "grpc",
     "tcp": "tcp",

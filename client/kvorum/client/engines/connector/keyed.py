@@ -24,7 +24,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.ops.opaque import OpaqueBlock, OpaqueOps
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -53,22 +53,12 @@ class Value(NamedTuple):
 
 def keyed_fingerprint(model: str, page_format: str) -> Fingerprint:
     """Return the fingerprint of a `KeyedStore`, from the model and the engine's format as text."""
-    return Fingerprint(
-        model=model[-limits.NAME_CHARS_MAX :],
+    return opaque_fingerprint(
+        model[-limits.NAME_CHARS_MAX :],
         weights_revision=hashlib.sha3_256(model.encode()).hexdigest(),  # the name may be cut
         tokenizer="in the key",
         adapter=f"keyed-v1 {page_format}",
-        kv_dtype="uint8",
-        layout="opaque",
-        layers=1,
-        kv_heads=1,
-        head_size=1,
-        rope="none",
-        tp_size=1,
-        pp_size=1,
-        cp_size=1,
         block_tokens=limits.SEGMENT_TOKENS,
-        codec_class="lossless",
     )
 
 

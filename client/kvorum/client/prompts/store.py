@@ -1,0 +1,246 @@
+"""The prompt layer's connection to the cluster: one table of named values per feature."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import struct
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+from kvorum.client.named import AsyncNamedValues
+from kvorum.client.policy import NamespacePolicy, Tier
+from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
+from kvorum.client.settings import Tls
+from kvorum.client.sync import Client
+from kvorum.core.errors import (
+    ChecksumError,
+    DeadlineError,
+    InvalidArgumentError,
+    KvorumError,
+    OutcomeUnknownError,
+    OverloadedError,
+    UnavailableError,
+)
+from kvorum.core.fingerprint import opaque_fingerprint
+from kvorum.core.validation import check_duration, check_name
+
+_LOG: Final = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+FINGERPRINT: Final = opaque_fingerprint("kvorum/prompts")
+UPDATE_ATTEMPTS_MAX: Final = 32
+"""Compare-and-set attempts of one update."""
+_EXPIRY: Final = struct.Struct("<d")
+_WRITE_BYTES_PER_S: Final = 16 << 20
+_PROBE_INTERVAL_S: Final = 0.25
+_WARN_INTERVAL_S: Final = 10.0
+_OUTAGES: Final = (DeadlineError, OutcomeUnknownError, UnavailableError)
+
+
+class PromptStore:
+    """Connects the prompt layer to a cluster. It is thread-safe.
+
+    Each feature keeps its state in the tenant's namespace `<name>.<feature>`, created on first use.
+
+    Args:
+        endpoints: as for `Client`, like `zone`, `token` and `tls`; None reads the environment.
+        name: prefix of the namespaces. Applications with different names share nothing.
+        timeout_s: time limit of one read or write.
+
+    Attributes:
+        failures: how many cluster failures were treated as misses.
+
+    Raises:
+        InvalidArgumentError: an argument is malformed.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        name: str = "prompts",
+        zone: str | None = None,
+        token: str | Path | None = None,
+        tls: Tls | None = None,
+        timeout_s: float = 2.0,
+    ) -> None:
+        self.name = check_name(name, "name")
+        self.failures = 0
+        self._timeout_s = check_duration(timeout_s, "timeout_s")
+        self._open = partial(Client, endpoints, zone=zone, token=token, tls=tls)
+        self._lock = threading.Lock()
+        self._tables: dict[str, Table] = {}
+        self._closed = False
+        self._warn_at = 0.0
+
+    def table(self, kind: str, tier: Tier | str = Tier.STRONG, *, quota_bytes: int) -> Table:
+        """Internal: return a feature's table. The tier and quota apply when it is created."""
+        with self._lock:
+            if self._closed:
+                raise InvalidArgumentError("the store is closed", field="store")
+            if kind not in self._tables:
+                policy = NamespacePolicy(tier=tier, quota_bytes=quota_bytes)
+                client = self._open(
+                    namespace=f"{self.name}.{kind}", fingerprint=FINGERPRINT, policy=policy
+                )
+                self._tables[kind] = Table(client, Tier(tier), self._timeout_s)
+            return self._tables[kind]
+
+    def connect(self, timeout_s: float = 5.0) -> None:
+        """Open the namespaces of the features created so far; raises like `Client.connect`."""
+        for table in list(self._tables.values()):
+            table.client.connect(timeout_s)
+
+    @contextmanager
+    def best_effort(self) -> Iterator[None]:
+        """Internal: leave the block on a cluster failure, which is counted and logged."""
+        try:
+            yield
+        except KvorumError as error:
+            if isinstance(error, InvalidArgumentError) and not isinstance(error, ChecksumError):
+                raise
+            self.failures += 1
+            if (now := time.monotonic()) >= self._warn_at:
+                self._warn_at = now + _WARN_INTERVAL_S
+                _LOG.warning("continuing without the cache: failures=%d: %s", self.failures, error)
+
+    def close(self) -> None:
+        """Release all connections."""
+        with self._lock:
+            self._closed = True
+        for table in self._tables.values():
+            table.client.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Table:
+    """Blocking access to one namespace of named values. Every method raises `KvorumError`.
+
+    After an outage, calls fail at once until a background probe succeeds. The eventual tier has no
+    TTLs, so there each value starts with its expiry time by the writer's clock.
+    """
+
+    def __init__(self, client: Client, tier: Tier, timeout_s: float) -> None:
+        self.client = client
+        self._values = AsyncNamedValues(client.core)
+        self._is_strong = tier is Tier.STRONG
+        self._timeout_s = timeout_s
+        self._probe: asyncio.Task[None] | None = None
+
+    def get(self, name: str) -> NamedValue | None:
+        """Return a value, or None if it does not exist or has expired."""
+        found = self._call(name, lambda values: values.get(name), self._timeout_s)
+        if found is None or self._is_strong:
+            return found
+        if len(found.value) < _EXPIRY.size or 0 < _EXPIRY.unpack_from(found.value)[0] < time.time():
+            return None
+        return replace(found, value=found.value[_EXPIRY.size :])
+
+    def put(
+        self,
+        name: str,
+        value: bytes,
+        *,
+        ttl_s: float = 0.0,
+        if_absent: bool = False,
+        if_version: int | None = None,
+    ) -> NamedWrite:
+        """Write a value and return whether its condition held."""
+        if not self._is_strong:
+            value, ttl_s = _EXPIRY.pack(ttl_s and time.time() + ttl_s) + value, 0.0
+        return self._call(
+            name,
+            lambda values: values.put(
+                name, value, ttl_s=ttl_s, if_absent=if_absent, if_version=if_version
+            ),
+            self._timeout_s + len(value) / _WRITE_BYTES_PER_S,
+        )
+
+    def delete(self, name: str, *, if_version: int | None = None) -> NamedWrite:
+        """Delete a value, only at `if_version` if given."""
+        return self._call(
+            name, lambda values: values.delete(name, if_version=if_version), self._timeout_s
+        )
+
+    def list(self, prefix: str = "", *, limit: int | None = None) -> list[NamedEntry]:
+        """Return the first `limit` entries whose names start with `prefix`."""
+        timeout_s = None if limit is None else self._timeout_s
+        return self._call(prefix, lambda values: values.list(prefix, limit=limit), timeout_s)
+
+    def update(
+        self, name: str, change: Callable[[bytes | None], bytes | None], *, ttl_s: float = 0.0
+    ) -> bytes | None:
+        """Replace a value atomically with `change(value)` and return that; None means absent."""
+        for attempt in range(UPDATE_ATTEMPTS_MAX):
+            found = self.get(name)
+            version = None if found is None else found.version
+            new = change(None if found is None else found.value)
+            if new is None:
+                if found is None or self.delete(name, if_version=version).applied:
+                    return None
+            elif self.put(
+                name, new, ttl_s=ttl_s, if_absent=found is None, if_version=version
+            ).applied:
+                return new
+            time.sleep(random.uniform(0, 0.005 * attempt))  # noqa: S311  # jitter
+        raise OverloadedError(
+            f"too many concurrent updates in {self.client.namespace}",
+            limit=f"{UPDATE_ATTEMPTS_MAX} attempts",
+        )
+
+    def submit(self, call: Callable[[AsyncNamedValues], Awaitable[T]]) -> Future[T]:
+        """Run `call` on the table's event loop, without a time limit."""
+
+        async def run() -> T:
+            return await call(self._values)
+
+        return self.client.submit(run())
+
+    def _call(
+        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float | None
+    ) -> T:
+        return self.client.run(self._guarded(name, call, timeout_s))
+
+    async def _guarded(
+        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float | None
+    ) -> T:
+        if self._probe is not None and not self._probe.done():
+            raise UnavailableError(f"namespace {self.client.namespace} is unavailable")
+        try:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return await call(self._values)
+            except TimeoutError:
+                raise DeadlineError(
+                    f"no response from namespace {self.client.namespace}", limit=f"{timeout_s:g} s"
+                ) from None
+        except _OUTAGES:
+            if self._probe is None or self._probe.done():
+                self._probe = asyncio.create_task(self._wait_until_available(name or "probe"))
+            raise
+
+    async def _wait_until_available(self, name: str) -> None:
+        while True:
+            try:
+                await self._values.get(name)
+            except _OUTAGES:
+                await asyncio.sleep(_PROBE_INTERVAL_S)
+                continue
+            except KvorumError:  # the client is closed, or the next call reports this error
+                pass
+            return

@@ -1,0 +1,30 @@
+import secrets
+
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client.prompts import PromptStore
+
+TIMEOUT_S = 20.0  # these tests must not see a miss because the machine is busy
+
+
+@pytest.fixture(scope="package")
+def cluster():
+    """Three zones, shared by the tests that do not disturb it."""
+    with LocalCluster(LocalSettings(memory_bytes=256 << 20)) as running:
+        yield running
+
+
+@pytest.fixture
+def store(cluster):
+    """A store with namespaces of its own."""
+    name = f"t{secrets.token_hex(4)}"
+    with PromptStore(cluster.endpoints, name=name, timeout_s=TIMEOUT_S) as opened:
+        yield opened
+
+
+@pytest.fixture
+def other_store(cluster, store):
+    """Another worker's connection to the namespaces of `store`."""
+    with PromptStore(cluster.endpoints, name=store.name, zone="b", timeout_s=TIMEOUT_S) as opened:
+        yield opened

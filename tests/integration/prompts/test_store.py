@@ -1,0 +1,80 @@
+"""Tables on a real cluster: TTLs on both tiers, atomic updates, outages and tenants."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client.prompts import PromptStore
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from tests.integration.support.settling import eventually
+
+QUOTA = {"quota_bytes": 1 << 20}
+
+
+@pytest.mark.parametrize("tier", ["strong", "eventual"])
+def test_values_expire_on_both_tiers(store, tier):
+    table = store.table("t", tier, **QUOTA)
+    table.put("kept", b"1")
+    table.put("later", b"2", ttl_s=3600)
+    table.put("soon", b"3", ttl_s=0.01)
+    eventually(lambda: table.put("clock", b"") and table.get("soon") is None, "expiry")
+    assert (table.get("kept").value, table.get("later").value) == (b"1", b"2")
+
+
+def test_concurrent_updates_all_apply(store, other_store):
+    tables = [one.table("t", **QUOTA) for one in (store, other_store)] * 5
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda table: table.update("n", lambda old: (old or b"") + b"x"), tables))
+    assert tables[0].get("n").value == b"x" * 10
+    assert tables[0].update("n", lambda _: None) is None
+    assert tables[1].get("n") is None
+
+
+def test_list_returns_the_first_entries(store):
+    table = store.table("t", **QUOTA)
+    for name in ("b/3", "a", "b/1", "b/2"):
+        table.put(name, b"")
+    assert [entry.name for entry in table.list("b/", limit=2)] == ["b/1", "b/2"]
+
+
+def test_best_effort_does_not_hide_invalid_arguments(store):
+    with pytest.raises(InvalidArgumentError), store.best_effort():
+        store.table("t", **QUOTA).get("")
+
+
+@pytest.mark.slow
+def test_calls_fail_without_waiting_during_an_outage_and_recover():
+    with LocalCluster() as cluster, PromptStore(cluster.endpoints) as store:
+        table = store.table("t", **QUOTA)
+        store.connect(30)
+        table.put("a", b"1")
+        for member in cluster.members:
+            cluster.pause(member.name)
+        with pytest.raises(KvorumError):
+            table.get("a")
+        with pytest.raises(UnavailableError, match=r"namespace prompts\.t is unavailable"):
+            table.get("a")
+        for member in cluster.members:
+            cluster.resume(member.name)
+
+        def is_readable():
+            with store.best_effort():
+                return table.get("a").value == b"1"
+            return False
+
+        eventually(is_readable, "the cluster is back")
+
+
+@pytest.mark.slow
+def test_tenants_with_equal_store_names_share_nothing():
+    tokens = {"one": "1" * 32, "two": "2" * 32}
+    with (
+        LocalCluster(LocalSettings(tenants=tokens)) as cluster,
+        PromptStore(cluster.endpoints, token=tokens["one"], timeout_s=20) as one,
+        PromptStore(cluster.endpoints, token=tokens["two"], timeout_s=20) as two,
+    ):
+        for tier in ("strong", "eventual"):
+            one.table(tier, tier, **QUOTA).put("a", b"1")
+            assert two.table(tier, tier, **QUOTA).get("a") is None
+            assert one.table(tier, tier, **QUOTA).get("a").value == b"1"
