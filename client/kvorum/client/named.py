@@ -122,7 +122,9 @@ class AsyncNamedValues:
         count = sys.maxsize if limit is None else limit
         check_range(count, 1, sys.maxsize, "limit")
         ops, meta, deadline, _ = await self._begin()
-        return await ops.list(meta, prefix, level, deadline, count)
+        return await self._with_redirects(
+            meta, deadline, lambda meta: ops.list(meta, prefix, level, deadline, count)
+        )
 
     async def watch(self, prefix: str = "") -> AsyncIterator[NamedChange]:
         """Yield future changes to the values whose names start with `prefix`.

@@ -42,6 +42,13 @@ _START_S: Final = 10.0
 _CLOSE_S: Final = 5.0
 
 
+def _log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Ignore gRPC's failure to deliver a late event to the loop of a client that has closed."""
+    is_grpc = "PollerCompletionQueue" in context["message"]
+    if not is_grpc or str(context.get("exception")) != "Event loop is closed":
+        loop.default_exception_handler(context)
+
+
 class _LoopThread:
     """Runs an event loop in a thread, and closes the client when the loop stops."""
 
@@ -71,6 +78,7 @@ class _LoopThread:
 
     async def _main(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._loop.set_exception_handler(_log_loop_error)
         self._stopping = asyncio.Event()
         self._ready.set()
         await self._stopping.wait()

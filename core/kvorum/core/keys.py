@@ -123,6 +123,23 @@ class OpaqueKeys:
         return Chain(root, keys, limits.SEGMENT_TOKENS, self.size, independent=True)
 
 
+@dataclass(frozen=True, slots=True)
+class KnownKeys:
+    """A prompt whose block keys were computed earlier."""
+
+    keys: tuple[bytes, ...]
+    block_tokens: int
+
+    @property
+    def size(self) -> int:
+        """The tokens in its blocks."""
+        return len(self.keys) * self.block_tokens
+
+    def chain(self, root: bytes) -> Chain:
+        """Return the keys as a chain."""
+        return Chain(root, self.keys, self.block_tokens, self.size)
+
+
 def blocks_per_segment(block_tokens: int) -> int:
     """Return how many blocks of this size a segment of at most 2,048 tokens holds."""
     return limits.SEGMENT_TOKENS // block_tokens

@@ -5,6 +5,7 @@ Method: each in a process of its own, against a running node.
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -58,3 +59,15 @@ def test_transformers(cluster: LocalCluster, tmp_path: Path) -> None:
     assert int(shared) % 64 == 0 < int(shared)
     assert [line.split()[0] for line in second] == [shared, shared]
     assert [line.split(":", 1)[1] for line in first] == [line.split(":", 1)[1] for line in second]
+
+
+@pytest.mark.parametrize(
+    ("example", "pinned"), [("customer_service.py", 1_664), ("compliance_review.py", 1_024)]
+)
+def test_prompt_layer_examples_on_a_cluster_of_their_own(example: str, pinned: int) -> None:
+    pytest.importorskip("transformers")
+    command = [sys.executable, str(EXAMPLES / example), "--requests", "2", "--json"]
+    result = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+    assert (result["pinned_tokens"], result["identical_answers"]) == (pinned, 2)
+    assert 0.9 < result["hit_ratio"] < 1
+    assert result["latency_ratio"] > 0

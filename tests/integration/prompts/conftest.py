@@ -1,9 +1,11 @@
 import secrets
+import socket
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client.prompts import PromptStore
+from kvorum.client.prompts import PinnedPrefixes, PromptStore
+from tests.integration.prompts.blocks import open_client
 
 TIMEOUT_S = 20.0  # these tests must not see a miss because the machine is busy
 
@@ -28,3 +30,25 @@ def other_store(cluster, store):
     """Another worker's connection to the namespaces of `store`."""
     with PromptStore(cluster.endpoints, name=store.name, zone="b", timeout_s=TIMEOUT_S) as opened:
         yield opened
+
+
+@pytest.fixture
+def client(cluster):
+    """A client of a new KV namespace."""
+    with open_client(cluster) as opened:
+        opened.connect(TIMEOUT_S)
+        yield opened
+
+
+@pytest.fixture
+def pins(store, client):
+    return PinnedPrefixes(store, client)
+
+
+@pytest.fixture
+def dead_store():
+    """A store whose endpoint refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        with PromptStore(f"127.0.0.1:{reserved.getsockname()[1]}", timeout_s=0.1) as opened:
+            yield opened

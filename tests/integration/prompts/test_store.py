@@ -78,3 +78,11 @@ def test_tenants_with_equal_store_names_share_nothing():
             one.table(tier, tier, **QUOTA).put("a", b"1")
             assert two.table(tier, tier, **QUOTA).get("a") is None
             assert one.table(tier, tier, **QUOTA).get("a").value == b"1"
+
+
+def test_closing_one_store_while_another_is_open_logs_no_error(cluster, store, caplog):
+    store.table("t", **QUOTA).get("a")
+    for _ in range(20):
+        with PromptStore(cluster.endpoints, name=store.name) as other:
+            other.table("t", **QUOTA).client.stat(range(128))
+    assert [record for record in caplog.records if record.name == "asyncio"] == []

@@ -24,7 +24,7 @@ from kvorum.core import limits
 from kvorum.core.bloom import Bloom
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.keys import OpaqueKeys, chain_from, slot_of
+from kvorum.core.keys import KnownKeys, OpaqueKeys, chain_from, slot_of
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 
@@ -74,7 +74,7 @@ class BloomFilterCache:
         """Return whether the filters rule out the prompt's first block, which must be full."""
         if not self.enabled or meta.strong:  # filters are stale by design
             return False
-        if isinstance(tokens, OpaqueKeys):  # the first block says nothing about the others
+        if isinstance(tokens, OpaqueKeys | KnownKeys):  # the filters need token ids
             return False
         size = meta.fingerprint.block_tokens
         key = chain_from(meta.root, size, tokens[:size], extras).keys[0]
@@ -102,7 +102,7 @@ class BloomFilterCache:
         self, meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
     ) -> None:
         """Record that this client just stored the first block of a prompt."""
-        if not self.enabled or isinstance(tokens, OpaqueKeys):
+        if not self.enabled or isinstance(tokens, OpaqueKeys | KnownKeys):
             return
         size = meta.fingerprint.block_tokens
         key = chain_from(meta.root, size, tokens[:size], extras).keys[0]

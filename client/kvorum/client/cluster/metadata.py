@@ -18,13 +18,21 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.keys import SALT_BYTES, Chain, OpaqueKeys, blocks_per_segment, chain_of, root_key
+from kvorum.core.keys import (
+    SALT_BYTES,
+    Chain,
+    KnownKeys,
+    OpaqueKeys,
+    blocks_per_segment,
+    chain_of,
+    root_key,
+)
 from kvorum.core.layout import BlockLayout
 from kvorum.placement import ClusterMap, Member, SlotMap, SlotRun
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 
-Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys
+Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys | KnownKeys
 """What names the blocks of a call: the result of `token_array`, or opaque keys."""
 
 KEY_CACHE_ENTRY_BYTES_MAX: Final = 32 << 10
@@ -144,7 +152,7 @@ class ClusterMetadata:
 
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
         """Return the block keys of a prompt, using the key cache."""
-        if isinstance(tokens, OpaqueKeys):
+        if isinstance(tokens, OpaqueKeys | KnownKeys):
             return tokens.chain(self.root)
         ids = tokens.tobytes()
         key = cache_key(ids, extras, self.fingerprint.block_tokens)

@@ -217,6 +217,11 @@ class CachedGenerator:
             for prompt in prompts
         ]
 
+    def prefill(self, prompt: Prompt, *, cache_salt: str | bytes | None = None) -> bool:
+        """Compute and store a prompt's KV; return whether it was sent in time."""
+        self.generate(prompt, max_new_tokens=1, cache_salt=cache_salt)
+        return self.flush()
+
     def flush(self, timeout_s: float | None = None) -> bool:
         """Wait until all queued blocks are sent; return False on timeout.
 

@@ -17,7 +17,6 @@ from typing import Final
 from kvorum.client.buffers.codec import BlockCodec
 from kvorum.client.buffers.destinations import part_layout
 from kvorum.client.buffers.sources import Source
-from kvorum.client.buffers.tensors import Array
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.health import HealthTracker
@@ -368,15 +367,15 @@ class AsyncDriver:
                 raise error
         return {*failures.late, *failures.stalled, *(node for node, _ in failures.failed)}
 
-    async def delete(self, tokens: Prompt, extras: KeyExtras | None) -> int:
-        """Delete the blocks of a prompt and return their number."""
+    async def delete(self, tokens: Prompt, extras: KeyExtras | None, first_block: int = 0) -> int:
+        """Delete the blocks of a prompt from `first_block` on and return their number."""
         meta, deadline = await self.begin()
-        with self.recording.record_delete(meta, meta.chain(tokens, extras).keys):
+        with self.recording.record_delete(meta, meta.chain(tokens, extras).keys[first_block:]):
             return await self.with_redirects(
                 meta,
                 deadline,
                 lambda meta: self._block_ops.delete(
-                    meta, block_ids(meta, tokens, extras), deadline
+                    meta, block_ids(meta, tokens, extras)[first_block:], deadline
                 ),
             )
 
@@ -389,15 +388,21 @@ class AsyncDriver:
             return 0
         return await self._block_ops.touch(meta, blocks, lease_s, deadline)
 
-    async def pin(self, tokens: Array, extras: KeyExtras | None, *, pinned: bool) -> int:
-        """Pin or unpin the blocks of a prompt and return how many are present."""
+    async def pin(
+        self, tokens: Prompt, extras: KeyExtras | None, *, pinned: bool, first_block: int = 0
+    ) -> int:
+        """Pin or unpin a prompt's blocks from `first_block` on; return how many are present."""
         meta, deadline = await self.begin()
-        return await self._block_ops.pin(
-            meta, block_ids(meta, tokens, extras), deadline, pinned=pinned
+        return await self.with_redirects(
+            meta,
+            deadline,
+            lambda meta: self._block_ops.pin(
+                meta, block_ids(meta, tokens, extras)[first_block:], deadline, pinned=pinned
+            ),
         )
 
     async def stat(
-        self, tokens: Array, extras: KeyExtras | None, consistency: Consistency
+        self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency
     ) -> list[BlockStat]:
         """Describe the blocks of a prompt."""
         meta, deadline = await self.begin()

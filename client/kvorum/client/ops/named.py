@@ -254,36 +254,48 @@ class NamedValueOps:
         limit: int,
     ) -> list[NamedEntry]:
         """Return the first `limit` entries of all shards whose names start with `prefix`."""
-        found: list[NamedEntry] = []
-        for replicas in _shards(meta, meta.map.slots.counts()):
-            after, left = "", limit
-            while True:
-                request = named_pb2.ListNamedRequest(
+        shards = [
+            self._list_shard(
+                replicas,
+                named_pb2.ListNamedRequest(
                     context=request_context(meta.map_digest),
                     namespace=meta.namespace,
                     prefix=prefix,
-                    after=after,
-                    count=min(left, _PAGE),
                     consistency=consistency.number,
-                )
-
-                async def attempt(
-                    member: Member,
-                    timeout_s: float,
-                    request: named_pb2.ListNamedRequest = request,
-                ) -> named_pb2.ListNamedResponse:
-                    response: named_pb2.ListNamedResponse = await self._stub(member).ListNamed(
-                        request, timeout=timeout_s, metadata=self._rpc.metadata
-                    )
-                    return response
-
-                page = await self._with_failover(replicas, attempt, deadline, writes=False)
-                found += [NamedEntry(one.name, one.version, one.size_bytes) for one in page.entries]
-                left -= len(page.entries)
-                if len(page.entries) < _PAGE or not left:
-                    break
-                after = page.entries[-1].name
+                ),
+                deadline,
+                limit,
+            )
+            for replicas in _shards(meta, meta.map.slots.counts())
+        ]
+        found: list[NamedEntry] = []
+        for entries in await asyncio.gather(*shards, return_exceptions=True):
+            if isinstance(entries, BaseException):
+                raise entries
+            found += entries
         return sorted(found, key=lambda entry: entry.name)[:limit]
+
+    async def _list_shard(
+        self,
+        replicas: Sequence[Member],
+        request: named_pb2.ListNamedRequest,
+        deadline: float,
+        limit: int,
+    ) -> Sequence[NamedEntry]:
+        async def attempt(member: Member, timeout_s: float) -> named_pb2.ListNamedResponse:
+            response: named_pb2.ListNamedResponse = await self._stub(member).ListNamed(
+                request, timeout=timeout_s, metadata=self._rpc.metadata
+            )
+            return response
+
+        found: list[NamedEntry] = []
+        while True:
+            request.count = min(limit - len(found), _PAGE)
+            page = await self._with_failover(replicas, attempt, deadline, writes=False)
+            found += [NamedEntry(one.name, one.version, one.size_bytes) for one in page.entries]
+            if len(page.entries) < _PAGE or len(found) >= limit:
+                return found
+            request.after = page.entries[-1].name
 
     async def watch(
         self, meta: ClusterMetadata, prefix: str, latest: Callable[[], ClusterMetadata | None]

@@ -8,14 +8,15 @@ import random
 import struct
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from concurrent.futures import Future
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import TracebackType
 from typing import Final, Self, TypeVar
 
+from kvorum.client.admin import AsyncAdmin
 from kvorum.client.named import AsyncNamedValues
 from kvorum.client.policy import NamespacePolicy, Tier
 from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
@@ -30,7 +31,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.core.fingerprint import opaque_fingerprint
+from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint
 from kvorum.core.validation import check_duration, check_name
 
 _LOG: Final = logging.getLogger(__name__)
@@ -47,6 +48,32 @@ _WARN_INTERVAL_S: Final = 10.0
 _OUTAGES: Final = (DeadlineError, OutcomeUnknownError, UnavailableError)
 
 
+class FailureFilter:
+    """Suppresses, counts and logs cluster failures. Invalid arguments still raise."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._warn_at = 0.0
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> bool:
+        is_misuse = isinstance(error, InvalidArgumentError) and not isinstance(error, ChecksumError)
+        if is_misuse or not isinstance(error, KvorumError):
+            return False
+        self.count += 1
+        if (now := time.monotonic()) >= self._warn_at:
+            self._warn_at = now + _WARN_INTERVAL_S
+            _LOG.warning("continuing without the cache: failures=%d: %s", self.count, error)
+        return True
+
+
 class PromptStore:
     """Connects the prompt layer to a cluster. It is thread-safe.
 
@@ -56,9 +83,6 @@ class PromptStore:
         endpoints: as for `Client`, like `zone`, `token` and `tls`; None reads the environment.
         name: prefix of the namespaces. Applications with different names share nothing.
         timeout_s: time limit of one read or write.
-
-    Attributes:
-        failures: how many cluster failures were treated as misses.
 
     Raises:
         InvalidArgumentError: an argument is malformed.
@@ -75,51 +99,71 @@ class PromptStore:
         timeout_s: float = 2.0,
     ) -> None:
         self.name = check_name(name, "name")
-        self.failures = 0
         self._timeout_s = check_duration(timeout_s, "timeout_s")
         self._open = partial(Client, endpoints, zone=zone, token=token, tls=tls)
+        self._admin = partial(AsyncAdmin, endpoints, token=token, tls=tls)
         self._lock = threading.Lock()
+        self._clients: list[Client] = []
         self._tables: dict[str, Table] = {}
         self._closed = False
-        self._warn_at = 0.0
+        self._filter = FailureFilter()
 
     def table(self, kind: str, tier: Tier | str = Tier.STRONG, *, quota_bytes: int) -> Table:
         """Internal: return a feature's table. The tier and quota apply when it is created."""
         with self._lock:
-            if self._closed:
-                raise InvalidArgumentError("the store is closed", field="store")
+            self._check_open()
             if kind not in self._tables:
                 policy = NamespacePolicy(tier=tier, quota_bytes=quota_bytes)
                 client = self._open(
                     namespace=f"{self.name}.{kind}", fingerprint=FINGERPRINT, policy=policy
                 )
+                self._clients.append(client)
                 self._tables[kind] = Table(client, Tier(tier), self._timeout_s)
             return self._tables[kind]
 
     def connect(self, timeout_s: float = 5.0) -> None:
         """Open the namespaces of the features created so far; raises like `Client.connect`."""
-        for table in list(self._tables.values()):
-            table.client.connect(timeout_s)
+        for client in list(self._clients):
+            client.connect(timeout_s)
 
-    @contextmanager
-    def best_effort(self) -> Iterator[None]:
-        """Internal: leave the block on a cluster failure, which is counted and logged."""
-        try:
-            yield
-        except KvorumError as error:
-            if isinstance(error, InvalidArgumentError) and not isinstance(error, ChecksumError):
-                raise
-            self.failures += 1
-            if (now := time.monotonic()) >= self._warn_at:
-                self._warn_at = now + _WARN_INTERVAL_S
-                _LOG.warning("continuing without the cache: failures=%d: %s", self.failures, error)
+    def client(self, namespace: str) -> Client:
+        """Return a client for a namespace that an engine created. It closes with the store.
+
+        Raises:
+            KvorumError: the namespace does not exist, or the cluster is unreachable.
+        """
+
+        async def fingerprint() -> Fingerprint:
+            async with self._admin() as admin:
+                return (await admin.namespace(namespace)).fingerprint
+
+        with ThreadPoolExecutor(1) as pool:  # the caller's thread may be running an event loop
+            found = pool.submit(asyncio.run, fingerprint()).result()
+        with self._lock:
+            self._check_open()
+            client = self._open(namespace=namespace, fingerprint=found, create=False)
+            self._clients.append(client)
+        return client
+
+    def best_effort(self) -> FailureFilter:
+        """Internal: return a context manager that treats a cluster failure as a miss."""
+        return self._filter
+
+    @property
+    def failures(self) -> int:
+        """How many cluster failures were treated as misses."""
+        return self._filter.count
 
     def close(self) -> None:
         """Release all connections."""
         with self._lock:
             self._closed = True
-        for table in self._tables.values():
-            table.client.close()
+        for client in self._clients:
+            client.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise InvalidArgumentError("the store is closed", field="store")
 
     def __enter__(self) -> Self:
         return self
@@ -190,6 +234,8 @@ class Table:
             found = self.get(name)
             version = None if found is None else found.version
             new = change(None if found is None else found.value)
+            if found is not None and new == found.value and not ttl_s:
+                return new
             if new is None:
                 if found is None or self.delete(name, if_version=version).applied:
                     return None

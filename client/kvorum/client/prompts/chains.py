@@ -1,0 +1,89 @@
+"""Block operations by recorded keys, so that the prompt layer need not store users' tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from kvorum.client.ops.async_driver import AsyncDriver
+from kvorum.client.ops.calls import LookupCall
+from kvorum.client.policy import Consistency
+from kvorum.client.results import BlockStat, Hit
+from kvorum.client.sync import Client
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.keys import KnownKeys
+from kvorum.core.tokens import Tokens, token_array
+
+T = TypeVar("T")
+
+_WINDOW_BYTES: Final = 64 << 20
+
+
+class ChainOps:
+    """Operations on the chains of a client's namespace. All but `prefetch` raise `KvorumError`."""
+
+    def __init__(self, client: Client) -> None:
+        if not isinstance(client, Client):
+            raise InvalidArgumentError(
+                f"client has type {type(client).__name__}", field="client", limit="a Client"
+            )
+        self._client = client
+        self.namespace = client.namespace
+        self.block_tokens = client.fingerprint.block_tokens
+
+    def keys(self, tokens: Tokens, extras: KeyExtras | str | bytes | None) -> list[bytes]:
+        """Return the keys of a prompt's full blocks."""
+        ids, checked = token_array(tokens), check_extras(extras)
+        meta, _ = self._run(AsyncDriver.begin)
+        return list(meta.chain(ids, checked).keys)
+
+    def replicas(self) -> int:
+        """Return how many zones should hold each block."""
+        meta, _ = self._run(AsyncDriver.begin)
+        return meta.replicas
+
+    def prefetch(self, keys: Sequence[bytes], lease_s: float) -> Hit:
+        """Lease the longest stored prefix and read it, which promotes blocks from the cold tier."""
+        call = LookupCall(self._known(keys), len(keys), limits.LOOKUP_BUDGET_S_CAP, lease_s)
+        hit = self._client.run_lookup(call)
+        layers = None if self._client.fingerprint.layout == "opaque" else (0, 1)
+        step = max(_WINDOW_BYTES // max((one.size_bytes for one in hit.blocks), default=1), 1)
+        for first in range(0, len(hit.blocks), step):
+            blocks, zones = hit.blocks[first : first + step], hit.zones[first : first + step]
+            window = replace(
+                hit, tokens=len(blocks) * self.block_tokens, blocks=blocks, zones=zones
+            )
+            if self._client.fetch(window, layers=layers).reason is not None:
+                break
+        return hit
+
+    def stat(self, keys: Sequence[bytes]) -> list[BlockStat]:
+        """Describe the blocks."""
+        return self._run(
+            lambda driver: driver.stat(self._known(keys), None, Consistency.LINEARIZABLE)
+        )
+
+    def pin(self, keys: Sequence[bytes]) -> int:
+        """Pin the blocks and return how many are present."""
+        return self._run(lambda driver: driver.pin(self._known(keys), None, pinned=True))
+
+    def unpin(self, keys: Sequence[bytes], first_block: int) -> None:
+        """Unpin the blocks from `first_block` on."""
+        known = self._known(keys)
+        self._run(lambda driver: driver.pin(known, None, pinned=False, first_block=first_block))
+
+    def delete(self, keys: Sequence[bytes], first_block: int) -> int:
+        """Delete the blocks from `first_block` on and return their number."""
+        return self._run(lambda driver: driver.delete(self._known(keys), None, first_block))
+
+    def _run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
+        async def run() -> T:
+            return await call(self._client.core.use())
+
+        return self._client.run(run())
+
+    def _known(self, keys: Sequence[bytes]) -> KnownKeys:
+        return KnownKeys(tuple(keys), self.block_tokens)

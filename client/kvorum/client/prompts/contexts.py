@@ -1,0 +1,211 @@
+"""Shared contexts: prefixes that are pinned while requests keep using them."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import threading
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Self
+
+import msgspec
+
+from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
+from kvorum.client.prompts.records import short_name
+from kvorum.client.prompts.similarity import Ids, SimilarRun, TfIdfIndex, terms_of
+from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
+from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.tokens import Tokens, token_array
+from kvorum.core.validation import check_duration
+
+_LOG: Final = logging.getLogger(__name__)
+
+CONTEXTS_MAX: Final = 64
+"""Shared contexts per namespace."""
+STREAMS_MAX: Final = 256
+"""Request streams that one worker tracks; the least recently used is dropped."""
+_SYNC_S: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContextSettings:
+    """When contexts are pinned and released. All workers of a namespace should use the same.
+
+    Attributes:
+        requests: consecutive similar requests that create a context.
+        jaccard: the Jaccard index of their token sets must exceed this.
+        cosine: minimum TF-IDF cosine at which a request is assigned to a context.
+        quota_tokens: tokens that all contexts together may pin.
+        idle_s: seconds without a request for its prefix after which a context is released.
+    """
+
+    requests: int = 10
+    jaccard: float = 0.85
+    cosine: float = 0.5
+    quota_tokens: int = 32_768
+    idle_s: float = 600.0
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "idle_s", check_duration(self.idle_s, "idle_s"))
+        ranges = {"requests": 1 << 20, "jaccard": 1, "cosine": 1, "quota_tokens": 1 << 20}
+        for name, high in ranges.items():
+            value = getattr(self, name)
+            if not isinstance(value, int | float) or not 0 < value <= high:
+                raise InvalidArgumentError(
+                    f"{name} is {shown(value)}", field=name, limit=f"above 0, at most {high}"
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class ContextMatch:
+    """The context that a request is assigned to.
+
+    Attributes:
+        name: equal in all workers, so it can be a routing key.
+        cosine: the TF-IDF cosine of the request and the context.
+        prefix_tokens: the context's length if the request starts with it, else 0.
+    """
+
+    name: str
+    cosine: float
+    prefix_tokens: int
+
+
+class SharedContexts:
+    """Detects common prefixes of similar requests and pins them. It is thread-safe.
+
+    A background thread does all cluster calls, so `observe` never waits for the cluster.
+    """
+
+    def __init__(self, pins: PinnedPrefixes, settings: ContextSettings | None = None) -> None:
+        self._pins = pins
+        self._settings = settings or ContextSettings()
+        self._block_tokens = pins.chains.block_tokens
+        self._lock = threading.Lock()
+        self._runs: dict[tuple[str, KeyExtras], SimilarRun] = {}
+        self._candidates: dict[str, tuple[Ids, KeyExtras]] = {}
+        self._used_at: dict[str, float] = {}
+        self._sizes: dict[str, int] = {}
+        self._index = TfIdfIndex({})
+        self._sync_lock = threading.Lock()
+        self._wakeup = threading.Event()
+        self._closed = False
+        self._thread = threading.Thread(target=self._run, name="kvorum-contexts", daemon=True)
+        self._thread.start()
+
+    def observe(
+        self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None, stream: str = ""
+    ) -> ContextMatch | None:
+        """Record a request whose KV the engine stores, and return its context, if any.
+
+        Requests are consecutive among those with equal `stream` and `extras`.
+        """
+        ids, checked = token_array(tokens), check_extras(extras) or KeyExtras()
+        with self._lock:
+            self._extend_run(ids, checked, stream)
+            sizes, index = self._sizes, self._index
+        if not sizes:
+            return None
+        prefixes = {self._name(ids[:size], checked) for size in set(sizes.values())} & sizes.keys()
+        with self._lock:
+            self._used_at.update(dict.fromkeys(prefixes, time.time()))
+        cosine, name = index.nearest(terms_of(ids))
+        if cosine < self._settings.cosine:
+            return None
+        return ContextMatch(name, cosine, sizes[name] if name in prefixes else 0)
+
+    def sync(self) -> None:
+        """Publish uses, release idle contexts and pin new ones now, instead of within seconds."""
+        with self._sync_lock, self._pins.store.best_effort():
+            with self._lock:
+                candidates, self._candidates = self._candidates, {}
+                used_at = dict(self._used_at)
+            pins = self._pins.update(partial(self._with_uses, used_at))
+            for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
+                self._pins.release(name, self._is_idle)
+            for name, (prefix, extras) in candidates.items():
+                keys = self._pins.chains.keys(prefix, extras)
+                external = self._pins.external_blocks(keys, self._pins.read().values())
+                pin = Pin(keys, external, time.time(), terms_of(prefix))
+                if name in self._pins.update(partial(self._with_context, name, pin)):
+                    self._pins.chains.pin(keys)
+            self._load(_contexts(self._pins.read()))
+
+    def close(self) -> None:
+        """Stop the background thread. Contexts stay pinned until some worker releases them."""
+        self._closed = True
+        self._wakeup.set()
+        self._thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _extend_run(self, ids: Ids, extras: KeyExtras, stream: str) -> None:
+        run = self._runs.pop((stream, extras), None) or SimilarRun(self._settings.jaccard)
+        run.add(ids[: self._settings.quota_tokens])
+        if run.length < self._settings.requests:
+            self._runs[stream, extras] = run
+            if len(self._runs) > STREAMS_MAX:
+                del self._runs[next(iter(self._runs))]
+            return
+        prefix = run.prefix[: run.prefix.size - run.prefix.size % self._block_tokens]
+        if prefix.size and len(self._candidates) < CONTEXTS_MAX:
+            name = self._name(prefix, extras)
+            # A known context is pinned again, in case its blocks were stored late or replaced.
+            self._candidates[name] = prefix, extras
+            if name not in self._sizes:
+                self._wakeup.set()
+
+    def _name(self, prefix: Ids, extras: KeyExtras) -> str:
+        digest = hashlib.sha256(prefix.tobytes())
+        for block, suffix in sorted(extras.suffixes(self._block_tokens).items()):
+            if block * self._block_tokens < prefix.size:
+                digest.update(suffix)
+        return f"context/{short_name(digest.digest())}"
+
+    def _is_idle(self, pin: Pin) -> bool:
+        # The margin covers the uses that workers have not published yet.
+        idle_s = 1.25 * self._settings.idle_s
+        return pin.used_at is not None and time.time() - pin.used_at > idle_s
+
+    def _with_uses(self, used_at: dict[str, float], pins: Pins) -> Pins:
+        interval_s = self._settings.idle_s / 8
+        return pins | {
+            name: msgspec.structs.replace(pins[name], used_at=at)
+            for name, at in used_at.items()
+            if name in pins and at > (pins[name].used_at or 0) + interval_s
+        }
+
+    def _with_context(self, name: str, pin: Pin, pins: Pins) -> Pins:
+        contexts = {name: pin} | _contexts(pins)
+        blocks = len({key for one in contexts.values() for key in one.keys})
+        fits = blocks * self._block_tokens <= self._settings.quota_tokens
+        return pins | contexts if fits and len(contexts) <= CONTEXTS_MAX else pins
+
+    def _load(self, contexts: Pins) -> None:
+        if contexts.keys() == self._sizes.keys():
+            return
+        index = TfIdfIndex({name: pin.terms for name, pin in contexts.items()})
+        with self._lock:
+            self._sizes = {name: len(x.keys) * self._block_tokens for name, x in contexts.items()}
+            self._index = index
+            self._used_at = {name: at for name, at in self._used_at.items() if name in contexts}
+
+    def _run(self) -> None:
+        while not self._closed:
+            try:
+                self.sync()
+            except KvorumError as error:  # the store or the client was closed
+                _LOG.warning("shared contexts stopped: %s", error)
+                return
+            self._wakeup.wait(min(_SYNC_S, self._settings.idle_s / 8))
+            self._wakeup.clear()
+
+
+def _contexts(pins: Pins) -> Pins:
+    return {name: pin for name, pin in pins.items() if pin.used_at is not None}

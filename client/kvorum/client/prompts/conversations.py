@@ -1,0 +1,200 @@
+"""The index from users and conversations to the KV blocks of their prompts.
+
+Each branch of a conversation has two entries. `u/<namespace>/<user>/<conversation>/<last key>`
+holds its block keys. `p/<namespace>/<path>/<user>/<conversation>/<last key>` is empty; its path
+abbreviates the keys, so that listing a prefix of the path finds the branches that share blocks.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+import msgspec
+
+from kvorum.client.ops.calls import check_lease
+from kvorum.client.prompts.pins import PinnedPrefixes
+from kvorum.client.prompts.records import decode_record, hashed_name, short_name
+from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.client.results import Hit
+from kvorum.core import limits
+from kvorum.core.extras import KeyExtras
+from kvorum.core.miss_reason import MissReason
+from kvorum.core.tokens import Tokens
+from kvorum.core.validation import check_duration, check_range
+
+QUOTA_BYTES: Final = 64 << 20
+"""Size of the index on each shard."""
+_ID_CHARS_MAX: Final = 256
+_PATH_BLOCKS: Final = (*range(32), *(round(32 * 1.19**step) for step in range(32)))
+"""The blocks that a path names: 64, up to about block 7,000."""
+_STEP_CHARS: Final = 6
+_NEIGHBORS_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """A conversation's id, the tokens in its latest full blocks, and their Unix time."""
+
+    id: str
+    tokens: int
+    updated_at: float
+
+
+class _Branch(msgspec.Struct, frozen=True):
+    conversation: str
+    keys: list[bytes]
+    shared_blocks: int
+    updated_at: float
+
+
+class ConversationIndex:
+    """Indexes the conversations in the namespace of `pins`. It stores no tokens and is thread-safe.
+
+    Args:
+        pins: the namespace's pinned prefixes, which deletions preserve.
+        ttl_s: seconds after which an entry expires. Its blocks can then no longer be deleted by
+            user, so the namespace's TTL should not be longer.
+    """
+
+    def __init__(self, pins: PinnedPrefixes, *, ttl_s: float | timedelta = 7 * 86_400) -> None:
+        self._pins = pins
+        self._store, self._chains = pins.store, pins.chains
+        self._ttl_s = check_duration(ttl_s, "ttl_s")
+        self._table = pins.store.table("conversations", quota_bytes=QUOTA_BYTES)
+        namespace = hashed_name(self._chains.namespace, "namespace")
+        self._branches, self._paths = f"u/{namespace}/", f"p/{namespace}/"
+
+    def record(
+        self,
+        user: str,
+        conversation: str,
+        tokens: Tokens,
+        *,
+        shared_tokens: int = 0,
+        extras: KeyExtras | str | bytes | None = None,
+    ) -> bool:
+        """Record a turn, and return False if the cluster failed or the index is full.
+
+        Args:
+            user: the user's id.
+            conversation: the conversation's id, at most 256 characters.
+            tokens: all token ids whose KV the engine stores, including generated ones.
+            shared_tokens: leading tokens that are not the user's data and are never deleted.
+            extras: the key extras that the engine uses.
+        """
+        owner = _owner(user, conversation)
+        check_range(shared_tokens, 0, limits.PROMPT_TOKENS_MAX, "shared_tokens")
+        with self._store.best_effort():
+            keys = self._chains.keys(tokens, extras)
+            shared_blocks = shared_tokens // self._chains.block_tokens
+            branch = _Branch(conversation, keys, shared_blocks, time.time())
+            names = [owner + short_name(key) for key in (b"", *keys)]
+            value = msgspec.msgpack.encode(branch)
+            self._table.put(self._branches + names[-1], value, ttl_s=self._ttl_s)
+            self._table.put(self._path_entry(keys, names[-1]), b"", ttl_s=self._ttl_s)
+            existing = set(self._names(owner))
+            for blocks, name in enumerate(names[:-1]):
+                if name in existing:  # an earlier turn of this branch
+                    self._table.delete(self._path_entry(keys[:blocks], name))
+                    self._table.delete(self._branches + name)
+            return True
+        return False
+
+    def conversations(self, user: str) -> list[Conversation]:
+        """Return a user's conversations, latest first; none after a cluster failure."""
+        owner, size = _owner(user), self._chains.block_tokens
+        with self._store.best_effort():
+            latest: dict[str, _Branch] = {}
+            for branch in self._read(owner).values():
+                latest.setdefault(branch.conversation, branch)
+            return [Conversation(x, len(y.keys) * size, y.updated_at) for x, y in latest.items()]
+        return []
+
+    def prefetch(self, user: str, conversation: str, *, lease_s: float = 30.0) -> Hit:
+        """Load a conversation's blocks into the nodes' memory and lease them; never raises.
+
+        Returns:
+            The stored prefix of its latest turn, which `Client.fetch` accepts.
+        """
+        owner, lease_s = _owner(user, conversation), check_lease(lease_s)
+        with self._store.best_effort():
+            latest = next(iter(self._read(owner).values()), None)
+            if latest is None or not latest.keys:
+                return Hit(0, reason=MissReason.NEVER_STORED)
+            return self._chains.prefetch(latest.keys, lease_s)
+        return Hit(0, reason=MissReason.NODE_DOWN)
+
+    def delete_user(self, user: str) -> int:
+        """Delete a user's conversations and the blocks that only they use; return those blocks.
+
+        Raises:
+            KvorumError: some data may remain; repeat the call.
+        """
+        return self._delete(_owner(user))
+
+    def delete_conversation(self, user: str, conversation: str) -> int:
+        """Delete one conversation; see `delete_user`."""
+        return self._delete(_owner(user, conversation))
+
+    def _delete(self, owner: str) -> int:
+        branches, deleted = self._read(owner), 0
+        # Paths go first, so that two concurrent deletions do not each keep blocks for the other.
+        # A branch goes last, so that a repeated call finds it.
+        for name, branch in branches.items():
+            self._table.delete(self._path_entry(branch.keys, name))
+        for branch in branches.values():
+            kept = max(
+                self._pins.permanent_blocks(branch.keys),
+                self._blocks_in_use(branch.keys),
+                *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches.values()),
+            )
+            deleted += self._chains.delete(branch.keys, kept)
+        for name in branches:
+            self._table.delete(self._branches + name)
+        return deleted
+
+    def _blocks_in_use(self, keys: Sequence[bytes]) -> int:
+        """Return how many leading blocks belong to another branch too."""
+        path = _path(keys)
+
+        def neighbors(steps: int) -> list[str]:
+            prefix = self._paths + path[: steps * _STEP_CHARS]
+            entries = self._table.list(prefix, limit=_NEIGHBORS_MAX)
+            return [entry.name.removeprefix(self._paths).partition("/")[2] for entry in entries]
+
+        depths = range(1, len(path) // _STEP_CHARS + 1)
+        deepest = bisect_left(depths, True, key=lambda steps: not neighbors(steps))
+        found = map(self._branch, neighbors(deepest) if deepest else ())
+        return max((common_prefix(keys, one.keys) for one in found if one), default=0)
+
+    def _path_entry(self, keys: Sequence[bytes], name: str) -> str:
+        return f"{self._paths}{_path(keys)}/{name}"
+
+    def _names(self, owner: str) -> list[str]:
+        entries = self._table.list(self._branches + owner)
+        return [entry.name.removeprefix(self._branches) for entry in entries]
+
+    def _branch(self, name: str) -> _Branch | None:
+        found = self._table.get(self._branches + name)
+        return None if found is None else decode_record(found.value, _Branch)
+
+    def _read(self, owner: str) -> dict[str, _Branch]:
+        """Return the branches of a user or conversation by name, latest first."""
+        found = [(name, one) for name in self._names(owner) if (one := self._branch(name))]
+        return dict(sorted(found, key=lambda item: -item[1].updated_at))
+
+
+def _owner(user: str, *conversation: str) -> str:
+    names = [hashed_name(user, "user"), *(hashed_name(one, "conversation") for one in conversation)]
+    for one in conversation:
+        check_range(len(one), 1, _ID_CHARS_MAX, "len(conversation)")
+    return "/".join(names) + "/"
+
+
+def _path(keys: Sequence[bytes]) -> str:
+    return "".join(short_name(keys[at], _STEP_CHARS) for at in _PATH_BLOCKS if at < len(keys))

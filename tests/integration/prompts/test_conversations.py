@@ -1,0 +1,154 @@
+"""The conversation index lists, prefetches and deletes without harming shared prefixes."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import MissReason
+from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore, SharedContexts
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from tests.integration.prompts.blocks import BLOCK, compute, open_client, present, text
+from tests.integration.support.settling import eventually
+
+SYSTEM = text(1, 4)
+
+
+@pytest.fixture
+def index(pins):
+    return ConversationIndex(pins)
+
+
+def chat(index, client, user, conversation, tokens, **options):
+    compute(client, tokens, options.get("extras"))
+    assert index.record(user, conversation, tokens, **options)
+    return tokens
+
+
+def entries(store):
+    return store.table("conversations", quota_bytes=1).list()
+
+
+def test_other_workers_list_and_prefetch_the_latest_turn(index, client, store, other_store):
+    chat(index, client, "ann", "trip", SYSTEM + text(2, 1))
+    chat(index, client, "ann", "税/../=1", SYSTEM + text(3, 1))
+    latest = chat(index, client, "ann", "trip", SYSTEM + text(2, 3))
+    chat(index, client, "ann/trip", "x", SYSTEM)
+    other = ConversationIndex(PinnedPrefixes(other_store, client))
+    listed = [(one.id, one.tokens) for one in other.conversations("ann")]
+    assert listed == [("trip", 7 * BLOCK), ("税/../=1", 5 * BLOCK)]
+    assert len(entries(store)) == 2 * 3  # a later turn replaces the earlier one
+    hit = other.prefetch("ann", "trip")
+    assert hit.lease_until is not None
+    assert client.fetch(hit).tokens == len(latest)
+    assert other.prefetch("ann", "absent").reason is MissReason.NEVER_STORED
+
+
+@pytest.mark.parametrize("tier", ["eventual", "strong"])
+def test_deleting_a_user_keeps_what_another_one_shares(cluster, store, tier):
+    with open_client(cluster, tier) as client:
+        index = ConversationIndex(PinnedPrefixes(store, client))
+        first = chat(index, client, "ann", "1", SYSTEM + text(2, 140))  # spans two segments
+        edited = chat(index, client, "ann", "1", SYSTEM + text(2, 1) + text(3, 2))
+        salted = chat(index, client, "ann", "2", SYSTEM, extras="salt")
+        kept = chat(index, client, "bob", "1", SYSTEM + text(4, 2))
+        assert index.delete_user("ann") > 0
+        assert [present(client, tokens) for tokens in (first, edited, kept)] == [4, 4, 6]
+        assert present(client, salted, "salt") == 0
+        assert index.conversations("ann") == []
+        assert len(entries(store)) == 2
+        assert index.delete_user("ann") == 0
+
+
+def test_deleting_a_conversation_keeps_the_users_other_ones(index, client):
+    first = chat(index, client, "ann", "1", SYSTEM + text(2, 3))
+    second = chat(index, client, "ann", "2", SYSTEM + text(2, 1) + text(3, 1))
+    index.delete_conversation("ann", "1")
+    assert (present(client, first), present(client, second)) == (5, 6)
+
+
+@pytest.mark.parametrize("protection", ["named pin", "client pin", "shared_tokens", "none"])
+def test_a_system_prompt_with_one_user_is_kept_if_it_is_declared(index, pins, client, protection):
+    shared_tokens = len(SYSTEM) * (protection == "shared_tokens")
+    tokens = chat(index, client, "ann", "1", SYSTEM + text(2, 3), shared_tokens=shared_tokens)
+    if protection == "named pin":
+        pins.pin("system", SYSTEM)
+    elif protection == "client pin":
+        client.pin(SYSTEM)
+    index.delete_user("ann")
+    assert present(client, tokens) == (0 if protection == "none" else 4)
+
+
+def test_a_context_made_of_one_users_turns_does_not_protect_them(index, pins, client):
+    tokens = chat(index, client, "ann", "1", text(2, 20))
+    with SharedContexts(pins) as contexts:
+        for _ in range(10):
+            contexts.observe(tokens)
+        contexts.sync()
+    assert all(stat.pinned for stat in client.stat(tokens))
+    index.delete_user("ann")
+    assert present(client, tokens) == 0
+
+
+def test_concurrent_deletions_leave_nothing(index, client, store):
+    users = ["ann", "bob", "cy"]
+    for user in users:
+        chat(index, client, user, "1", SYSTEM)
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(index.delete_user, users))
+    assert (present(client, SYSTEM), entries(store)) == (0, [])
+
+
+@pytest.mark.slow
+def test_deletion_keeps_exactly_the_longest_prefix_in_use(index, client):
+    rng, document = random.Random(0), text(1, 150)
+    shared = {f"u{n}": rng.randrange(150) for n in range(12)}
+    prompts = {
+        user: chat(index, client, user, "1", document[: blocks * BLOCK] + text(n + 2, 2))
+        for n, (user, blocks) in enumerate(shared.items())
+    }
+    for user, tokens in prompts.items():
+        index.delete_user(user)
+        own = shared.pop(user)
+        assert present(client, tokens) == min(own, max(shared.values(), default=0))
+
+
+def test_a_failed_cluster_is_a_miss_except_for_deletions(dead_store, client):
+    index = ConversationIndex(PinnedPrefixes(dead_store, client))
+    assert not index.record("ann", "1", SYSTEM)
+    assert index.conversations("ann") == []
+    assert index.prefetch("ann", "1").reason is MissReason.NODE_DOWN
+    with pytest.raises(KvorumError):
+        index.delete_user("ann")
+
+
+@pytest.mark.parametrize("ids", [("", "1"), ("ann", ""), (None, "1"), ("ann", "x" * 257)])
+def test_invalid_ids(index, ids):
+    with pytest.raises(InvalidArgumentError):
+        index.record(*ids, SYSTEM)
+
+
+@pytest.mark.slow
+def test_prefetch_promotes_blocks_from_the_cold_tier(tmp_path):
+    flags = {"cold-dir": str(tmp_path), "cold-max": "256MiB", "eviction": "radix-lru"}
+    with (
+        LocalCluster(LocalSettings(zones=1, memory_bytes=8 << 20, node_flags=flags)) as cluster,
+        open_client(cluster) as client,
+        PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+
+        def count(name):
+            return client.status()[0].counters[name]
+
+        index = ConversationIndex(PinnedPrefixes(store, client))
+        kv = np.ones((2, 2, 4, 128 * BLOCK, 8), np.float16)
+        for seed in range(1, 25):
+            client.store(text(seed, 128), kv)
+            if seed > 9:
+                eventually(lambda n=seed: count("cold_records") >= (n - 9) * 128, "demotion")
+        assert index.record("ann", "1", text(1, 128))
+        assert count("cold_promotion_promoted_blocks") == 0
+        assert index.prefetch("ann", "1").tokens == 128 * BLOCK
+        eventually(lambda: count("cold_promotion_promoted_blocks") == 128, "promotion")

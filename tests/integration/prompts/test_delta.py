@@ -1,0 +1,62 @@
+"""Delta values round-trip exactly, and small changes send few bytes."""
+
+import random
+
+import numpy as np
+import pytest
+
+from kvorum.client.prompts import DeltaValues
+from kvorum.core.errors import InvalidArgumentError
+from tests.integration.support.settling import eventually
+
+
+def test_small_changes_send_few_bytes(store, other_store):
+    writer, other = DeltaValues(store), DeltaValues(other_store)
+    array = np.random.default_rng(0).normal(size=(512, 512)).astype(np.float32)
+    assert writer.put("state", array) > array.nbytes
+    eventually(lambda: other.get("state") == array.tobytes(), "the other worker reads it")
+    array[7, :100] += 1
+    assert other.put("state", array) < array.nbytes / 100
+    longer = array.tobytes() + b"end"
+    assert other.put("state", longer) < array.nbytes / 100
+    eventually(lambda: DeltaValues(store).get("state") == longer, "a new worker reads it")
+    assert writer.delete("state")
+    eventually(lambda: other.get("state") is None, "the deletion replicates")
+
+
+def test_random_edits_round_trip(store):
+    rng, values, data = random.Random(0), DeltaValues(store), b""
+    for _ in range(40):
+        at = rng.randrange(len(data) + 1)
+        edits = [
+            data[:at],
+            data + rng.randbytes(99),
+            rng.randbytes(9_001),
+            data[:at] + b"x" + data[at + 1 :],
+        ]
+        data = rng.choice(edits)
+        values.put("v", data)
+        assert DeltaValues(store).get("v") == data
+
+
+def test_a_lost_base_is_a_miss_until_the_next_write(store):
+    values, data = DeltaValues(store), random.Random(0).randbytes(10_000)
+    values.put("v", data)
+    values.put("v", data + b"1")
+    store.table("deltas", quota_bytes=1).delete(next(iter(values._bases)))
+    fresh = DeltaValues(store)
+    assert fresh.get("v") is None
+    assert fresh.put("v", data + b"2") > len(data)
+    assert values.get("v") == data + b"2"
+
+
+def test_expiry_and_outage_are_misses(store, dead_store):
+    DeltaValues(store).put("v", b"1", ttl_s=1e-6)
+    assert DeltaValues(store).get("v") is None
+    assert (DeltaValues(dead_store).put("v", b"1"), DeltaValues(dead_store).get("v")) == (0, None)
+
+
+@pytest.mark.parametrize("value", ["text", np.array([object()]), bytes(33 << 20)], ids=type)
+def test_invalid_values(dead_store, value):
+    with pytest.raises(InvalidArgumentError):
+        DeltaValues(dead_store).put("v", value)
