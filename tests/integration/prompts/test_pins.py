@@ -74,6 +74,16 @@ def test_concurrent_workers_leave_exactly_the_registered_blocks_pinned(pins, cli
     assert [pinned(client, tokens) for tokens in prompts.values()] == [0] * 4
 
 
+def test_a_concurrent_pin_is_not_mistaken_for_an_external_one(pins, client, store, monkeypatch):
+    other, stat = PinnedPrefixes(store, client), pins.chains.stat
+    compute(client, SYSTEM)
+    monkeypatch.setattr(pins.chains, "stat", lambda keys: other.pin("b", SYSTEM) and stat(keys))
+    pins.pin("a", SYSTEM)
+    assert other.unpin("a")
+    assert other.unpin("b")
+    assert pinned(client, SYSTEM) == 0
+
+
 def test_a_failed_cluster_is_a_miss_for_pin_and_an_error_for_unpin(dead_store, client):
     pins = PinnedPrefixes(dead_store, client)
     assert pins.pin("a", SYSTEM) == 0

@@ -127,8 +127,7 @@ class SharedContexts:
                 self._pins.release(name, self._is_idle)
             for name, (prefix, extras) in candidates.items():
                 keys = self._pins.chains.keys(prefix, extras)
-                external = self._pins.external_blocks(keys, self._pins.read().values())
-                pin = Pin(keys, external, time.time(), terms_of(prefix))
+                pin = Pin(keys, self._pins.external_blocks(keys), time.time(), terms_of(prefix))
                 if name in self._pins.update(partial(self._with_context, name, pin)):
                     self._pins.chains.pin(keys)
             self._load(_contexts(self._pins.read()))

@@ -84,7 +84,7 @@ class PinnedPrefixes:
                 prefill(token_array(tokens).tolist())
                 self._wait_until_stored(keys)
             self.release(name, lambda old: old.keys != keys)
-            pin = Pin(keys, self.external_blocks(keys, self.read().values()))
+            pin = Pin(keys, self.external_blocks(keys))
             self.update(lambda pins: pins | {name: pin})
             if (blocks := self.chains.pin(keys)) < len(keys):
                 message = "prefix is not fully stored, check prefill and extras: name=%s %d of %d"
@@ -135,9 +135,10 @@ class PinnedPrefixes:
             applied, pins = held, self.read()
         return True
 
-    def external_blocks(self, keys: Sequence[bytes], pins: Iterable[Pin]) -> int:
+    def external_blocks(self, keys: Sequence[bytes]) -> int:
         """Internal: return how many leading blocks are pinned outside the registry."""
-        pins, stats = list(pins), self.chains.stat(keys)
+        before, stats = self.read(), self.chains.stat(keys)
+        pins = [*before.values(), *self.read().values()]  # other workers may pin or unpin meanwhile
         pinned = next((stat.index for stat in stats if not stat.pinned), len(keys))
         if pinned > _held(keys, pins):
             return pinned
@@ -145,9 +146,8 @@ class PinnedPrefixes:
 
     def permanent_blocks(self, keys: Sequence[bytes]) -> int:
         """Internal: return how many leading blocks are pinned other than by shared contexts."""
-        pins = self.read().values()
-        permanent = _held(keys, [pin for pin in pins if pin.used_at is None])
-        return max(permanent, self.external_blocks(keys, pins))
+        permanent = _held(keys, [pin for pin in self.read().values() if pin.used_at is None])
+        return max(permanent, self.external_blocks(keys))
 
     def _wait_until_stored(self, keys: Sequence[bytes]) -> None:
         """Engines store and nodes replicate in the background, and a pin needs its block."""
