@@ -827,3 +827,133 @@ class AuditResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AuditResponse: _TypeAlias = AuditResponse  # noqa: Y015
+
+@_typing.final
+class MergePinsRequest(_message.Message):
+    """Pins that the caller holds and unpins that it remembers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    MARKS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Tenant of the namespace."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    created: _builtins.int
+    """The caller's creation number of the namespace. If it differs, the marks are ignored."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinMark]:
+        """The marks; at most 512."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        created: _builtins.int = ...,
+        marks: _abc.Iterable[Global___PinMark] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "created", b"created", "marks", b"marks", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MergePinsRequest: _TypeAlias = MergePinsRequest  # noqa: Y015
+
+@_typing.final
+class PinMark(_message.Message):
+    """The latest pin or unpin of one block."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    PINNED_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Its key, 64 bytes."""
+    slot: _builtins.int
+    """Its slot, below 16,384."""
+    clock: _builtins.int
+    """Hybrid logical clock of the pin or unpin."""
+    pinned: _builtins.bool
+    """Whether it is a pin."""
+    size_bytes: _builtins.int
+    """Arena bytes of a pinned block; 0 if it is only in the cold tier."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        slot: _builtins.int = ...,
+        clock: _builtins.int = ...,
+        pinned: _builtins.bool = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "key", b"key", "pinned", b"pinned", "size_bytes", b"size_bytes", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PinMark: _TypeAlias = PinMark  # noqa: Y015
+
+@_typing.final
+class MergePinsResponse(_message.Message):
+    """Findings, by the mark's index in the request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UnpinnedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LACKING_FIELD_NUMBER: _builtins.int
+    UNPINNED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def lacking(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Pins that wait for a copy of their block or of one of its ancestors."""
+
+    @_builtins.property
+    def unpinned(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Pins that have ended, with the hybrid logical clock of the unpin or delete."""
+
+    def __init__(
+        self,
+        *,
+        lacking: _abc.Iterable[_builtins.int] | None = ...,
+        unpinned: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking", b"lacking", "unpinned", b"unpinned"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MergePinsResponse: _TypeAlias = MergePinsResponse  # noqa: Y015

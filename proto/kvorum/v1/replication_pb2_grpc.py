@@ -60,6 +60,11 @@ class ReplicationServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.AuditRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_replication__pb2.AuditResponse.FromString,
                 _registered_method=True)
+        self.MergePins = channel.unary_unary(
+                '/kvorum.v1.ReplicationService/MergePins',
+                request_serializer=kvorum_dot_v1_dot_replication__pb2.MergePinsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_replication__pb2.MergePinsResponse.FromString,
+                _registered_method=True)
         self.Resend = channel.unary_unary(
                 '/kvorum.v1.ReplicationService/Resend',
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.ResendRequest.SerializeToString,
@@ -112,6 +117,13 @@ class ReplicationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MergePins(self, request, context):
+        """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Resend(self, request, context):
         """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
         hot slot.
@@ -155,6 +167,11 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
                     servicer.Audit,
                     request_deserializer=kvorum_dot_v1_dot_replication__pb2.AuditRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_replication__pb2.AuditResponse.SerializeToString,
+            ),
+            'MergePins': grpc.unary_unary_rpc_method_handler(
+                    servicer.MergePins,
+                    request_deserializer=kvorum_dot_v1_dot_replication__pb2.MergePinsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_replication__pb2.MergePinsResponse.SerializeToString,
             ),
             'Resend': grpc.unary_unary_rpc_method_handler(
                     servicer.Resend,
@@ -303,6 +320,33 @@ class ReplicationService(object):
             '/kvorum.v1.ReplicationService/Audit',
             kvorum_dot_v1_dot_replication__pb2.AuditRequest.SerializeToString,
             kvorum_dot_v1_dot_replication__pb2.AuditResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MergePins(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.ReplicationService/MergePins',
+            kvorum_dot_v1_dot_replication__pb2.MergePinsRequest.SerializeToString,
+            kvorum_dot_v1_dot_replication__pb2.MergePinsResponse.FromString,
             options,
             channel_credentials,
             insecure,

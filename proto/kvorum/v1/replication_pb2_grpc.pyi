@@ -45,6 +45,8 @@ class ReplicationServiceStub:
     """Checks the caller's blocks for newer writes and deletes on this node. A block that is merely
     absent is not reported, because it may have been evicted.
     """
+    MergePins: _grpc.UnaryUnaryMultiCallable[_replication_pb2.MergePinsRequest, _replication_pb2.MergePinsResponse]
+    """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
     Resend: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]
     """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
     hot slot.
@@ -71,6 +73,8 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     """Checks the caller's blocks for newer writes and deletes on this node. A block that is merely
     absent is not reported, because it may have been evicted.
     """
+    MergePins: _aio.UnaryUnaryMultiCallable[_replication_pb2.MergePinsRequest, _replication_pb2.MergePinsResponse]  # type: ignore[assignment]
+    """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
     Resend: _aio.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]  # type: ignore[assignment]
     """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
     hot slot.
@@ -124,6 +128,14 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         """Checks the caller's blocks for newer writes and deletes on this node. A block that is merely
         absent is not reported, because it may have been evicted.
         """
+
+    @_abc_1.abstractmethod
+    def MergePins(
+        self,
+        request: _replication_pb2.MergePinsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.MergePinsResponse, _abc.Awaitable[_replication_pb2.MergePinsResponse]]:
+        """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
 
     @_abc_1.abstractmethod
     def Resend(

@@ -5,7 +5,7 @@ has the same outcome.
     events/    requests, replies and effects
     handlers/  one handler per group of events
     memory/    arena allocation and reservations for writes in progress
-    index/     visible blocks, namespaces and tombstones
+    index/     visible blocks, namespaces, pins and tombstones
     eviction/  which blocks are evictable, and in which order
 """
 
@@ -30,6 +30,7 @@ from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
 from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler
 from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
+from kvorum.node.engine.handlers.pins import PinHandler
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
 from kvorum.node.engine.handlers.tiers import ColdRestoreHandler, ColdTierHandler, RecodeHandler
@@ -205,6 +206,7 @@ class Engine:
         anti_entropy: AntiEntropyHandler,
         migration: MigrationHandler,
     ) -> dict[type[Event[Any]], Callable[[Any], Any]]:
+        pins = PinHandler(self._state)
         return {
             events.ApplyNamespace: self._apply_namespace,
             events.SetQuota: self._state.reservations.quotas.set,
@@ -216,6 +218,8 @@ class Engine:
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,
             events.Pin: admin.pin,
+            events.ListPins: pins.page,
+            events.MergePins: pins.merge,
             events.Delete: admin.delete,
             events.Prune: admin.prune,
             events.ApplyTombstone: admin.apply_tombstone,
@@ -246,6 +250,7 @@ class Engine:
             events.GetSketch: anti_entropy.sketch,
             events.FindMissing: anti_entropy.compare,
             events.ListBlocks: anti_entropy.page,
+            events.ListPrefixes: anti_entropy.prefixes,
             events.CheckClaims: anti_entropy.check,
             events.ListTombstones: migration.list_tombstones,
             events.ListOccupiedSlots: migration.occupied_slots,

@@ -27,6 +27,8 @@ class EngineSettings:
         staged_bytes_max: memory for writes that are not visible yet; 0 for half of the arena.
         staged_ttl_ms: how long a committed part waits for the other parts of its block.
         pinned_bytes_max: memory that pins may hold; 0 for half of the arena.
+        unpins_max: unpins kept in memory; beyond it, peers' older pins in the affected slots are
+            ignored.
         index_bytes_max: memory for block metadata; 0 for 1/16 of the arena, but at least 48 MiB.
         open_reads_max: concurrent read grants.
         history_blocks_max: dropped blocks whose miss reason is remembered.
@@ -43,6 +45,7 @@ class EngineSettings:
     staged_bytes_max: int = 0
     staged_ttl_ms: int = 30_000
     pinned_bytes_max: int = 0
+    unpins_max: int = 32_768
     index_bytes_max: int = 0
     open_reads_max: int = 131_072
     history_blocks_max: int = 65_536

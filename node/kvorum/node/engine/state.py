@@ -16,6 +16,7 @@ from kvorum.node.engine.hot_slots import HotMissTracker, SlotReadCounter
 from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.parts import PartTable
+from kvorum.node.engine.index.pins import PinTable
 from kvorum.node.engine.index.store import BlockStore, MissHistory
 from kvorum.node.engine.index.table import BlockTable
 from kvorum.node.engine.index.tombstones import Tombstones
@@ -103,6 +104,7 @@ class State:
     history: MissHistory = field(init=False)
     tombstones: Tombstones = field(init=False)
     retention: Retention = field(init=False)
+    pins: PinTable = field(init=False)
     store: BlockStore = field(init=False)
     corruption: CorruptionHandler = field(init=False)
     access_buffer: AccessBuffer = field(init=False)
@@ -138,6 +140,7 @@ class State:
         )
         policy = POLICIES[settings.eviction]()
         self.retention = Retention(context, policy, settings.pinned_bytes_max)
+        self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
         self.access_buffer = AccessBuffer(self.retention, self.store, self.reuse)

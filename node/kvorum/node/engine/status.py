@@ -32,6 +32,7 @@ class Counters:
         replica_blocks: new blocks received from peers.
         replica_kept: replicated blocks that lost to the local copy or a tombstone.
         replica_doubtful: those of them rejected by a tombstone watermark.
+        replica_pins_refused: times that a peer's pin did not fit in the pin limit.
         replica_refused: replicated blocks rejected with an error.
         restamped: blocks and tombstones whose future timestamp was corrected.
         evicted_blocks: blocks dropped to free memory.
@@ -71,6 +72,7 @@ class Counters:
     replica_blocks: int = 0
     replica_kept: int = 0
     replica_doubtful: int = 0
+    replica_pins_refused: int = 0
     replica_refused: int = 0
     restamped: int = 0
     evicted_blocks: int = 0

@@ -129,6 +129,7 @@ class AntiEntropy:
     ) -> None:
         """Send one peer the blocks that it lacks."""
         lost = _lost(stream)
+        comparer.pins.retain([record.id for record in self._driver.records()])
         for record in self._driver.records():
             if not is_spread(record):
                 continue
@@ -137,8 +138,8 @@ class AntiEntropy:
             # Queued blocks also look missing, so skip anything newer than the oldest entry.
             now_ms = self._driver.clock.now_ms()
             queued_since_ms = now_ms - stream.queue.lag(now_ms).ms
-            count = 0
-            async for found in comparer.missing(record.id, self._shared_slots(stream, record)):
+            count, slots = 0, self._shared_slots(stream, record)
+            async for found in comparer.missing(record.id, slots, periodic=True):
                 for block in found:
                     if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
                         await throttle.offer(stream, block)

@@ -7,6 +7,8 @@ difference.
 A sketch cannot distinguish an evicted block from a deleted one, so `DeleteAuditor` also sends pages
 of block keys for the peer to check against its tombstones.
 
+Every comparison first sends this node's pins; see `PinSender`.
+
 A failed RPC raises `KvorumError`.
 """
 
@@ -14,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import grpc.aio
@@ -36,11 +38,14 @@ from kvorum.node.engine.events import (
     NamespaceDigest,
     NamespaceId,
     NamespaceRecord,
+    PinMark,
+    PinResults,
     Replicate,
     Stat,
     slots_of,
 )
 from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.replication.pins import PinSender
 from kvorum.placement import Member
 from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
 
@@ -110,15 +115,33 @@ class ReplicaComparer:
         self._stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
             replication_pb2_grpc.ReplicationServiceStub(channels.open(peer))
         )
+        self.pins = PinSender(driver, self._merge_pins)
 
     async def missing(
-        self, namespace: NamespaceId, slots: Collection[int], *, releasing: bool = False
+        self,
+        namespace: NamespaceId,
+        slots: Collection[int],
+        *,
+        releasing: bool = False,
+        periodic: bool = False,
     ) -> AsyncIterator[tuple[Replicate, ...]]:
-        """Yield the blocks in `slots` that the peer lacks; nothing if the peer is full.
+        """Send the pins in `slots`, and yield the blocks that the peer lacks, pinned ones first.
 
-        Set `releasing` if this node is about to drop the slots. Block age and the peer's free space
-        are then ignored.
+        A peer that is full gets only pinned blocks. Set `releasing` if this node is about to drop
+        the slots. Block age and the peer's free space are then ignored. For `periodic`, see
+        `PinSender.send`.
         """
+        pinned = set[bytes]()
+        async for found in self.pins.send(namespace, slots, periodic=periodic):
+            if fresh := tuple(block for block in found if block.key not in pinned):
+                pinned.update(block.key for block in fresh)
+                yield fresh
+        async for found in self._compare(namespace, slots, releasing=releasing):
+            yield tuple(block for block in found if block.key not in pinned)
+
+    async def _compare(
+        self, namespace: NamespaceId, slots: Collection[int], *, releasing: bool
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
             return
@@ -186,13 +209,34 @@ class ReplicaComparer:
                 return ClaimResults({}, [], [])
             raise status.from_rpc_error(error, self._peer.name) from error
         found = ClaimResults(dict(response.deleted), list(response.doubtful), list(response.better))
-        if any(at >= len(claims) for positions in found for at in positions):
-            raise InvalidArgumentError(
-                f"audit response from {self._peer.name} has an index beyond the {len(claims)} "
-                "claims",
-                field="claims",
-            )
+        self._check_positions(found, len(claims), "claims")
         return found
+
+    async def _merge_pins(self, record: NamespaceRecord, marks: Sequence[PinMark]) -> PinResults:
+        """Return the peer's findings on `marks`; none if its release does not exchange pins."""
+        request = replication_pb2.MergePinsRequest(
+            context=self._request_context,
+            tenant=record.id.tenant,
+            namespace=record.id.name,
+            created=record.created,
+            marks=[replication_pb2.PinMark(**mark._asdict()) for mark in marks],
+        )
+        try:
+            response = await self._stub.MergePins(request, timeout=CALL_S, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                return PinResults([], {})
+            raise status.from_rpc_error(error, self._peer.name) from error
+        found = PinResults(list(response.lacking), dict(response.unpinned))
+        self._check_positions(found, len(marks), "marks")
+        return found
+
+    def _check_positions(self, findings: Iterable[Iterable[int]], count: int, field: str) -> None:
+        if any(at >= count for positions in findings for at in positions):
+            raise InvalidArgumentError(
+                f"response from {self._peer.name} has an index beyond the {count} {field}",
+                field=field,
+            )
 
     async def _fetch_digest(self, namespace: NamespaceId) -> NamespaceDigest:
         request = replication_pb2.DigestRequest(

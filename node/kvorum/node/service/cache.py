@@ -357,9 +357,11 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         digest = request.namespace.fingerprint_digest
         if (record := self._strong_record(namespace)) is not None:
             return await self._strong_misses(request, record, context)
+        slot_of = {block.key: block.slot for block in request.blocks}
 
         async def pin(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:
-            misses = await self._driver.tell(Pin(namespace, digest, keys, pinned))
+            slots = tuple(slot_of[key] for key in keys)
+            misses = await self._driver.tell(Pin(namespace, digest, keys, pinned, slots))
             if isinstance(misses, KvorumError):
                 raise misses
             return misses

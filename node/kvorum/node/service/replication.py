@@ -38,6 +38,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BUCKETS,
     CLAIMS_MAX,
+    PINS_MAX,
     AbortReplica,
     ApplyTombstone,
     BeginReplica,
@@ -47,8 +48,10 @@ from kvorum.node.engine.events import (
     Extent,
     GetDigest,
     GetSketch,
+    MergePins,
     NamespaceId,
     Outcome,
+    PinMark,
     ReplicaBlock,
     ReplicaGrant,
     slots_of,
@@ -492,6 +495,20 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         name = NamespaceId(request.tenant, request.namespace)
         found = await self._node.driver.tell(CheckClaims(name, claims))
         return replication_pb2.AuditResponse(**found._asdict())
+
+    async def MergePins(
+        self, request: replication_pb2.MergePinsRequest, context: Context
+    ) -> replication_pb2.MergePinsResponse:
+        """Apply a peer's pins and unpins."""
+        self._node.authorizer.peer(request.context, context)
+        check_count(request.marks, PINS_MAX, "marks", low=0)
+        marks = tuple(
+            PinMark(one.key, one.slot, one.clock, one.pinned, one.size_bytes)
+            for one in request.marks
+        )
+        name = NamespaceId(request.tenant, request.namespace)
+        found = await self._node.driver.tell(MergePins(name, request.created, marks))
+        return replication_pb2.MergePinsResponse(**found._asdict())
 
     async def Resend(
         self, request: replication_pb2.ResendRequest, context: Context

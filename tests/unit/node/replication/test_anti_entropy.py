@@ -26,8 +26,9 @@ class Endless:
 
     def __init__(self, *_: object) -> None:
         """Compare nothing."""
+        self.pins = SimpleNamespace(retain=lambda _: None)
 
-    async def missing(self, *_: object) -> AsyncIterator[tuple[()]]:
+    async def missing(self, *_: object, **__: object) -> AsyncIterator[tuple[()]]:
         while True:
             await asyncio.sleep(1.0)
             yield ()
@@ -96,7 +97,7 @@ async def test_who_goes_meanwhile_is_noticed(monkeypatch: pytest.MonkeyPatch) ->
 class Lacking(Endless):
     """The peer lacks a block of a slot that is on its way, and one of the shard's own."""
 
-    async def missing(self, *_: object) -> AsyncIterator[Any]:
+    async def missing(self, *_: object, **__: object) -> AsyncIterator[Any]:
         space = NamespaceId("t", "n")
         yield [Replicate(space, b"key", slot, 2, 0, 0, overwrite=False) for slot in (9_000, 3)]
 

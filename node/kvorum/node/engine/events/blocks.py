@@ -301,12 +301,16 @@ class Touch(Event["tuple[tuple[Miss | None, ...], int | None]"]):
 
 @dataclass(frozen=True, slots=True)
 class Pin(Event["tuple[Miss | None, ...] | KvorumError"]):
-    """Pin or unpin blocks. If the pins would exceed their limit, no block is pinned."""
+    """Pin or unpin blocks. If the pins would exceed their limit, no block is pinned.
+
+    With `slots`, one per key, the unpin of an absent block is recorded for peers that hold it.
+    """
 
     namespace: NamespaceId
     fingerprint_digest: bytes
     keys: tuple[bytes, ...]
     pinned: bool
+    slots: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

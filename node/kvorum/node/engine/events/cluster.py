@@ -32,6 +32,8 @@ CLAIMS_MAX: Final = 512
 """Blocks returned per `ListBlocks`."""
 SEARCHED_MAX: Final = 65_536
 """Index rows scanned per `ListBlocks`."""
+PINS_MAX: Final = 512
+"""Marks per `ListPins` and `MergePins`."""
 DROPPED_MAX: Final = 512
 """Blocks dropped per `DropSlots`."""
 HOT_MAX: Final = 32
@@ -141,6 +143,65 @@ class CheckClaims(Event[ClaimResults]):
 
     namespace: NamespaceId
     claims: tuple[Claim, ...]
+
+
+class PinMark(NamedTuple):
+    """A pin or unpin at HLC timestamp `clock`; `size_bytes` is a pinned block's arena memory."""
+
+    key: bytes
+    slot: int
+    clock: int
+    pinned: bool
+    size_bytes: int = 0
+
+
+class PinPage(NamedTuple):
+    """Marks in the order of their last change; `last` is the next `after`."""
+
+    marks: tuple[PinMark, ...]
+    last: int
+    more: bool
+
+
+class PinResults(NamedTuple):
+    """Findings on a peer's pins, identified by position.
+
+    Attributes:
+        lacking: pins that wait for a copy of their block or of one of its ancestors.
+        unpinned: pins that have ended, with the HLC timestamp of the unpin or delete.
+    """
+
+    lacking: list[int]
+    unpinned: dict[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class ListPins(Event[PinPage]):
+    """Return a page of the pins and unpins in some slots; `after` is 0 for the first."""
+
+    namespace: NamespaceId
+    slots: tuple[int, ...]
+    after: int
+
+
+@dataclass(frozen=True, slots=True)
+class MergePins(Event[PinResults]):
+    """Apply a peer's marks if they belong to this creation number of the namespace.
+
+    A pin that would exceed the pin limit is skipped.
+    """
+
+    namespace: NamespaceId
+    created: int
+    marks: tuple[PinMark, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ListPrefixes(Event["tuple[Replicate, ...]"]):
+    """Return some blocks and their ancestors in the segment, parents first."""
+
+    namespace: NamespaceId
+    keys: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)

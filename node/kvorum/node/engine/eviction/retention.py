@@ -9,7 +9,7 @@ Orphans, which no lookup can reach, are evicted first and are unknown to the pol
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -43,6 +43,8 @@ LEASE_MS_END: Final = _END >> 1
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _HITS_MAX: Final = 255
 _SLACK: Final = 64
+_PIN_INDEX_BYTES: Final = 256
+"""Index memory of a pinned block's mark in `PinTable`."""
 
 
 class Leases:
@@ -111,6 +113,8 @@ class Retention:
 
     Attributes:
         pinned_bytes: arena bytes of pinned blocks and their ancestors.
+        pin_index_bytes: index memory of the pins.
+        on_unpin: called with each row that loses its pin, for whatever reason.
         orphans: number of candidates that no lookup can reach.
     """
 
@@ -131,6 +135,13 @@ class Retention:
         self._with_orphans: dict[int, Namespace] = {}
         self.orphans = 0
         self.pinned_bytes = 0
+        self.pin_index_bytes = 0
+        self.on_unpin: Callable[[int], None] = lambda _: None
+
+    @property
+    def pinnable_bytes(self) -> int:
+        """Arena bytes that can still be pinned."""
+        return self._pinned_bytes_max - self.pinned_bytes
 
     @property
     def candidates(self) -> int:
@@ -407,12 +418,23 @@ class Retention:
 
     # Pins
 
-    def pin(self, pinned: Sequence[int]) -> None:
+    def pin(self, pinned: Collection[int]) -> None:
         """Pin blocks, which also protects their ancestors. Idempotent.
 
         Raises:
             OverloadedError: the pins would exceed their limit; nothing is pinned.
         """
+        rows = self._rows
+        self._check_pinned(self.unprotected_bytes(pinned))
+        for row in pinned:
+            if not rows.flags[row] & PINNED:
+                rows.flags[row] |= PINNED
+                self.pin_index_bytes += _PIN_INDEX_BYTES
+                self._add_pins(row, 1)
+                self.links.unlink(rows.root_of(row))
+
+    def unprotected_bytes(self, pinned: Iterable[int]) -> int:
+        """Return by how much pinning some blocks would raise `pinned_bytes`."""
         rows = self._rows
         fresh: set[int] = set()
         for row in pinned:
@@ -420,18 +442,15 @@ class Retention:
                 if rows.pins[one] or one in fresh:
                     break
                 fresh.add(one)
-        self._check_pinned(sum(self._parts.arena_bytes(rows.run[one]) for one in fresh))
-        for row in pinned:
-            if not rows.flags[row] & PINNED:
-                rows.flags[row] |= PINNED
-                self._add_pins(row, 1)
-                self.links.unlink(rows.root_of(row))
+        return sum(self._parts.arena_bytes(rows.run[one]) for one in fresh)
 
     def unpin(self, row: int) -> None:
         """Unpin a block if it is pinned."""
         if self._rows.flags[row] & PINNED:
             self._rows.flags[row] &= ~PINNED
+            self.pin_index_bytes -= _PIN_INDEX_BYTES
             self._add_pins(row, -1)
+            self.on_unpin(row)
 
     def check_growth(self, row: int, arena_bytes: int) -> None:
         """Raise `OverloadedError` if growing a pinned block would exceed the pin limit."""
@@ -469,7 +488,7 @@ class Retention:
             self.policy.drop(row)
 
     def _check_pinned(self, more_bytes: int) -> None:
-        if self.pinned_bytes + more_bytes > self._pinned_bytes_max:
+        if more_bytes > self.pinnable_bytes:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
                 f"cannot pin {more_bytes} more bytes: {self.pinned_bytes} bytes are pinned",

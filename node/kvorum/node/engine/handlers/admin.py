@@ -30,6 +30,7 @@ class AdminHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._retention = state.retention
+        self._pins = state.pins
         self._history = state.history
         self._tombstones = state.tombstones
         self._clock = state.clock
@@ -42,15 +43,19 @@ class AdminHandler:
         try:
             namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
             check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+            for slot in event.slots:
+                check_range("blocks.slot", slot, limits.SLOTS)
             found = [self._reachable(namespace, key) for key in event.keys]
             rows = [one for one in found if not isinstance(one, Miss)]
             if event.pinned:
-                self._retention.pin(rows)
+                self._pins.pin(rows, self._clock.tick())
         except KvorumError as error:
             return error
         if not event.pinned:
-            for row in rows:
-                self._retention.unpin(row)
+            held = ((self._rows.key[row], self._rows.slot[row]) for row in rows)
+            hlc = self._clock.tick()
+            for key, slot in zip(event.keys, event.slots, strict=True) if event.slots else held:
+                self._pins.unpin(namespace, key, slot, hlc)
         return tuple(one if isinstance(one, Miss) else None for one in found)
 
     def delete(self, event: Delete) -> tuple[int, ...]:
@@ -96,12 +101,15 @@ class AdminHandler:
         check_range("block.slot", event.slot, limits.SLOTS)
         self._clock.observe(event.clock)
         self._tombstones.record_remote(namespace, event.key, event.slot, event.clock)
+        self._pins.delete(namespace, ((event.key, event.slot),), event.clock)
         row = namespace.rows.get(event.key)
         targets = self._store.orphans_of(namespace, event.key) if row is None else (row,)
         for one in targets:
             # Newer descendants are dropped too: they would be unreachable, and their origin has
             # them.
             if self._rows.clock[one] <= event.clock:
+                if self._rows.pins[one]:
+                    self._pins.delete(namespace, self._store.subtree_keys(one), event.clock)
                 self._store.drop(one, Miss.INVALIDATED)
 
     def restore_tombstones(self, event: RestoreTombstones) -> None:
@@ -131,6 +139,8 @@ class AdminHandler:
         gone: list[tuple[bytes, int]] = []
         for one in targets:
             gone += self._store.subtree_keys(one)
+        self._pins.delete(namespace, ((key, slot), *gone), hlc)
+        for one in targets:
             self._store.drop(one, Miss.INVALIDATED)
         # Write a tombstone even if the block is absent here: a peer may have it.
         self._add_tombstone(namespace, key, slot, hlc)

@@ -26,6 +26,7 @@ from kvorum.node.engine.events import (
     GetSketch,
     ListBlocks,
     ListOccupiedSlots,
+    ListPrefixes,
     ListTombstones,
     Miss,
     NamespaceDigest,
@@ -52,6 +53,7 @@ class MigrationHandler:
         self._store = state.store
         self._history = state.history
         self._tombstones = state.tombstones
+        self._pins = state.pins
         self._leases = state.retention.leases
 
     def list_tombstones(self, event: ListTombstones) -> tuple[ReplicateTombstone, ...]:
@@ -103,6 +105,8 @@ class MigrationHandler:
             names = [key for key, _ in self._store.subtree_keys(row)]
             count += len(self._store.drop(row, Miss.STALE_EPOCH))
             self._history.forget(namespace, names)
+        if not count:
+            self._pins.forget_slots(frozenset(event.slots))
         return count
 
 
@@ -181,6 +185,17 @@ class AntiEntropyHandler:
             tuple(self._rows.all_group[rows].tolist()),
             end if end < len(self._rows.all_slot) else 0,
         )
+
+    def prefixes(self, event: ListPrefixes) -> tuple[Replicate, ...]:
+        """Return the blocks that are still present and their ancestors, parents first."""
+        namespace, table, found = self._namespaces.get(event.namespace), self._rows, set[int]()
+        for key in event.keys:
+            row = namespace.rows.get(key, NO_ROW)
+            while row != NO_ROW and row not in found:
+                found.add(row)
+                row = table.parent_row[row]
+        rows = sorted(found, key=table.index.__getitem__)
+        return tuple(self._effect(namespace, row) for row in rows)
 
     def check(self, event: CheckClaims) -> ClaimResults:
         """Compare a peer's claims with local blocks and tombstones."""

@@ -43,6 +43,7 @@ class ReplicaHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
+        self._pins = state.pins
         self._reservations = state.reservations
         self._staging = state.staging
         self._tombstones = state.tombstones
@@ -62,7 +63,7 @@ class ReplicaHandler:
             namespace = self._namespaces.for_writing(block.namespace, block.fingerprint_digest)
             check_replica(namespace, block)
             self._clock.observe(block.clock)
-            if self.is_obsolete(namespace, block) or self._may_be_deleted(block):
+            if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
                 self._counters.replica_kept += 1
                 self._resend_tombstone(namespace, block)
                 return Outcome.ALREADY_STORED
@@ -82,7 +83,7 @@ class ReplicaHandler:
                 raise NamespaceNotFoundError(
                     "namespace was deleted during the write", field="namespace.name"
                 )
-            if self.is_obsolete(namespace, block) or self._may_be_deleted(block):
+            if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
                 self._counters.replica_kept += 1
                 self._discard(grant)
                 return Outcome.ALREADY_STORED
@@ -151,9 +152,14 @@ class ReplicaHandler:
                 )
             )
 
-    def _may_be_deleted(self, block: ReplicaBlock) -> bool:
-        """Whether an expired tombstone may have covered the block."""
+    def _may_be_deleted(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+        """Whether an expired tombstone may have covered the block.
+
+        A pinned block is exempt, or any old delete in its slot would keep it from being copied. Its
+        own delete would have left an unpin, which does not expire.
+        """
         is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
+        is_doubtful = is_doubtful and not self._pins.waiting_at(namespace, block.key)
         self._counters.replica_doubtful += is_doubtful
         return is_doubtful
 
@@ -197,7 +203,7 @@ class ReplicaHandler:
         if row is None:
             self._counters.replica_blocks += 1
             place = (block.parent, block.index, block.slot)
-            self._store.add(namespace, block.key, place, payload)
+            self._pins.arrived(namespace, self._store.add(namespace, block.key, place, payload))
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)

@@ -240,8 +240,9 @@ class Reservations:
 
     @property
     def index_bytes_total(self) -> int:
-        """Index memory of visible blocks, staged parts and segment links."""
-        return self._store.index_bytes + self.index_bytes + self._retention.links.index_bytes
+        """Index memory of visible blocks, staged parts, segment links and pins."""
+        retained = self._retention.links.index_bytes + self._retention.pin_index_bytes
+        return self._store.index_bytes + self.index_bytes + retained
 
     def stage(
         self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int

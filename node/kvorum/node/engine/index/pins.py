@@ -1,0 +1,213 @@
+"""Timestamps of pins and unpins, so that nodes can exchange them in any order.
+
+A block's latest pin or unpin is its *mark*. The later mark wins, and an unpin wins a tie. A node
+lists the pins that it holds and the unpins that it remembers. A peer's pin of an absent block waits
+for the block's copy and is not listed, so a pin ends with the last copy of its block.
+
+Unpins are bounded in number. Discarding one raises its slot's watermark, and a peer's pin at or
+below the watermark is ignored.
+"""
+
+from __future__ import annotations
+
+import itertools
+from array import array
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from kvorum.core import limits
+from kvorum.node.engine.context import EngineContext
+from kvorum.node.engine.events import PINS_MAX, PinMark, PinPage
+from kvorum.node.engine.eviction.retention import Retention
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import REACHABLE
+from kvorum.node.engine.index.tombstones import Tombstones
+
+WAITING_MAX: Final = 8_192
+"""Pins that wait for their block; the oldest is discarded first."""
+WAITING_MS: Final = 600_000
+"""How long a pin waits. A peer that still holds it sends it again."""
+_SLACK: Final = 64
+
+
+class _Mark(NamedTuple):
+    serial: int
+    key: bytes
+    slot: int
+    clock: int
+    pinned: bool
+
+
+@dataclass(slots=True)
+class _Marks:
+    """One namespace's marks. `log` has them in the order of change, among superseded ones."""
+
+    by_key: dict[bytes, _Mark] = field(default_factory=dict)
+    log: list[_Mark] = field(default_factory=list)
+
+
+class PinTable:
+    """The marks of all namespaces. Keeps the pins in `Retention` in step with them."""
+
+    def __init__(
+        self, context: EngineContext, retention: Retention, tombstones: Tombstones, unpins_max: int
+    ) -> None:
+        self._rows = context.rows
+        self._parts = context.parts
+        self._clock = context.clock
+        self._counters = context.counters
+        self._retention = retention
+        self._tombstones = tombstones
+        self._unpins_max = unpins_max
+        self._marks: dict[int, _Marks] = {}
+        self._unpins: OrderedDict[tuple[int, bytes], None] = OrderedDict()
+        self._waiting: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
+        self._forgotten = array("Q", bytes(8 * limits.SLOTS))
+        self._serials = itertools.count(1)
+        retention.on_unpin = lambda row: self._remove(self._rows.ns_id[row], self._rows.key[row])
+
+    def pin(self, rows: Collection[int], hlc: int) -> None:
+        """Pin reachable blocks at `hlc`; raises as `Retention.pin` does."""
+        self._retention.pin(rows)
+        table = self._rows
+        for row in rows:
+            self._set(table.ns_id[row], table.key[row], table.slot[row], hlc, pinned=True)
+
+    def unpin(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
+        """Unpin a block at `hlc`, even if it is absent here: a peer may hold its pin."""
+        if (row := namespace.rows.get(key)) is not None:
+            self._retention.unpin(row)
+        self._set(namespace.number, key, slot, hlc, pinned=False)
+
+    def delete(self, namespace: Namespace, blocks: Iterable[tuple[bytes, int]], hlc: int) -> None:
+        """Unpin the (key, slot) pairs that were deleted at `hlc`. Call it before dropping them."""
+        for key, slot in blocks:
+            if 0 < self._pinned_at(namespace, key) <= hlc:
+                self.unpin(namespace, key, slot, hlc)
+
+    def merge_unpin(self, namespace: Namespace, mark: PinMark) -> None:
+        """Apply a peer's unpin unless a later mark is known."""
+        if pinned_at := self._pinned_at(namespace, mark.key):
+            is_new = mark.clock >= pinned_at
+        else:  # without the watermark, nodes would keep returning discarded unpins to each other
+            known = self._find(namespace.number, mark.key)
+            is_new = mark.clock > (self._forgotten[mark.slot] if known is None else known.clock)
+        if is_new:
+            self.unpin(namespace, mark.key, mark.slot, mark.clock)
+
+    def merge_pin(self, namespace: Namespace, mark: PinMark) -> bool:
+        """Apply a peer's pin unless it is stale; return whether it waits for a copy that fits."""
+        known = self._find(namespace.number, mark.key)
+        if mark.clock <= (self._forgotten[mark.slot] if known is None else known.clock):
+            return False
+        if mark.clock <= self.unpinned_at(namespace, mark.key):
+            return False
+        hlc = max(mark.clock, self._pinned_at(namespace, mark.key))
+        row = namespace.rows.get(mark.key)
+        if row is not None and self._rows.flags[row] & REACHABLE:
+            self._pin_if_room(row, hlc)
+            return False
+        self._waiting[namespace.number, mark.key] = hlc, self._clock.now_ms + WAITING_MS
+        if len(self._waiting) > WAITING_MAX:
+            self._waiting.popitem(last=False)
+        return 0 < mark.size_bytes <= self._retention.pinnable_bytes
+
+    def arrived(self, namespace: Namespace, row: int) -> None:
+        """Apply the pins that wait for a new copy, or for the orphans that it made reachable."""
+        if not self._waiting or not self._rows.flags[row] & REACHABLE:
+            return
+        reached = [row]
+        for one in reached:  # breadth-first: the list grows during iteration
+            reached.extend(self._rows.children(one))
+            if hlc := self.waiting_at(namespace, self._rows.key[one]):
+                self._pin_if_room(one, hlc)
+
+    def waiting_at(self, namespace: Namespace, key: bytes) -> int:
+        """Return the timestamp of the pin that waits for a block; 0 if there is none."""
+        hlc, ends_ms = self._waiting.get((namespace.number, key), (0, 0))
+        return hlc if self._clock.now_ms < ends_ms else 0
+
+    def unpinned_at(self, namespace: Namespace, key: bytes) -> int:
+        """Return the timestamp of a block's latest unpin or delete; 0 if there is none."""
+        known = self._find(namespace.number, key)
+        unpinned = 0 if known is None or known.pinned else known.clock
+        return max(unpinned, self._tombstones.latest(namespace, key))
+
+    def page(self, namespace: Namespace, slots: Collection[int], after: int) -> PinPage:
+        """Return the marks in `slots` among the next `PINS_MAX` changes after serial `after`."""
+        marks = self._marks.get(namespace.number) or _Marks()
+        start = bisect_right(marks.log, after, key=lambda mark: mark.serial)
+        changes = marks.log[start : start + PINS_MAX]
+        found = tuple(
+            self._export(namespace, mark)
+            for mark in changes
+            if mark.slot in slots and marks.by_key.get(mark.key) is mark
+        )
+        last = changes[-1].serial if changes else after
+        return PinPage(found, last, more=len(changes) == PINS_MAX)
+
+    def _export(self, namespace: Namespace, mark: _Mark) -> PinMark:
+        hlc = mark.clock
+        if hlc > self._clock.limit:  # made while the local clock was ahead; peers would ignore it
+            hlc = self._clock.tick()
+            self._set(namespace.number, mark.key, mark.slot, hlc, pinned=mark.pinned)
+        run = self._rows.run[namespace.rows[mark.key]] if mark.pinned else None
+        size_bytes = 0 if run is None else self._parts.arena_bytes(run)
+        return PinMark(mark.key, mark.slot, hlc, mark.pinned, size_bytes)
+
+    def _pin_if_room(self, row: int, hlc: int) -> None:
+        if self._retention.unprotected_bytes((row,)) <= self._retention.pinnable_bytes:
+            self.pin((row,), hlc)
+        else:
+            self._counters.replica_pins_refused += 1
+
+    def _pinned_at(self, namespace: Namespace, key: bytes) -> int:
+        known = self._find(namespace.number, key)
+        if known is not None and known.pinned:
+            return known.clock
+        return self.waiting_at(namespace, key)
+
+    def _find(self, number: int, key: bytes) -> _Mark | None:
+        marks = self._marks.get(number)
+        return None if marks is None else marks.by_key.get(key)
+
+    def _set(self, number: int, key: bytes, slot: int, hlc: int, *, pinned: bool) -> None:
+        self._waiting.pop((number, key), None)
+        self._remove(number, key)
+        marks = self._marks.get(number) or self._marks.setdefault(number, _Marks())
+        mark = marks.by_key[key] = _Mark(next(self._serials), key, slot, hlc, pinned)
+        marks.log.append(mark)
+        if not pinned:
+            self._unpins[number, key] = None
+            if len(self._unpins) > self._unpins_max:
+                self._forget(*next(iter(self._unpins)))
+
+    def _forget(self, number: int, key: bytes) -> None:
+        mark = self._marks[number].by_key[key]
+        hlc = min(mark.clock, self._clock.limit)
+        self._forgotten[mark.slot] = max(self._forgotten[mark.slot], hlc)
+        self._remove(number, key)
+
+    def forget_slots(self, slots: Collection[int]) -> None:
+        """Discard the unpins and watermarks of slots that another shard has taken over.
+
+        Otherwise a watermark would reject the older pins of a slot that migrates back.
+        """
+        for number, key in list(self._unpins):
+            if self._marks[number].by_key[key].slot in slots:
+                self._remove(number, key)
+        for slot in slots:
+            self._forgotten[slot] = 0
+
+    def _remove(self, number: int, key: bytes) -> None:
+        marks = self._marks.get(number)
+        if marks is None or marks.by_key.pop(key, None) is None:
+            return
+        self._unpins.pop((number, key), None)
+        if not marks.by_key:
+            del self._marks[number]
+        elif len(marks.log) > len(marks.by_key) * 5 // 4 + _SLACK:
+            marks.log = list(marks.by_key.values())  # in the order of change, too

@@ -1,0 +1,79 @@
+"""Sends this node's pins and unpins to a peer, and finds the pinned blocks that the peer lacks.
+
+Pins go ahead of their blocks, so that a full peer pins a copy as it arrives instead of evicting it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from typing import Final, TypeAlias
+
+from kvorum.node.driver import AsyncDriver
+from kvorum.node.engine.events import (
+    ListPins,
+    ListPrefixes,
+    MergePins,
+    NamespaceId,
+    NamespaceRecord,
+    PinMark,
+    PinResults,
+    Replicate,
+)
+
+NEW_PAGES_MAX: Final = 32
+"""Pages of changed marks per namespace in one periodic round."""
+OLD_PAGES_MAX: Final = 2
+"""Pages that a periodic round repeats, for a peer that has lost a block or could not pin it."""
+
+Merge: TypeAlias = "Callable[[NamespaceRecord, Sequence[PinMark]], Awaitable[PinResults]]"
+
+
+class PinSender:
+    """Sends marks to one peer through `merge`, which raises `KvorumError` if it fails."""
+
+    def __init__(self, driver: AsyncDriver, merge: Merge) -> None:
+        self._driver = driver
+        self._merge = merge
+        self._cursors: dict[NamespaceId, tuple[int, int]] = {}
+
+    async def send(
+        self, namespace: NamespaceId, slots: Collection[int], *, periodic: bool
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
+        """Send the marks in `slots`; yield the pinned blocks that the peer lacks, parents first.
+
+        A periodic round sends what changed since the last one, and a few of the older marks in
+        rotation. Otherwise all marks are sent.
+        """
+        record, wanted = self._driver.namespace(namespace), tuple(slots)
+        new, old = self._cursors.get(namespace, (0, 0)) if periodic else (0, 0)
+        for _ in range(OLD_PAGES_MAX if new else 0):
+            page = await self._driver.tell(ListPins(namespace, wanted, old))
+            yield await self._send(record, page.marks)
+            if not (old := page.last if page.more else 0):
+                break
+        pages, more = 0, True
+        while more and not (periodic and pages == NEW_PAGES_MAX):
+            marks, new, more = await self._driver.tell(ListPins(namespace, wanted, new))
+            yield await self._send(record, marks)
+            pages += 1
+        if periodic and new:
+            self._cursors[namespace] = new, old
+
+    def retain(self, namespaces: Collection[NamespaceId]) -> None:
+        """Drop the cursors of all other namespaces."""
+        self._cursors = {name: self._cursors[name] for name in namespaces if name in self._cursors}
+
+    async def _send(
+        self, record: NamespaceRecord, marks: Sequence[PinMark]
+    ) -> tuple[Replicate, ...]:
+        if not marks:
+            return ()
+        found = await self._merge(record, marks)
+        if unpins := tuple(
+            marks[at]._replace(clock=hlc, pinned=False) for at, hlc in found.unpinned.items()
+        ):
+            await self._driver.tell(MergePins(record.id, record.created, unpins))
+        if not found.lacking:
+            return ()
+        keys = tuple(marks[at].key for at in found.lacking)
+        return await self._driver.tell(ListPrefixes(record.id, keys))

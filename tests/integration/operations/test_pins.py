@@ -1,0 +1,139 @@
+"""Pinned prefixes outlive migrations and restarts, and unpinned ones become evictable.
+
+Method: real node processes. After each operation the arenas are overwritten, and the prefixes read.
+"""
+
+from itertools import count
+
+import pytest
+
+from kvorum.cli.commands.health import passes, wait_for
+from kvorum.client import Client, NamespacePolicy
+from tests.integration.operations.test_membership import administer, started
+from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.settling import eventually
+from tests.integration.support.values import TENSORS
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+BLOCKS = 160
+"""More than one segment, so that a prompt is in two slots."""
+BLOCK_BYTES = 4096
+SEEDS = count(1_000)
+
+
+def connect(cluster, replicas=2):
+    return Client(
+        cluster.endpoints,
+        namespace="pins",
+        fingerprint=TENSORS,
+        policy=NamespacePolicy(replicas=replicas),
+        settings=PATIENT,
+    )
+
+
+def pinned_prompts(client, seeds):
+    prompts = [Prompt.draw(BLOCKS, seed) for seed in seeds]
+    for prompt in prompts:
+        store(client, prompt)
+        assert client.pin(prompt.tokens) == BLOCKS
+    return prompts
+
+
+def wait_pinned(cluster, copies):
+    """Wait until the nodes together pin exactly so many copies of prompts."""
+    eventually(
+        lambda: [one.pinned_bytes for one in administer(cluster, lambda it: it.status())],
+        f"{copies} pinned copies",
+        holds=lambda sizes: sum(sizes) == copies * BLOCKS * BLOCK_BYTES,
+        deadline_s=60,
+    )
+
+
+def wait_healthy(cluster):
+    assert passes(administer(cluster, lambda it: wait_for(it, (), ["ready"], 90)), ["ready"])
+
+
+def check_under_pressure(client, kept, lost):
+    """Store other prompts until `lost` have been evicted; `kept` must then be whole."""
+    for _ in range(40):
+        for _ in range(20):
+            prompt = Prompt.draw(BLOCKS, next(SEEDS))
+            client.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
+        if all(any(stat.reason for stat in client.stat(one.tokens)) for one in lost):
+            break
+    else:
+        pytest.fail("the unpinned prompts were not evicted")
+    for prompt in kept:
+        fetched = load(client, prompt.tokens)
+        assert fetched.tokens == len(prompt.tokens)
+        assert same_kv(fetched, prompt)
+
+
+def moves(cluster):
+    return administer(cluster, lambda it: it.shards.moves())
+
+
+def wait_moved(cluster):
+    eventually(lambda: moves(cluster), "the move", holds=lambda it: it.is_over, deadline_s=240)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_pins_outlive_a_rolling_restart(tmp_path, replicas):
+    with started(tmp_path) as cluster, connect(cluster, replicas) as client:
+        *kept, unpinned = pinned_prompts(client, range(5))
+        wait_pinned(cluster, 5 * replicas)
+        check_under_pressure(client, kept, [stored(client)])
+        client.unpin(unpinned.tokens)
+        for member in cluster.members:
+            cluster.move(member.name, member.address)
+            wait_healthy(cluster)
+        wait_pinned(cluster, 4 * replicas)
+        check_under_pressure(client, kept, [unpinned, stored(client)])
+
+
+def stored(client):
+    prompt = Prompt.draw(BLOCKS, next(SEEDS))
+    store(client, prompt)
+    return prompt
+
+
+def test_a_replica_that_was_paused_gets_the_pins_and_unpins_that_it_missed(tmp_path):
+    with started(tmp_path) as cluster, connect(cluster, 3) as client:
+        (unpinned,) = pinned_prompts(client, [0])
+        wait_pinned(cluster, 3)
+        name = cluster.members[-1].name
+        cluster.pause(name)
+        try:
+            kept = pinned_prompts(client, [1, 2])
+            client.unpin(unpinned.tokens)
+        finally:
+            cluster.resume(name)
+        wait_pinned(cluster, 6)
+        check_under_pressure(client, kept, [unpinned])
+
+
+def test_pins_move_to_a_new_shard_and_back_with_the_changes_made_meanwhile(tmp_path):
+    with started(tmp_path, zones=2) as cluster, connect(cluster) as client:
+        kept = pinned_prompts(client, range(6))
+        shard = cluster.add_shard()
+        for plan in ({"add": [shard]}, {"remove": [shard]}):
+            late = [stored(client) for _ in range(3)]
+            administer(
+                cluster, lambda it, plan=plan: it.shards.rebalance(**plan, bytes_per_s=50_000)
+            )
+            eventually(
+                lambda: {batch.step for batch in moves(cluster).batches},
+                "copying",
+                holds=lambda steps: "copy" in steps,
+            )
+            unpinned, kept = kept[:3], [*kept[3:], *late]
+            for old, new in zip(unpinned, late, strict=True):
+                client.unpin(old.tokens)
+                assert client.pin(new.tokens) == BLOCKS
+            administer(cluster, lambda it: it.shards.throttle(1 << 30))
+            wait_moved(cluster)
+            wait_pinned(cluster, 2 * len(kept))
+            nodes = administer(cluster, lambda it: it.status())
+            assert sum(one.pinned_bytes > 0 for one in nodes) == (4 if "add" in plan else 2)
+            check_under_pressure(client, kept, unpinned)
