@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from decimal import Decimal
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +25,7 @@ from kvorum.consensus.machines import (
     ShardMachine,
 )
 from kvorum.consensus.machines.control import commands as control
+from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Writer
@@ -44,6 +46,7 @@ from kvorum.consensus.machines.shard.manifests import Manifest, manifest_key
 from kvorum.consensus.machines.shard.named_values import NamedValue, Reference, named_key
 from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED, Discard, Import, pack_pages
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
+from kvorum.core.pricing import PriceList
 from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
 from kvorum.placement.moves import Fence
 from tests.unit.consensus.machines.manual_commands import (
@@ -69,6 +72,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ShardMachine(), _shard()),
         _log(ControlMachine(), _control()),
         _log(ControlMachine(), _retirement()),
+        _log(ControlMachine(), _billing()),
     ]
 
 
@@ -217,6 +221,18 @@ def _retirement() -> Iterable[Step]:
     yield "shard with slots", Kind.RETIRE_SHARD, control.retire_shard(1), now
     yield "empty shard", Kind.RETIRE_SHARD, control.retire_shard(2), now
     yield "empty shard again", Kind.RETIRE_SHARD, control.retire_shard(2), now
+
+
+def _billing() -> Iterable[Step]:
+    now = Proposal(stamp_ms=1_000)
+    prices = encode_body(Prices("alpha", "", PriceList(Decimal("0.0000025"))))
+    yield "prices", Kind.SET_BILLING, prices, now
+    yield "prices again", Kind.SET_BILLING, prices, now
+    hot = HotPrefix("alpha", "chat", "system", 256, KEY[:32])
+    yield "hot prefix", Kind.SET_BILLING, encode_body(hot), now
+    totals = Totals(1, 2_048, 0, Decimal(2_048), Decimal("793.6"))
+    reports = [Report("alpha", "chat", 20_000, CLIENT, number, totals) for number in (1, 1, 2)]
+    yield "usage with a duplicate", Kind.RECORD_USAGE, encode_body(reports), now
 
 
 if __name__ == "__main__":

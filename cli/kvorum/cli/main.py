@@ -41,6 +41,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "List, change, invalidate and delete namespaces",
     ),
     "quota": ("kvorum.cli.commands.quota", "Show and set tenant quotas"),
+    "usage": ("kvorum.cli.commands.usage", "Show usage and cost, and set prices"),
     "tenant": (
         "kvorum.cli.commands.security.tenant",
         "Add, list and remove tenants, and rotate tokens",

@@ -128,6 +128,7 @@ class Connection:
             settings=ClientSettings(
                 call_deadline_s=self.timeout_s,
                 history=self.history,
+                report_usage=False,
             ),
         )
 

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from kvorum.client import environment
 from kvorum.client.backups import Backups
+from kvorum.client.billing.admin import Billing
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.health import HealthTracker
@@ -325,6 +326,7 @@ class AsyncAdmin:
 
     Attributes:
         backups: the calls behind backup and restore.
+        billing: usage, price lists and the hot pool.
         shards: slot distribution and migration.
         credentials: tenants and tokens.
         load: the nodes' load reports.
@@ -363,6 +365,7 @@ class AsyncAdmin:
         )
         self._failover = FailoverCaller(self._rpc, self._discovery, self._timeout_s)
         self.backups = Backups(self._rpc, self._discovery, self._failover)
+        self.billing = Billing(self._failover)
         self.shards = Shards(self._failover, self._discovery)
         self.credentials = Credentials(self._failover)
         self.load = LoadReports(self._rpc, self._discovery)

@@ -78,6 +78,8 @@ class Hit:
         zones: strong tier only: for each block, the zones that hold its bytes. Nodes in other zones
             can serve it too.
         located: internal: locations of the blocks in a local node's shared memory, if any.
+        billed: internal: holds a bit mask of the blocks that have been billed, which copies made by
+            `dataclasses.replace` share. None if fetches of this hit are not billed.
     """
 
     tokens: int
@@ -92,6 +94,7 @@ class Hit:
     staleness_s: float = 0.0
     zones: tuple[tuple[str, ...], ...] = ()
     located: ShmLocations | None = field(default=None, compare=False, repr=False)
+    billed: list[int] | None = field(default_factory=lambda: [0], compare=False, repr=False)
 
     def __bool__(self) -> bool:
         return self.tokens > 0
@@ -130,6 +133,7 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
         0.0,
         (),
         located,
+        [0],
     )
     draft.__class__ = Hit
     hit: Hit = draft

@@ -24,6 +24,7 @@ from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
 _OPTIONAL_WAITS_S_MAX: Final = {"poll_s": SPAN_S_MAX, "connect_wait_s": limits.CALL_S_MAX}
+_NOT_NUMBERS: Final = ("transport", "calibration", "offload", "history", "report_usage")
 _COUNTS: Final = {
     "breaker_failures": (1, 1_000),
     "breaker_timeouts": (1, 1_000),
@@ -107,6 +108,7 @@ class ClientSettings:
         calibration: the heads that the `mixed` codec keeps precise; None if it is not used.
         history: file in which to record operations for `kvorum check`, which clients may share;
             None disables recording. See docs/guides/chaos.md.
+        report_usage: whether fetched tokens are reported for billing; see docs/guides/billing.md.
 
     Raises:
         InvalidArgumentError: a value is out of range, or two values contradict each other.
@@ -146,6 +148,7 @@ class ClientSettings:
     offload: str = "software"
     calibration: Calibration | None = None
     history: str | os.PathLike[str] | None = None
+    report_usage: bool = True
 
     def __post_init__(self) -> None:
         self.validate()
@@ -157,6 +160,7 @@ class ClientSettings:
     def validate(self) -> None:
         """Check every value and their relations; raises `InvalidArgumentError`."""
         self._check_transport()
+        self._check_flag("report_usage")
         if not isinstance(self.calibration, Calibration | None):
             raise InvalidArgumentError(
                 f"calibration is {shown(self.calibration)}",
@@ -178,7 +182,7 @@ class ClientSettings:
             )
         for setting in fields(self):
             is_unset = setting.name == "lookup_budget_s" and self.lookup_budget_s is None
-            if is_unset or setting.name in ("transport", "calibration", "offload", "history"):
+            if is_unset or setting.name in _NOT_NUMBERS:
                 continue
             if setting.name in _COUNTS:
                 self._check_count(setting.name, *_COUNTS[setting.name])
@@ -202,6 +206,12 @@ class ClientSettings:
                 f"transport is {shown(self.transport)}",
                 field="settings.transport",
                 limit=" or ".join(names),
+            )
+
+    def _check_flag(self, name: str) -> None:
+        if not isinstance(value := getattr(self, name), bool):
+            raise InvalidArgumentError(
+                f"{name} is {shown(value)}", field=f"settings.{name}", limit="True or False"
             )
 
     def _check_count(self, name: str, low: int, high: int) -> None:

@@ -111,6 +111,29 @@ REPLICAS_DEFAULT: Final = 2
 REPLICAS_MAX: Final = 3
 """Zones that hold a block."""
 
+USAGE_DAYS_MAX: Final = 400
+"""Most recent days with usage that are kept."""
+USAGE_NAMESPACES_MAX: Final = 128
+"""Namespaces with their own usage per tenant and day; further ones share one row."""
+USAGE_REPORTERS_MAX: Final = 16_384
+"""A tenant's most recent reporters, whose repeated usage reports are recognized."""
+USAGE_REPORTER_DAYS: Final = 7
+"""Days with usage for which a silent reporter is remembered."""
+USAGE_REPORTER_BYTES: Final = 16
+"""Size of a reporter's id."""
+USAGE_SPANS_MAX: Final = 1_024
+"""Spans per usage report."""
+USAGE_SPAN_REQUESTS_MAX: Final = 1_048_576
+"""Requests per span."""
+PRICE_LISTS_MAX: Final = 4_096
+"""Price lists per cluster."""
+HOT_PREFIXES_MAX: Final = 1_024
+"""Prefixes in the hot pool."""
+NAMESPACE_HOT_PREFIXES_MAX: Final = 48
+"""Those of one namespace."""
+HOT_KEY_BYTES: Final = 16
+"""Leading bytes of a block key that identify it in the hot pool."""
+
 ZONES_MAX: Final = 16
 """Zones per cluster."""
 SHARDS_MAX: Final = 1_024

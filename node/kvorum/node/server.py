@@ -39,6 +39,7 @@ from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.groups.tuning import apply_tuning
+from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.http import AccessPolicy, HttpServer, Route
@@ -197,6 +198,7 @@ class Node:
         self, skew_estimator: ClockSkewEstimator, read_peer_token: Callable[[], str] | None
     ) -> dict[str, Worker]:
         self._edges = EdgeRegistry(self._groups, self._control)
+        self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
@@ -222,6 +224,7 @@ class Node:
             "arena quotas": ArenaQuotas(lambda: self._strong.tier.quotas, self._driver),
             "migration": self._migration,
             "edge registry": self._edges,
+            "usage": self._usage,
             "http": self._http,
             "health": self.health,
             "monitor": self._monitor,
@@ -358,6 +361,7 @@ class Node:
             self._routes,
             self._edges,
             KeyStore(node, self._replicator, self.health.is_refilling, self._config),
+            self._usage,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

@@ -27,6 +27,7 @@ from tests.engines.transformers.tiny import (
     torch,
     transformers,
 )
+from tests.integration.support.usage import billed, flush
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 
@@ -321,7 +322,7 @@ print(cache.cached_tokens)
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_metrics_and_break_even(open_client, wrapped):
+def test_metrics_billing_and_break_even(cluster, open_client, wrapped):
     settings = GeneratorSettings(lookup_budget_s=10.0, fetch_min_s=5.0)
     worker, registry = Worker(make_model(), open_client, settings), CollectorRegistry()
     ClientMetrics(registry).track(worker.client)
@@ -338,6 +339,8 @@ def test_metrics_and_break_even(open_client, wrapped):
             user._connector.reader.break_even.observe_fetch(32, 1000.0)
         assert request(torch.cat([PROMPT, PROMPT[:, :10]], dim=1)) == 0
         assert (user.store_stats.queued, user.store_stats.already_stored) == (3, 0)
+    flush(worker.client)
+    assert billed(cluster, worker.client.namespace) == (1, 32, 0, 16)
 
     def value(name, **labels):
         return registry.get_sample_value(f"kvorum_client_{name}", labels)

@@ -5,6 +5,7 @@ import gc
 import random
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 import torch
 import transformers
@@ -14,6 +15,7 @@ from vllm.distributed import cleanup_dist_env_and_memory
 from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
 
 from tests.engines.vllm.server import kvorum_config
+from tests.integration.support.usage import billed, flush
 
 VOCABULARY = 512
 SIZES = {
@@ -56,7 +58,8 @@ def sampling(max_tokens=6, **options):
 
 
 class Engine:
-    def __init__(self, llm):
+    def __init__(self, llm, cluster):
+        self.cluster = cluster
         self.llm = llm
         self.core = llm.llm_engine.engine_core.engine_core
         self.scheduler = self.core.scheduler.connector._scheduler
@@ -95,11 +98,19 @@ class Engine:
         assert pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
         assert self.scheduler._states == self.scheduler._timings == {}
 
+    def billed(self):
+        """Return the requests, tokens and cost that the cluster has recorded for the namespace."""
+        flush(self.client)
+        requests, cached, _, cost = billed(self.cluster, self.client.namespace)
+        return np.array([requests, cached, cost])
+
     def assert_restores(self, prompt, cached_tokens, tolerance=2e-3, **options):
+        before = self.billed()
         cold = self.generate(prompt, **options)
         warm = self.generate(prompt, **options)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, cached_tokens)
         warm.assert_equals(cold, tolerance)
+        assert list(self.billed() - before)[:2] == [bool(cached_tokens), cached_tokens]
 
 
 @contextlib.contextmanager
@@ -117,7 +128,7 @@ def start(model, cluster, options=None, kv_role="kv_both", **arguments):
     llm = None
     try:
         llm = LLM(str(model), **(defaults | arguments))
-        yield Engine(llm)
+        yield Engine(llm, cluster)
     finally:
         if llm is not None:
             llm.llm_engine.engine_core.shutdown()

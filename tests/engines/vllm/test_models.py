@@ -20,6 +20,7 @@ from kvorum.core.errors import (
 )
 from tests.engines.environments import MODEL
 from tests.engines.vllm.engine import SIZES, save_model, start, tokens
+from tests.integration.support.usage import billed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -67,6 +68,7 @@ TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
 def test_tensor_parallelism(cluster, tmp_path, kv_heads):
     with start(save_model(tmp_path, num_key_value_heads=kv_heads), cluster, **TWO_RANKS) as engine:
         engine.assert_restores(tokens(700, "ranks"), 640)
+    assert billed(cluster, engine.client.namespace)[:2] == (1, 640)  # after the ranks have closed
 
 
 def test_a_producer_saves_a_request_of_one_step(cluster, llama):

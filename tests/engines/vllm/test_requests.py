@@ -1,6 +1,7 @@
 """What happens to requests in one engine with chunked prefill and four pages per block."""
 
 import threading
+from decimal import Decimal
 
 import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
@@ -63,6 +64,15 @@ def test_a_prompt_is_restored_in_whole_blocks(engine, length, cached):
     assert metric("kvorum_client_cached_tokens_total") - before == cached
 
 
+def test_loaded_tokens_are_priced_by_their_position_in_the_request(engine):
+    prompt = tokens(1300, "position")
+    engine.generate(prompt)
+    engine.generate(prompt[:1025], max_tokens=1)
+    before = engine.billed()
+    engine.generate_all([prompt])  # vLLM itself has the first 1,024
+    assert list(engine.billed() - before) == [1, 256, Decimal("108.8")]
+
+
 def test_a_prompt_that_diverges_restores_the_common_blocks(engine):
     first = tokens(700, "diverges")
     second = first[:500] + tokens(200, "other")
@@ -87,7 +97,9 @@ def test_a_load_continues_a_hit_in_vllms_own_cache(engine, local):
     cold = engine.generate(prompt)
     engine.generate(prompt[:local], max_tokens=1)
     before = engine.client.stats.lookup_tokens, metric("kvorum_client_cached_tokens_total")
+    billed, start = engine.billed(), local // 32 * 32
     (warm,) = engine.generate_all([prompt])
+    assert list(engine.billed() - billed) == [1, 896 - start, (896 - start) // 2]
     assert warm.cached_tokens == 896
     assert metric("kvorum_client_cached_tokens_total") - before[1] == 896 - local // 32 * 32
     warm.assert_equals(cold)
@@ -191,7 +203,9 @@ def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, mo
         kept = engine.client.fetch(engine.client.lookup(prompt)).blocks[:lost]
         patch.setattr(engine.scheduler, "allocated", lose)
         before = metric("kvorum_client_cached_tokens_total")
+        billed = engine.billed()
         engine.generate(prompt).assert_equals(cold)
+        assert list(engine.billed() - billed) == [bool(lost), lost * 128, lost * 64]
         assert metric("kvorum_client_cached_tokens_total") - before == lost * 128
     assert engine.generate(prompt).cached_tokens == 896
 
@@ -236,7 +250,9 @@ def test_a_fetch_slower_than_the_prefill_is_skipped(engine, monkeypatch):
     for _ in range(5):
         engine.scheduler.break_even.observe_fetch(256, 3_600.0)
     before = metric("kvorum_client_skipped_fetch_tokens_total")
+    billed = engine.billed()
     assert engine.generate(prompt).cached_tokens == 0
+    assert not any(engine.billed() - billed)
     assert metric("kvorum_client_skipped_fetch_tokens_total") - before == 256
 
 

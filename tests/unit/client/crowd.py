@@ -114,6 +114,10 @@ class Wire:
     async def close(self) -> None: ...
 
 
+async def _no_billing(_request: object, context: Any) -> None:
+    await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such service")
+
+
 def _link(node: Crowded) -> SimpleNamespace:
     blocks, state, spaces = Blocks(node), State(node), Namespaces(node)
     return SimpleNamespace(
@@ -125,6 +129,7 @@ def _link(node: Crowded) -> SimpleNamespace:
             GetNamespace=_unary(node, spaces.get_namespace),
             CreateNamespace=_unary(node, spaces.create_namespace),
         ),
+        usage=SimpleNamespace(GetHotKeys=_unary(node, _no_billing)),
         get=lambda: lambda request, timeout, metadata: _Stream(node, request, timeout),  # noqa: ARG005
         warm=lambda: None,
     )

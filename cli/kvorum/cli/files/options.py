@@ -61,15 +61,20 @@ class FileAddress:
 
 def file_options(function: FunctionT) -> FunctionT:
     """Add `--namespace`, `--tokens`, `--token-file` and key extras, as one argument `naming`."""
-
-    @click.option(
+    namespace = click.option(
         "--namespace",
         envvar="KVORUM_NAMESPACE",
         default=NAMESPACE_DEFAULT,
         show_default=True,
         help="Namespace of files.",
     )
-    @click.option("--tokens", "listed", metavar="ID,...", help="Name the file by token ids.")
+    return namespace(token_options(function))
+
+
+def token_options(function: FunctionT) -> FunctionT:
+    """Like `file_options`, for a command that defines `--namespace` itself."""
+
+    @click.option("--tokens", "listed", metavar="ID,...", help="Token ids of the file or prefix.")
     @click.option(
         "--token-file",
         type=click.Path(path_type=Path),

@@ -21,6 +21,7 @@ from typing import Final, NoReturn, TypeVar
 
 import grpc.aio
 
+from kvorum.client.billing.meter import UsageMeter
 from kvorum.client.cluster.bloom import BloomFilterCache
 from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
 from kvorum.client.cluster.metadata import ClusterMetadata
@@ -283,6 +284,9 @@ class MetadataRefresher:
         self._bulk = transports.bulk
         self._bootstrap = Bootstrap(target, rpc, settings.call_deadline_s)
         self.filters = BloomFilterCache(rpc, settings, stats)
+        self.usage = UsageMeter(
+            rpc, lambda: self.meta, target.fingerprint, enabled=settings.report_usage
+        )
         self._prober = HealthProber(
             rpc, settings.probe_timeout_s, self._bulk.on_probe_failure, self._bulk.on_probe_success
         )
@@ -418,6 +422,7 @@ class MetadataRefresher:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._refresh_loop(group))
+                group.create_task(self.usage.run())
                 if self._target.token_file is not None:
                     group.create_task(self._follow_token(self._target.token_file))
                 if self._bulk.enabled:

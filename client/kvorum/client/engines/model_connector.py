@@ -131,12 +131,13 @@ class ModelConnector:
         return prefix
 
     def restore(self, cache: DynamicCache, prefix: Prefix, prompt_tokens: int) -> int:
-        """Load the prefix into the empty `cache`; return the number of tokens restored."""
+        """Load the prefix into the empty `cache`; bill and return the number of tokens restored."""
         if prefix.kv is None:
             return 0
         # The model needs at least one input token to produce logits.
         known = min(prefix.tokens, prompt_tokens - 1)
         fill(cache, prefix.kv[:, :, :, :known], self._shape.devices)
+        self.client.core.operations.usage.record(prefix.blocks, 0, known)
         return known
 
     def storable_tokens(self, tokens: int) -> int:

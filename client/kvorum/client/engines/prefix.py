@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from kvorum.client.billing.meter import unmetered
 from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.kv_cache import CacheShape
 from kvorum.client.engines.settings import GeneratorSettings
@@ -24,6 +25,7 @@ from kvorum.core.errors import KvorumError
 
 if TYPE_CHECKING:
     from kvorum.client import Client, KeyExtras, MissReason
+    from kvorum.client.results import LocatedBlock
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -44,6 +46,7 @@ class Prefix:
         bytes_by_zone: bytes received, by the sending node's zone.
         skipped_tokens: length of a stored prefix that was not fetched, because recomputing it is
             faster.
+        blocks: internal: the blocks of the hit, for billing.
     """
 
     kv: torch.Tensor | None = None
@@ -53,6 +56,7 @@ class Prefix:
     fetch_s: float = 0.0
     bytes_by_zone: Mapping[str, int] = field(default_factory=dict)
     skipped_tokens: int = 0
+    blocks: tuple[LocatedBlock, ...] = field(default=(), compare=False, repr=False)
 
 
 class PrefixReader:
@@ -86,7 +90,7 @@ class PrefixReader:
         kv = self._shape.buffer(hit.tokens)
         deadline_s = self.deadline_s(hit.tokens)
         try:
-            fetched = self._client.fetch(hit, into=kv, deadline_s=deadline_s)
+            fetched = self._client.fetch(unmetered(hit), into=kv, deadline_s=deadline_s)
         except KvorumError as error:
             return self._miss("fetch", error, lookup_s=looked_up - started)
         fetch_s = time.perf_counter() - looked_up
@@ -99,6 +103,7 @@ class PrefixReader:
             lookup_s=looked_up - started,
             fetch_s=fetch_s,
             bytes_by_zone=dict(fetched.bytes_by_zone),
+            blocks=hit.blocks,
         )
 
     def deadline_s(self, tokens: int) -> float:

@@ -85,6 +85,7 @@ class AsyncDriver:
         self.hangs = HangDetector(self.rpc, settings.hedge_max_s, self.bulk.call_soon)
         self._refresher = MetadataRefresher(target, self.transports, settings, self.stats)
         self.filters = self._refresher.filters
+        self.usage = self._refresher.usage
         self.with_redirects = self._refresher.with_redirects
         self._refresh_for_retry = self._refresher.refresh_for_retry
         self.planner = RequestPlanner(settings, self.health, self.stats, random.uniform)
@@ -189,8 +190,9 @@ class AsyncDriver:
         return self.record_fetch(call, outcome)
 
     def record_fetch(self, call: FetchCall, outcome: FetchOutcome) -> Fetched:
-        """Update statistics and history for a finished fetch and return its result."""
+        """Update statistics, usage and history for a finished fetch and return its result."""
         self.stats.count_fetch(len(call.hit.blocks), outcome)
+        self.record_usage(call.hit, outcome.blocks, call.layers)
         if self.metrics is not None and call.hit:
             ok = outcome.reason not in _FAILURES
             self.metrics.record_call("fetch", call.created_s, call.hit.tokens, ok=ok)
@@ -200,6 +202,11 @@ class AsyncDriver:
         self._refresher.on_miss(outcome.reason)
         tokens = outcome.blocks * self._target.fingerprint.block_tokens
         return self.recording.record_fetch(call, Fetched(tokens, outcome, call.destination))
+
+    def record_usage(self, hit: Hit, blocks: int, layers: tuple[int, int] | None) -> None:
+        """Bill the delivered blocks of a hit. The rank with part 0 does so for all ranks."""
+        if not self.part:
+            self.usage.record_fetch(hit, blocks, layers)
 
     async def _fetch_and_decode(self, call: FetchCall) -> FetchOutcome:
         """Fetch and decode; blocks that fail to decode are fetched from other replicas."""
@@ -420,10 +427,14 @@ class AsyncDriver:
         return await node_statuses(self.rpc, cluster_map, digest, self._settings.call_deadline_s)
 
     async def close(self) -> None:
-        """Stop background tasks and close all connections."""
+        """Stop background tasks, report the remaining usage and close all connections."""
+        meta = self._refresher.meta
         await self._refresher.close()
         self.bulk.close()
-        await self.rpc.pool.close()
+        try:
+            await self.usage.close(meta)
+        finally:
+            await self.rpc.pool.close()
         await self._block_ops.close()
         await self.hangs.close()
         self.codec.close()

@@ -102,7 +102,8 @@ class OpaqueOps:
         names, runs, sizes = zip(*blocks, strict=True)
         is_small = sum(sizes) <= _PIPELINED_BYTES_MAX
         located, by_node = _locate(meta, OpaqueKeys(names, tokens), sizes, few_nodes=is_small)
-        hit = Hit(tokens, located, None, None, meta.namespace, meta.fingerprint_digest)
+        # These blocks have no request or token position to bill.
+        hit = Hit(tokens, located, None, None, meta.namespace, meta.fingerprint_digest, billed=None)
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
         if is_small and len(by_node) <= _PIPELINED_NODES_MAX:

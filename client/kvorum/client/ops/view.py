@@ -52,6 +52,7 @@ def view_shared(driver: AsyncDriver, call: ViewCall) -> KvView | None:
     if by_position:
         arrays = [by_position[at] for at in range(len(blocks))]
     driver.stats.count_view()
+    driver.record_usage(call.hit, len(blocks), call.layers)
     return KvView(call.hit.tokens, None, _as_tensors(arrays, meta.fingerprint, call.layers), leases)
 
 
@@ -74,6 +75,7 @@ def _view_from_lookup(driver: AsyncDriver, meta: ClusterMetadata, call: ViewCall
     if arrays is None:
         return None
     driver.stats.count_view()
+    driver.record_usage(hit, len(hit.blocks), None)
     until = min(hit.lease_until, now + call.lease_s)
     lease = SharedLeases(located.shared, located.leases, until, _noop)
     return KvView(hit.tokens, None, _as_tensors(arrays, meta.fingerprint, call.layers), [lease])

@@ -33,6 +33,7 @@ from kvorum.v1 import (
     namespace_pb2_grpc,
     node_health_pb2_grpc,
     shard_pb2_grpc,
+    usage_pb2_grpc,
 )
 from kvorum.v1.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
@@ -85,6 +86,7 @@ class NodeStubs:
         self.membership = membership_pb2_grpc.MembershipServiceStub(control)
         self.shards = shard_pb2_grpc.ShardServiceStub(control)
         self.autoscaler = autoscaler_pb2_grpc.AutoscalerServiceStub(control)
+        self.usage = usage_pb2_grpc.UsageServiceStub(control)
         self.filters = bulk_pb2_grpc.BulkServiceStub(payload[0])
         self.backups = backup_pb2_grpc.BackupServiceStub(payload[0])
         self.named = named_pb2_grpc.NamedServiceStub(payload[0])

@@ -79,6 +79,8 @@ class Kind(enum.IntEnum):
     STEP_MOVE = 65
     CANCEL_MOVES = 66
     RETIRE_SHARD = 67
+    RECORD_USAGE = 68
+    SET_BILLING = 69
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import ipaddress
 import math
 import re
@@ -87,6 +88,16 @@ def parse_duration(text: str, field: str = "duration") -> float:
         field=field,
         hint="use seconds, or a number and one of ms, s, m, h, d and w, such as 5m",
     )
+
+
+def parse_date(text: str, field: str) -> dt.date:
+    """Parse a date such as "2026-01-31"; raises `InvalidArgumentError` otherwise."""
+    try:
+        return dt.date.fromisoformat(text.strip())
+    except ValueError:
+        raise InvalidArgumentError(
+            f"invalid date {shown(text)}", field=field, hint="use YYYY-MM-DD, such as 2026-01-31"
+        ) from None
 
 
 def parse_rate(text: str, field: str) -> float:

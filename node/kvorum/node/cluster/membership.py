@@ -113,7 +113,7 @@ class _Member:
     last_response_ms: int
     incarnation: int = 0
     draining: bool = False
-    is_legacy: bool = False
+    is_legacy: bool | None = None
 
 
 class Membership:
@@ -169,6 +169,10 @@ class Membership:
     def legacy(self) -> list[str]:
         """Return the members that were last seen running release 0.1.0."""
         return [name for name, member in self._members.items() if member.is_legacy]
+
+    def awaits_release(self, name: str) -> bool:
+        """Return whether a member may be running, but no heartbeat has shown its release yet."""
+        return self._member(name).is_legacy is None and self.state(name) is not MemberState.DOWN
 
     def _member(self, name: str) -> _Member:
         """Return a member's record. One that was just retired counts as down."""

@@ -14,7 +14,7 @@ from kvorum.core.errors import (
     NotOwnerError,
     TooLargeError,
 )
-from kvorum.core.extras import KeyExtras, MediaHash
+from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.tuning import COMPACTED_POLICY
@@ -74,7 +74,7 @@ class CacheReads:
         record = self._driver.namespace(namespace)
         if request.keys:
             return await self._lookup(request, record, tuple(request.keys), context)
-        chain = self._chain(record, request.token_ids, _extras(request.extras))
+        chain = self._chain(record, request.token_ids, proto_conversion.extras_of(request.extras))
         response = await self._lookup(request, record, chain.keys, context)
         response.extras_applied = request.HasField("extras")
         if request.describe:
@@ -404,14 +404,6 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         keys = tuple(block.key for block, ours in zip(blocks, owned, strict=True) if ours)
         results = iter(await query(keys))
         return [next(results) if ours else elsewhere for ours in owned]
-
-
-def _extras(message: cache_pb2.KeyExtras) -> KeyExtras:
-    return KeyExtras(
-        cache_salt=message.cache_salt if message.HasField("cache_salt") else None,
-        adapter=message.adapter if message.HasField("adapter") else None,
-        media=[MediaHash(item.offset, item.length, item.digest) for item in message.media],
-    )
 
 
 def _opening(frame: Frame[cache_pb2.PutRequest] | None) -> cache_pb2.PutOpen:

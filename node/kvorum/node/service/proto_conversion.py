@@ -19,6 +19,7 @@ from kvorum.core.errors import (
     NotOwnerError,
     TooLargeError,
 )
+from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.validation import (
@@ -122,6 +123,15 @@ def check_lookup(request: cache_pb2.LookupRequest) -> None:
     check_count(request.keys, limits.LOOKUP_BLOCKS_MAX, "keys", low=0)
     for index, key in enumerate(request.keys):
         check_key(key, f"keys[{index}]")
+
+
+def extras_of(message: cache_pb2.KeyExtras) -> KeyExtras:
+    """Convert key extras, or raise `InvalidArgumentError`."""
+    return KeyExtras(
+        cache_salt=message.cache_salt if message.HasField("cache_salt") else None,
+        adapter=message.adapter if message.HasField("adapter") else None,
+        media=[MediaHash(item.offset, item.length, item.digest) for item in message.media],
+    )
 
 
 def check_get(request: cache_pb2.GetRequest) -> None:

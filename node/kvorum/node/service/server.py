@@ -19,6 +19,7 @@ from kvorum.node.data_launcher import (
 )
 from kvorum.node.edge.core_service import EdgeService
 from kvorum.node.edge.registry import EdgeRegistry
+from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.http import Route
 from kvorum.node.metrics.endpoint import MetricsEndpoint
@@ -44,6 +45,7 @@ from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.node_health import NodeHealthService
 from kvorum.node.service.replication import ReplicationService
 from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
+from kvorum.node.service.usage import UsageService
 from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
@@ -80,6 +82,8 @@ from kvorum.v1 import (
     shard_pb2,
     shard_pb2_grpc,
     strong_pb2_grpc,
+    usage_pb2,
+    usage_pb2_grpc,
 )
 
 _OPTIONS: Final = (
@@ -116,6 +120,7 @@ SERVICES: Final = tuple(
         raft_pb2,
         replication_pb2,
         shard_pb2,
+        usage_pb2,
     )
     for service in module.DESCRIPTOR.services_by_name.values()
 )
@@ -148,6 +153,7 @@ class ServerDependencies:
     routes: dict[str, Route]
     edges: EdgeRegistry
     keys: KeyStore
+    usage: UsageRecorder
 
 
 def make_server(
@@ -167,6 +173,7 @@ def make_server(
     streaming = _add_services(deps, frames.generic_only(server), child)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
+    usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server

@@ -28,7 +28,7 @@ def maker() -> ModuleType:
     return module
 
 
-@pytest.mark.parametrize("vector", VECTORS, ids=["shard", "control", "retirement"])
+@pytest.mark.parametrize("vector", VECTORS, ids=["shard", "control", "retirement", "billing"])
 def test_a_log_gives_the_results_and_the_state_that_it_always_gave(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()
     results = {

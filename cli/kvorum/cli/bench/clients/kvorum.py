@@ -138,7 +138,7 @@ def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers)
         namespace="bench",
         fingerprint=FINGERPRINT,
         policy=NamespacePolicy(replicas=1),
-        settings=ClientSettings(transport=TRANSPORTS[path]),
+        settings=ClientSettings(transport=TRANSPORTS[path], report_usage=False),
     )
     made.connect()
     return KvorumViewClient(path, made) if path == "shm_view" else KvorumClient(path, made)

@@ -58,7 +58,9 @@ class ClientFactory:
             tls=self.tls,
             token=self.token,
             settings=ClientSettings(
-                history=None if history is None else str(history), call_deadline_s=call_s
+                history=None if history is None else str(history),
+                call_deadline_s=call_s,
+                report_usage=False,
             ),
         )
 

@@ -82,7 +82,7 @@ async def _check_tier(admin: AsyncAdmin, connection: Connection, tier: Tier) -> 
         token=connection.token,
         tls=connection.tls(),
         policy=NamespacePolicy(tier=tier, ttl_s=_TTL_S),
-        settings=ClientSettings(call_deadline_s=timeout_s),
+        settings=ClientSettings(call_deadline_s=timeout_s, report_usage=False),
     )
     try:
         async with client:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvorum.client import Hit, KeyExtras
+from kvorum.client.billing.meter import unmetered
 from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.vllm.identity import RequestKeys
@@ -28,6 +29,7 @@ from kvorum.client.engines.vllm.messages import (
     Session,
     Transfers,
 )
+from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 
@@ -90,9 +92,14 @@ class _RunningSave:
 
 @dataclass(slots=True)
 class _Timing:
-    """Measurements of one request, over all its preemptions."""
+    """Measurements of one request, over all its preemptions.
+
+    Its `cached_tokens` were loaded from `cached_blocks`, and start at position `cached_start`.
+    """
 
     cached_tokens: int = 0
+    cached_start: int = 0
+    cached_blocks: tuple[LocatedBlock, ...] = ()
     prefill_tokens: int = 0
     prefill_started_s: float = 0.0
     ttft_s: float | None = None
@@ -256,7 +263,7 @@ class Scheduler:
         """Run in a thread. None means that the request bypasses the cache."""
         try:
             extras, started_s = self._keys.extras(request), time.monotonic()
-            return _Lookup(self.client.lookup(tokens, extras=extras), extras, started_s)
+            return _Lookup(unmetered(self.client.lookup(tokens, extras=extras)), extras, started_s)
         except (KvorumError, OSError) as error:
             reasons = self._bypass_reasons
             if str(error) not in reasons and len(reasons) < _BYPASS_REASONS_MAX:
@@ -345,8 +352,9 @@ class Scheduler:
             state.stored_blocks = valid_tokens // self._block_tokens
         if not state.preemptions:
             tokens_max = state.request.num_tokens - 1 - state.local_tokens
-            tokens = min(pages * self._page_tokens, tokens_max)
-            self._timings.setdefault(result.request_id, _Timing()).cached_tokens = tokens
+            timing = self._timings.setdefault(result.request_id, _Timing())
+            timing.cached_tokens = min(pages * self._page_tokens, tokens_max)
+            timing.cached_start, timing.cached_blocks = state.local_tokens, state.load.hit.blocks
 
     def _observe_scheduled(self, request: Any) -> None:
         timing = self._timings.setdefault(request.request_id, _Timing())
@@ -354,6 +362,9 @@ class Scheduler:
             timing.prefill_started_s = time.monotonic()
             timing.prefill_tokens = request.num_tokens - request.num_computed_tokens
             self._prefilling[request.request_id] = request
+            # Only now are the tokens used: every rank has loaded them, and the request runs.
+            start, usage = timing.cached_start, self.client.core.operations.usage
+            usage.record(timing.cached_blocks, start, start + timing.cached_tokens)
 
     def _observe_first_token(self, request: Any) -> None:
         if request.num_output_tokens and self._prefilling.pop(request.request_id, None):

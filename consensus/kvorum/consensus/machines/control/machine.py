@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
 from kvorum.consensus.machines.change_feed import Change
 from kvorum.consensus.machines.command import Header, Kind, Outcome, Result
+from kvorum.consensus.machines.control.billing import BillingState
 from kvorum.consensus.machines.control.commands import (
     ANY_REVISION,
     POLICY_BYTES_MAX,
@@ -59,6 +60,7 @@ MOVE: Final = 8
 _COUNTERS: Final = SECTION_FIRST
 _MAP: Final = SECTION_FIRST + 1
 _TABLES: Final = SECTION_FIRST + 2  # plus each table's change kind
+_BILLING: Final = SECTION_FIRST + 48
 _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
@@ -144,6 +146,7 @@ class ControlMachine(Machine):
         values: cluster policies and tenant quotas.
         registry: the nodes and each shard's leader.
         moves: the batches of the latest migration plan.
+        billing: usage, price lists and the hot pool.
     """
 
     name: ClassVar[str] = "control"
@@ -157,6 +160,7 @@ class ControlMachine(Machine):
         self.registry = NodeRegistry(NODE, LEADER)
         self.leases = Leases(LEASE)
         self.moves = Moves(MOVE)
+        self.billing = BillingState()
         super().__init__()
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -182,6 +186,8 @@ class ControlMachine(Machine):
             Kind.PLAN_MOVES: self._plan_moves,
             Kind.STEP_MOVE: self._step_move,
             Kind.CANCEL_MOVES: self._cancel_moves,
+            Kind.RECORD_USAGE: self.billing.record_usage,
+            Kind.SET_BILLING: self.billing.set_billing,
         }
 
     # Reads
@@ -462,11 +468,12 @@ class ControlMachine(Machine):
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
-        """Return the counter, map and table sections."""
+        """Return the counter, map, table and billing sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
         bootstrap = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
-        return [(_COUNTERS, [counters]), (_MAP, bootstrap), *tables]
+        billing = self.billing.encoded(PIECE_BYTES)
+        return [(_COUNTERS, [counters]), (_MAP, bootstrap), *tables, (_BILLING, billing)]
 
     def _encoded_map(self, slots: SlotMap) -> bytes:
         return Writer().text(self.cluster).raw(encode_slots(self.epoch, slots)).finish()
@@ -481,6 +488,8 @@ class ControlMachine(Machine):
             self.cluster, self.epoch = reader.text(_NAME_MAX), reader.u64()
             self.slots = read_slots(reader)
             reader.end()
+        elif section == _BILLING:
+            self.billing.load(data)
         else:
             for table in self._tables():
                 if section == _TABLES + table.kind:
@@ -489,5 +498,5 @@ class ControlMachine(Machine):
             raise MalformedError(f"unknown section {section}")
 
     def discarded(self) -> list[object]:
-        """Return nothing: the state is small."""
-        return []
+        """Return the days of usage; the rest is small."""
+        return list(self.billing.days.values())

@@ -1,0 +1,231 @@
+"""Daily usage, price lists and the hot pool in the control group.
+
+Nodes price usage before they propose it, so a later price cannot change it. None of this is in the
+change feed, and it has no snapshot chunk while it is empty, so only the members of the control
+group need to understand it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Annotated, Final, TypeAlias, TypeVar
+
+import msgspec
+
+from kvorum.consensus.machines.command import Header, Outcome, Result
+from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.pricing import EXACT, PriceList
+
+OTHER_NAMESPACES: Final = "(other)"
+"""Collects a tenant's namespaces beyond `USAGE_NAMESPACES_MAX`. It is not a valid name."""
+
+_AMOUNT_DIGITS_MAX: Final = 50
+_Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+T = TypeVar("T")
+
+
+class Totals(msgspec.Struct, frozen=True, array_like=True):
+    """The sums of `kvorum.v1.DailyUsage`."""
+
+    requests: _Count = 0
+    cached_tokens: _Count = 0
+    free_tokens: _Count = 0
+    list_cost: Decimal = Decimal(0)
+    cost: Decimal = Decimal(0)
+
+    def __add__(self, other: Totals) -> Totals:
+        return Totals(
+            self.requests + other.requests,
+            self.cached_tokens + other.cached_tokens,
+            self.free_tokens + other.free_tokens,
+            EXACT.add(self.list_cost, other.list_cost),
+            EXACT.add(self.cost, other.cost),
+        )
+
+
+class _Record(msgspec.Struct, frozen=True, array_like=True):
+    tenant: str
+
+
+class Report(_Record, frozen=True):
+    """One priced report of a worker. `day` counts from 1970-01-01."""
+
+    namespace: str
+    day: int
+    reporter: bytes
+    sequence: _Count
+    totals: Totals
+
+    def __post_init__(self) -> None:
+        for amount in (self.totals.list_cost, self.totals.cost):
+            exponent = amount.as_tuple().exponent  # a letter for NaN and infinity
+            if isinstance(exponent, str) or max(-exponent, amount.adjusted()) > _AMOUNT_DIGITS_MAX:
+                raise MalformedError("amount out of range")
+
+
+class Prices(_Record, frozen=True, tag="prices"):
+    """A price list. An empty name matches all, and None removes the list."""
+
+    namespace: str
+    prices: PriceList | None
+
+
+class HotPrefix(_Record, frozen=True, tag="hot"):
+    """A free prefix. `keys` has `HOT_KEY_BYTES` of each block's key; none removes the prefix."""
+
+    namespace: str
+    name: str
+    tokens: _Count
+    keys: bytes
+
+
+class _Row(_Record, frozen=True, tag="row"):
+    namespace: str
+    day: int
+    totals: Totals
+
+
+class _Reporter(_Record, frozen=True, tag="reporter"):
+    reporter: bytes
+    sequence: int
+    day: int
+
+
+_REPORTS: Final = msgspec.json.Decoder(list[Report])
+_SETTING: Final[msgspec.json.Decoder[Prices | HotPrefix]] = msgspec.json.Decoder(Prices | HotPrefix)
+_SNAPSHOT: Final[msgspec.json.Decoder[Prices | HotPrefix | _Row | _Reporter]] = (
+    msgspec.json.Decoder(Prices | HotPrefix | _Row | _Reporter)
+)
+
+
+def encode_body(body: Sequence[Report] | Prices | HotPrefix) -> bytes:
+    """Return the body of a `RECORD_USAGE` or a `SET_BILLING`."""
+    return msgspec.json.encode(body)
+
+
+def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> T:
+    try:
+        return decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError, InvalidArgumentError) as error:
+        raise MalformedError(f"invalid billing record: {error}") from error
+
+
+class BillingState:
+    """The billing state. Its limits on usage apply per tenant, so none can displace another.
+
+    Attributes:
+        prices: by tenant and namespace.
+        hot: the hot pool by tenant and namespace, and then by name.
+        days: usage by day, tenant and namespace. A tenant's mapping is replaced, never changed.
+    """
+
+    def __init__(self) -> None:
+        self.prices: dict[tuple[str, str], PriceList] = {}
+        self.hot: dict[tuple[str, str], dict[str, HotPrefix]] = {}
+        self.days: dict[int, dict[str, Mapping[str, Totals]]] = {}
+        self._reporters: dict[str, dict[bytes, _Reporter]] = {}  # least recent first
+
+    def prices_of(self, tenant: str, namespace: str) -> PriceList:
+        """Return the most specific price list of a namespace."""
+        get = self.prices.get
+        return get((tenant, namespace)) or get((tenant, "")) or get(("", "")) or PriceList()
+
+    def is_recorded(self, tenant: str, reporter: bytes, sequence: int) -> bool:
+        """Return whether a report, or a later one of its reporter, was applied."""
+        known = self._reporters.get(tenant, {}).get(reporter)
+        return known is not None and sequence <= known.sequence
+
+    def record_usage(self, _header: Header, body: bytes) -> Result:
+        """Apply a `RECORD_USAGE`."""
+        for report in _decode(_REPORTS, body):
+            if not self.is_recorded(report.tenant, report.reporter, report.sequence):
+                self._record(report)
+        return Result(Outcome.OK)
+
+    def _record(self, report: Report) -> None:
+        tenant, name, day = report.tenant, report.namespace, report.day
+        if day not in self.days:
+            self._begin_day(day)
+        rows = self.days[day].get(tenant, {})
+        if name not in rows and len(rows) >= limits.USAGE_NAMESPACES_MAX:
+            name = OTHER_NAMESPACES
+        self.days[day][tenant] = {**rows, name: rows.get(name, Totals()) + report.totals}
+        reporters = self._reporters.setdefault(tenant, {})
+        reporters.pop(report.reporter, None)
+        reporters[report.reporter] = _Reporter(tenant, report.reporter, report.sequence, day)
+        if len(reporters) > limits.USAGE_REPORTERS_MAX:
+            del reporters[next(iter(reporters))]
+
+    def _begin_day(self, day: int) -> None:
+        # Retention counts days with usage, so a node with a wrong date cannot expire them all.
+        if len(self.days) >= limits.USAGE_DAYS_MAX:
+            del self.days[min(self.days)]
+        self.days[day] = {}
+        recent = sorted(self.days)[-limits.USAGE_REPORTER_DAYS :][0]
+        self._reporters = {
+            tenant: kept
+            for tenant, reporters in self._reporters.items()
+            if (kept := {key: one for key, one in reporters.items() if one.day >= recent})
+        }
+
+    def set_billing(self, _header: Header, body: bytes) -> Result:
+        """Apply a `SET_BILLING`. The result's byte says whether the entry existed."""
+        setting = _decode(_SETTING, body)
+        scope = setting.tenant, setting.namespace
+        if isinstance(setting, Prices):
+            existed = scope in self.prices
+            is_full = setting.prices is not None and len(self.prices) >= limits.PRICE_LISTS_MAX
+        else:
+            named = self.hot.get(scope, {})
+            existed = setting.name in named
+            is_full = bool(setting.keys) and (
+                len(named) >= limits.NAMESPACE_HOT_PREFIXES_MAX
+                or sum(map(len, self.hot.values())) >= limits.HOT_PREFIXES_MAX
+            )
+        if is_full and not existed:
+            return Result(Outcome.CAPACITY)
+        self._set(setting)
+        return Result(Outcome.OK, bytes([existed]))
+
+    def _set(self, setting: Prices | HotPrefix) -> None:
+        scope = setting.tenant, setting.namespace
+        if isinstance(setting, Prices):
+            self.prices.pop(scope, None)
+            if setting.prices is not None:
+                self.prices[scope] = setting.prices
+            return
+        named = self.hot.pop(scope, {}) | {setting.name: setting}
+        if kept := {name: one for name, one in sorted(named.items()) if one.keys}:
+            self.hot[scope] = kept
+
+    def encoded(self, chunk_bytes: int) -> Iterator[bytes]:
+        """Return the current state as snapshot chunks, which are encoded as they are read."""
+        prices, hot = sorted(self.prices.items()), sorted(self.hot.items())
+        days = {day: tenants.copy() for day, tenants in self.days.items()}
+        reporters = [list(found.values()) for _, found in sorted(self._reporters.items())]
+
+        def records() -> Iterator[_Record]:
+            yield from (Prices(*scope, one) for scope, one in prices)
+            yield from (one for _, named in hot for one in named.values())
+            for day in sorted(days):
+                for tenant, rows in sorted(days[day].items()):
+                    yield from (_Row(tenant, name, day, rows[name]) for name in sorted(rows))
+            yield from (one for found in reporters for one in found)
+
+        return pack_chunks((msgspec.json.encode(one) + b"\n" for one in records()), chunk_bytes)
+
+    def load(self, data: bytes) -> None:
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
+        for line in data.splitlines():
+            record = _decode(_SNAPSHOT, line)
+            if isinstance(record, _Row):
+                tenants = self.days.setdefault(record.day, {})
+                rows = tenants.get(record.tenant, {})
+                tenants[record.tenant] = {**rows, record.namespace: record.totals}
+            elif isinstance(record, _Reporter):
+                self._reporters.setdefault(record.tenant, {})[record.reporter] = record
+            else:
+                self._set(record)
