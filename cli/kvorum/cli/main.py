@@ -35,6 +35,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "Show what is stored under a name or a token list",
     ),
     "explain": ("kvorum.cli.commands.data.explain", "Say why a prompt misses, in any namespace"),
+    "analyze": ("kvorum.cli.commands.analyze", "Find the prefix reuse in a log of requests"),
     "named": ("kvorum.cli.commands.data.named", "Read, write and watch named values"),
     "namespace": (
         "kvorum.cli.commands.namespace",
