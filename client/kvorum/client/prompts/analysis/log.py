@@ -65,7 +65,7 @@ def read_log(file: BinaryIO) -> Iterator[Request | BadLine]:
         while line := text.readline(LINE_CHARS_MAX):
             number += 1
             if len(line) < LINE_CHARS_MAX:
-                yield from _parse(number, line.strip("\ufeff\x1a \t\n"))
+                yield from _parse(number, line.strip("\ufeff\x1a \t\n,"))
                 continue
             while line and not line.endswith("\n"):
                 line = text.readline(LINE_CHARS_MAX)
@@ -159,8 +159,8 @@ def _content(content: object, place: str) -> str:
         return "\n".join(_content(part, f"{place}[{at}]") for at, part in enumerate(content))
     if not isinstance(content, dict):
         raise _unexpected(place, content, "a string or a list of parts")
-    if isinstance(content.get("text"), str):
-        return str(content["text"])
+    if isinstance(content.get("text"), str) or content.get("type") == "text":
+        return _content(content.get("text"), f"{place}.text")
     if not re.search("image|audio|video|file|document", str(content.get("type", [*content]))):
         return _json(content)
     digest = hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -34,7 +34,7 @@ _TOKEN: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 
-ValueT = TypeVar("ValueT")
+ValueT = TypeVar("ValueT", bound=Sized)
 
 
 class Memo(dict[str, ValueT]):
@@ -48,8 +48,9 @@ class Memo(dict[str, ValueT]):
         if self._chars > _MEMO_CHARS_MAX:
             self.clear()
             self._chars = 0
-        self._chars += len(text) + _ENTRY_CHARS
         value = self[text] = self._function(text)
+        # The placeholder of an image has more tokens than characters.
+        self._chars += max(len(text), len(value) // TOKEN_BYTES) + _ENTRY_CHARS
         return value
 
 

@@ -204,8 +204,9 @@ TEXT = lines(BODIES)
         lines({"custom_id": "1", "body": body} for body in BODIES).encode(),
         lines({"request": {"body": json.dumps(body)}} for body in BODIES).encode(),
         json.dumps(BODIES).encode(),
+        TEXT.replace("\n", ",\n").encode(),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_every_spelling_of_a_log_gives_the_same_report(data):
     found = run_bytes(data)
@@ -273,9 +274,10 @@ def test_lists_and_caches_are_bounded(monkeypatch):
     )
     assert len(run(bodies).causes) == 4
     monkeypatch.setattr(tokens, "_MEMO_CHARS_MAX", 1_000)
-    memo = tokens.Memo(len)
-    assert sum(memo[f"{n:03}"] for n in range(500)) == 1_500
-    assert len(memo) < 20
+    for size, entries_max in ((1, 20), (8_000, 1)):
+        memo = tokens.Memo(lambda _, size=size: bytes(size))
+        assert sum(len(memo[f"{n}"]) for n in range(500)) == 500 * size
+        assert len(memo) <= entries_max
 
 
 @pytest.mark.parametrize(
