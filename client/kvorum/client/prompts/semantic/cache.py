@@ -1,0 +1,316 @@
+"""The semantic response cache.
+
+Entries are values of an eventual table. The index only proposes candidates: a hit is decided by the
+scope, vector and prompt stored in the entry itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import json
+import os
+import re
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final, NotRequired, Self, TypeAlias, TypedDict, Unpack
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
+from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
+from kvorum.client.prompts.semantic.log import IndexLog
+from kvorum.client.prompts.semantic.verifier import Verifier
+from kvorum.client.prompts.store import PromptStore
+from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
+from kvorum.core.validation import check_duration
+
+ENTRIES_MAX: Final = 500_000
+"""Highest `max_entries`."""
+TEXT_CHARS_MAX: Final = 8_192
+"""A longer prompt is not embedded, and matches only itself."""
+RESPONSE_BYTES_MAX: Final = 4 << 20
+"""A response, as JSON."""
+_INDEX_QUOTA_BYTES: Final = 96 << 20
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")  # tokenizers reject them
+
+Prompt: TypeAlias = str | Sequence[Mapping[str, Any]]
+
+
+class Scope(TypedDict):
+    """What must be equal for two prompts to share a response. All but `model` is any JSON."""
+
+    model: str
+    params: NotRequired[Mapping[str, Any] | None]
+    context: NotRequired[Any]
+    user: NotRequired[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class SemanticResult:
+    """Result of a lookup; true for a hit.
+
+    Attributes:
+        hit: whether there is a response.
+        response: the cached response.
+        similarity: cosine to the prompt of the hit or of the hint.
+        hint: on a miss, a similar cached prompt that the verifier rejected.
+        rejected: the verifier's reason for rejecting `hint`.
+    """
+
+    hit: bool = False
+    response: Any = None
+    similarity: float | None = None
+    hint: str | None = None
+    rejected: str | None = None
+
+    def __bool__(self) -> bool:
+        return self.hit
+
+
+class _Entry(msgspec.Struct, array_like=True):
+    scope: bytes
+    text: str
+    vector: bytes
+    response: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class _Query:
+    scope: bytes
+    text: str  # empty if it has no vector; the text is then part of the scope
+    vector: npt.NDArray[np.float32]
+    record: np.void
+
+
+class SemanticCache:
+    """Returns the response to an earlier prompt with the same meaning. It is thread-safe.
+
+    A prompt is a string, or a list of chat messages of which only the last may differ in wording.
+    Creating a cache loads the model and the index. A cluster failure is a miss.
+
+    Args:
+        store: the connection to the cluster.
+        embedder: a Hugging Face name, a directory or an `Embedder`.
+        threshold: lowest cosine of a hit.
+        verifier: checks every candidate; True for `Verifier()`, False for no check.
+        ttl_s: age at which an entry leaves the window.
+        max_entries: how many of the latest writes are in the window, over all scopes.
+        quota_bytes: space for the entries on each node; applies when the namespace is created.
+        sync_interval_s: how often the entries of other workers are added to the local index.
+
+    Raises:
+        InvalidArgumentError: an argument is malformed, or the model cannot be loaded.
+    """
+
+    def __init__(  # noqa: PLR0913  # settings, all with defaults
+        self,
+        store: PromptStore,
+        embedder: str | os.PathLike[str] | Embedder = DEFAULT_MODEL,
+        *,
+        threshold: float = 0.95,
+        verifier: Verifier | bool = True,
+        ttl_s: float | timedelta = 24 * 3600,
+        max_entries: int = 50_000,
+        quota_bytes: int = 1 << 30,
+        sync_interval_s: float | timedelta = 0.5,
+    ) -> None:
+        if not isinstance(threshold, int | float) or not 0 < threshold <= 1:
+            raise _invalid("threshold", threshold, "above 0, at most 1")
+        if not isinstance(max_entries, int) or not 1 <= max_entries <= ENTRIES_MAX:
+            raise _invalid("max_entries", max_entries, f"an integer from 1 to {ENTRIES_MAX}")
+        if not isinstance(verifier, Verifier | bool):
+            raise _invalid("verifier", verifier, "a Verifier, True or False")
+        if not isinstance(embedder, str | os.PathLike | Embedder):
+            raise _invalid("embedder", embedder, "a name, a path or Embedder(function, identity)")
+        self._ttl_s = check_duration(ttl_s, "ttl_s")
+        interval_s = check_duration(sync_interval_s, "sync_interval_s")
+        self._store = store
+        self._threshold = threshold
+        self._verifier = Verifier() if verifier is True else verifier or None
+        self.embedder = embedder if isinstance(embedder, Embedder) else Embedder.load(embedder)
+        self._embed = functools.lru_cache(256)(self.embedder.unit_vector)  # a put follows a lookup
+        self._entries = store.table("semantic", "eventual", quota_bytes=quota_bytes)
+        self._log = IndexLog(
+            store.table("semantic-index", "strong", quota_bytes=_INDEX_QUOTA_BYTES),
+            _digest(self.embedder.identity, "embedder").hex(),
+            max_entries=max_entries,
+            ttl_s=self._ttl_s,
+        )
+        self.sync()
+        stop = threading.Event()
+        self._stop = weakref.finalize(self, stop.set)
+        threading.Thread(
+            target=self._log.follow, args=(stop, interval_s), name="kvorum-semantic", daemon=True
+        ).start()
+
+    def lookup(self, prompt: Prompt, **scope: Unpack[Scope]) -> SemanticResult:
+        """Return the response of the nearest accepted prompt, or else possibly a hint."""
+        query = self._query(prompt, scope)
+        miss = SemanticResult()
+        with self._store.best_effort():
+            for _, result in self._candidates(query):
+                if result:
+                    return result
+                if miss.hint is None:
+                    miss = result
+        return miss
+
+    def put(self, prompt: Prompt, response: Any, **scope: Unpack[Scope]) -> bool:  # noqa: ANN401  # JSON
+        """Store a JSON value as the response to `prompt`; return False if the cluster failed.
+
+        Raises:
+            InvalidArgumentError: an argument is not JSON, or the response is too large.
+        """
+        encoded = _to_json(response, "response").encode()
+        if len(encoded) > RESPONSE_BYTES_MAX:
+            raise TooLargeError(
+                f"the response has {len(encoded)} bytes",
+                field="response",
+                limit=f"{RESPONSE_BYTES_MAX} bytes",
+            )
+        query = self._query(prompt, scope)
+        entry = _Entry(query.scope, query.text, query.vector.astype("<f4").tobytes(), encoded)
+        stored = False
+        with self._store.best_effort():
+            name = query.record["id"].tobytes().hex()
+            self._entries.put(name, msgspec.msgpack.encode(entry), ttl_s=self._ttl_s)
+            self._log.append(query.record.tobytes())
+            stored = True
+        return stored  # noqa: RET504  # a failure leaves the block
+
+    def get_or_compute(
+        self, prompt: Prompt, compute: Callable[[], Any], **scope: Unpack[Scope]
+    ) -> Any:  # noqa: ANN401  # JSON
+        """Return the cached response, or call `compute` and store its result if it fits."""
+        if result := self.lookup(prompt, **scope):
+            return result.response
+        response = compute()
+        with contextlib.suppress(TooLargeError):
+            self.put(prompt, response, **scope)
+        return response
+
+    def delete(self, prompt: Prompt, **scope: Unpack[Scope]) -> int:
+        """Delete every entry that `lookup` could return for `prompt`; return how many.
+
+        Raises:
+            KvorumError: the cluster failed; repeat the call.
+        """
+        query = self._query(prompt, scope)
+        self._log.sync()
+        deleted = 0
+        while ids := [entry_id for entry_id, result in self._candidates(query) if result]:
+            for entry_id in ids:
+                self._entries.delete(entry_id.hex())
+                self._log.append(entry_id.ljust(RECORD.itemsize, b"\0"))
+            deleted += len(ids)
+        self._entries.delete(query.record["id"].tobytes().hex())  # even outside the window
+        return deleted
+
+    def sync(self) -> bool:
+        """Add other workers' entries to the local index now; return False if the cluster failed."""
+        synchronized = False
+        with self._store.best_effort():
+            self._log.sync()
+            synchronized = True
+        return synchronized  # noqa: RET504  # a failure leaves the block
+
+    def close(self) -> None:
+        """Stop synchronizing in the background. Closing the store does so too."""
+        self._stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _query(self, prompt: Prompt, scope: Scope) -> _Query:
+        if unknown := sorted(scope.keys() - Scope.__annotations__.keys()):
+            raise _invalid("keyword", unknown[0], "model, params, context or user")
+        if not isinstance(model := scope.get("model"), str) or not model:
+            raise _invalid("model", model, "a non-empty string")
+        text, messages = _split_prompt(prompt)
+        is_embeddable = 0 < len(text) <= TEXT_CHARS_MAX and not _SURROGATE.search(text)
+        vector = self._embed(text) if is_embeddable else None
+        if vector is None:
+            text, messages, vector = "", [messages, text], np.ones(1, np.float32)
+        equal = [model, scope.get("params") or {}, scope.get("context"), scope.get("user")]
+        digest = _digest([self.embedder.identity, messages, *equal], "prompt or scope")
+        key = self._verifier.key(text) if self._verifier else ""
+        record = (
+            hashlib.sha256(digest + text.encode()).digest()[:16],
+            int.from_bytes(digest[:8]),
+            int.from_bytes(hashlib.sha256(key.encode()).digest()[:8]),
+            time.time(),
+            signature_of(vector),
+        )
+        return _Query(digest, text, vector, np.array([record], RECORD)[0])
+
+    def _candidates(self, query: _Query) -> Iterator[tuple[bytes, SemanticResult]]:
+        """Yield the id and verdict of each entry that reaches the threshold."""
+        limit, since_s = distance_limit(self._threshold), time.time() - self._ttl_s
+        for entry_id in self._log.index.search(query.record, limit, since_s):
+            if (found := self._entries.get(entry_id.hex())) is None:
+                continue
+            try:
+                entry = msgspec.msgpack.decode(found.value, type=_Entry)
+                similarity = float(np.frombuffer(entry.vector, "<f4") @ query.vector)
+                response = json.loads(entry.response)
+            except (ValueError, msgspec.DecodeError):
+                continue
+            if entry.scope != query.scope:
+                continue
+            if entry.text == query.text:
+                yield entry_id, SemanticResult(True, response, 1.0)
+            elif similarity >= self._threshold:
+                reason = self._verifier and self._verifier.difference(entry.text, query.text)
+                if reason:
+                    yield entry_id, SemanticResult(False, None, similarity, entry.text, reason)
+                else:
+                    yield entry_id, SemanticResult(True, response, similarity)
+
+
+def _split_prompt(prompt: object) -> tuple[str, list[Any]]:
+    """Return the text that may differ in wording, and the messages without it."""
+    if isinstance(prompt, str):
+        return prompt, [{"role": "user"}]
+    if not isinstance(prompt, Sequence) or not prompt or not isinstance(prompt[-1], Mapping):
+        raise _invalid("prompt", prompt, "a string or a non-empty list of messages")
+    *earlier, last = prompt
+    match last:
+        case {"role": "user", "content": str(text) | [{"type": "text", "text": str(text)}], **rest}:
+            return text, [*earlier, {"role": "user", **rest}]
+    return "", [*earlier, last]  # a tool result or an image must be equal
+
+
+def _to_json(value: object, field: str) -> str:
+    try:
+        return json.dumps(value, separators=(",", ":"), default=_as_dict)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidArgumentError(f"{field} is not JSON: {error}", field=field) from None
+
+
+def _as_dict(value: object) -> dict[Any, Any]:
+    if not isinstance(value, Mapping):
+        raise TypeError(f"it contains {shown(value)}")
+    return dict(value)
+
+
+def _digest(value: object, field: str) -> bytes:
+    """Return the SHA-256 of canonical JSON, in which key order is irrelevant and 1.0 is 1."""
+    plain = json.loads(
+        _to_json(value, field), parse_float=lambda s: int(f) if (f := float(s)).is_integer() else f
+    )
+    return hashlib.sha256(json.dumps(plain, sort_keys=True).encode()).digest()
+
+
+def _invalid(field: str, value: object, limit: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"{field} is {shown(value)}", field=field, limit=limit)
