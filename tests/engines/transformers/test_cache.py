@@ -27,7 +27,7 @@ from tests.engines.transformers.tiny import (
     torch,
     transformers,
 )
-from tests.integration.support.usage import billed, flush
+from tests.integration.support.usage import admin_token, billed, flush, with_admin
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 
@@ -326,6 +326,12 @@ def test_metrics_billing_and_break_even(cluster, open_client, wrapped):
     settings = GeneratorSettings(lookup_budget_s=10.0, fetch_min_s=5.0)
     worker, registry = Worker(make_model(), open_client, settings), CollectorRegistry()
     ClientMetrics(registry).track(worker.client)
+    scope = {"tenant": "default", "namespace": worker.client.namespace}
+    with_admin(
+        cluster.endpoints,
+        admin_token(cluster),
+        lambda admin: admin.billing.add_hot_prefix("head", PROMPT[0, :16], **scope),
+    )
     with generator_of(worker.model, worker.client, break_even=True) as generator:
         user = generator if wrapped else worker.cache()
 
@@ -340,7 +346,7 @@ def test_metrics_billing_and_break_even(cluster, open_client, wrapped):
         assert request(torch.cat([PROMPT, PROMPT[:, :10]], dim=1)) == 0
         assert (user.store_stats.queued, user.store_stats.already_stored) == (3, 0)
     flush(worker.client)
-    assert billed(cluster, worker.client.namespace) == (1, 32, 0, 16)
+    assert billed(cluster, worker.client.namespace) == (1, 32, 16, 8)
 
     def value(name, **labels):
         return registry.get_sample_value(f"kvorum_client_{name}", labels)

@@ -2,14 +2,20 @@
 
 import csv
 import json
+import re
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvorum.cli import LocalCluster
 from kvorum.cli.errors import ExitCode
+from kvorum.client import Tls
 from tests.integration.billing.test_metering import PROMPT, find, opened
 from tests.integration.cli.commands import SMALL
+from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.usage import admin_token, report
 
 FULL = [{"tokens": 2048}]
@@ -139,3 +145,24 @@ def test_tenants_see_only_their_own_and_change_nothing(here, monkeypatch):
         for listing in ("prices", "hot-pool"):
             assert "beta" not in here("usage", listing, alpha).out
             assert "beta" in here("usage", listing, admin).out
+
+
+@pytest.mark.slow
+def test_the_guides_commands_work_with_tls(tmp_path):
+    guide = (Path(__file__).parents[3] / "docs/guides/billing.md").read_text(encoding="utf-8")
+    prices, hot_pool = (
+        block.splitlines() for block in re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    )
+    (tmp_path / "terms.json").write_text(json.dumps(PROMPT.tokens[:1024]))
+    with closing(Shell(tmp_path)) as shell:
+        shell.run(sections()["Deploy"])
+        files = {"ca": "ca.pem", "cert": "clients/admin.pem", "key": "clients/admin.key"}
+        tls = Tls.from_files(**{name: tmp_path / "prod" / file for name, file in files.items()})
+        cluster = SimpleNamespace(endpoints=shell.address(7411))
+        with opened(
+            cluster, "chat", tls=tls, token=tmp_path / "prod/tenants/alpha.token"
+        ) as client:
+            shell.run("\n".join([*prices, *hot_pool[:-1]]))
+            client.fetch(find(client))
+        shell.run(hot_pool[-1])
+        assert ",alpha,chat,1,2048,1024,0.00512,0.000704" in shell.run("kvorum usage --csv")

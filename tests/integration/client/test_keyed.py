@@ -280,3 +280,10 @@ def test_a_tenant_fills_the_arena_twice_and_clears_it_over_tls(open_store, tmp_p
             assert fill(store, keys, MIB) == read(store, keys, MIB, cuts=(70_000,))
         store.clear()
         assert not any(store.exists(keys))
+
+
+def test_values_are_not_billed_because_they_have_no_requests(open_store):
+    store = open_store()
+    data = fill(store, names(2), 100)
+    assert read(store, names(2), 100) == data
+    assert not store.client.core.operations.usage._has_usage
