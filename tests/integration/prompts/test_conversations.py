@@ -7,11 +7,13 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import MissReason
+from kvorum.client import Client, MissReason
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore, SharedContexts
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from tests.integration.prompts.blocks import BLOCK, compute, open_client, present, text
 from tests.integration.support.settling import eventually
+from tests.integration.support.usage import billed, flush
+from tests.integration.support.values import OPAQUE
 
 SYSTEM = text(1, 4)
 
@@ -44,6 +46,19 @@ def test_other_workers_list_and_prefetch_the_latest_turn(index, client, store, o
     assert hit.lease_until is not None
     assert client.fetch(hit).tokens == len(latest)
     assert other.prefetch("ann", "absent").reason is MissReason.NEVER_STORED
+
+
+def test_a_prefetch_is_not_billed(cluster, store):
+    with Client(cluster.endpoints, namespace=store.name, fingerprint=OPAQUE) as client:
+        assert not client.store(SYSTEM, [b"kv"] * 4).refused
+        index = ConversationIndex(PinnedPrefixes(store, client))
+        index.record("ann", "1", SYSTEM)
+        hit = eventually(lambda: index.prefetch("ann", "1"), "a hit")
+        flush(client)
+        assert billed(cluster, store.name)[:2] == (0, 0)
+        client.fetch(hit)
+        flush(client)
+        assert billed(cluster, store.name)[:2] == (1, len(SYSTEM))
 
 
 @pytest.mark.parametrize("tier", ["eventual", "strong"])

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
+from kvorum.client.billing.meter import unmetered
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.policy import Consistency
@@ -56,7 +57,7 @@ class ChainOps:
             window = replace(
                 hit, tokens=len(blocks) * self.block_tokens, blocks=blocks, zones=zones
             )
-            if self._client.fetch(window, layers=layers).reason is not None:
+            if self._client.fetch(unmetered(window), layers=layers).reason is not None:
                 break
         return hit
 
