@@ -95,7 +95,7 @@ def lookup_times(connection: dict[str, Any], entries: int) -> list[dict[str, Any
         cache = SemanticCache(store, embedder)
         rows: list[dict[str, Any]] = [fill | {"start_s": round(time.perf_counter() - start, 2)}]
         for kind, texts in queries.items():
-            times_ms, correct = [], 0
+            times_ms, correct, cpu_s = [], 0, time.process_time()
             for number, text in zip(numbers, texts, strict=True):
                 start = time.perf_counter()
                 result = cache.lookup(text, model="m")
@@ -104,7 +104,13 @@ def lookup_times(connection: dict[str, Any], entries: int) -> list[dict[str, Any
                 correct += result.response == expected and bool(result.hint) == (kind == "hint")
             p50, p99 = np.percentile(times_ms, [50, 99]).round(2).tolist()
             rows.append(
-                {"lookup": kind, "correct": correct / LOOKUPS, "p50_ms": p50, "p99_ms": p99}
+                {
+                    "lookup": kind,
+                    "correct": correct / LOOKUPS,
+                    "p50_ms": p50,
+                    "p99_ms": p99,
+                    "client_cpu_ms": round(1000 * (time.process_time() - cpu_s) / LOOKUPS, 2),
+                }
             )
     return rows
 

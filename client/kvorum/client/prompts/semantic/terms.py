@@ -61,7 +61,9 @@ def _normalize(text: str) -> str:
 def lexicon_of(kind: str, group: Iterable[str]) -> dict[tuple[str, ...], Term]:
     """Return the entries that make the phrases of `group` one term."""
     keys = [tuple(t[0].lower() for t in _TOKEN.finditer(_normalize(phrase))) for phrase in group]
-    return {key: Term(" ".join(keys[0]), kind) for key in keys}
+    # `rewording` applies to English only.
+    strict = "relation" if kind == "word" else kind
+    return {key: Term(" ".join(keys[0]), kind if key[0].isascii() else strict) for key in keys}
 
 
 @functools.cache
@@ -114,11 +116,15 @@ def split_terms(text: str, lexicon: Lexicon) -> list[Term]:
 
 
 def _is_variable(tokens: list[re.Match[str]], position: int) -> bool:
-    """Return whether an "a" or "i" is a letter, as in "x + a" or "plan a", not a filler."""
+    """Return whether an "a" or "i" is a letter, as in "x + a" or "seat 5a", not a filler."""
     if tokens[position][0] not in ("a", "i", "A"):
         return False
     neighbours = tokens[max(position - 1, 0) : position + 2]
-    return position + 1 == len(tokens) or any(t.lastgroup == "symbol" for t in neighbours)
+    return (
+        position + 1 == len(tokens)
+        or neighbours[0].lastgroup == "number"
+        or any(token.lastgroup == "symbol" or not token[0][0].isascii() for token in neighbours)
+    )
 
 
 def _unlisted_term(token: re.Match[str], previous: Term | None) -> Term:

@@ -47,7 +47,7 @@ class Verifier:
     def key(self, text: str) -> str:
         """Return a string that accepted prompts share, so that candidates can be preselected."""
         terms = split_terms(text, self._lexicon)
-        if self._rewording:
+        if self._rewording:  # a name or a unit may be a plain word in the other text
             terms = [term for term in terms if term.text[0].isdigit() or not term.text.isascii()]
         return " ".join(sorted(term.text for term in terms))
 

@@ -40,6 +40,8 @@ REJECTED = {
         ("Call at 8 am", "Call at 8"),
         ("Send $20", "Send £20"),
         ("Use version 2.10", "Use version 2.1"),
+        ("Is seat 5a free?", "Is seat 5 free?"),
+        ("三个月的销量", "三月的销量"),
         ("借三万元", "借三千元"),
         ("借一万五", "借一万零五"),
         ("买十一个", "买十个"),
@@ -73,7 +75,11 @@ REJECTED = {
         ("广州怎么去深圳", "深圳怎么去广州"),
         ("谁的老师是王芳", "王芳是谁的老师"),
     ],
-    "wording": [("Who is the mayor?", "Who was the mayor?"), ("Why pay?", "When pay?")],
+    "wording": [
+        ("Who is the mayor?", "Who was the mayor?"),
+        ("Why pay?", "When pay?"),
+        ("打开蓝牙", "关闭蓝牙"),
+    ],
 }
 
 
@@ -96,6 +102,7 @@ def test_differences_are_rejected_in_both_directions(verifier, reason):
     [
         ("email anna today", "email hanna today"),
         ("raise the limit", "lower the limit"),
+        ("维生素a的作用", "维生素的作用"),
         ("use http", "use https"),
         ("solve x + a", "solve x + i"),
     ],
