@@ -99,6 +99,7 @@ class Machine(RuleBasedStateMachine):
         self.arena = TaggedArena()
         self.effects: tuple[Effect, ...] = ()
         self.models: dict[str, Model] = {}
+        self.earlier = dict.fromkeys(PARTS, frozenset[str]())
         self.revisions = dict.fromkeys(PARTS, 0)
         self.writes: dict[int, OpenWrite] = {}
         self.replicas: dict[int, OpenReplica] = {}
@@ -153,7 +154,13 @@ class Machine(RuleBasedStateMachine):
         news = record(name, PARTS[name], policy=policy, revision=self.revisions[name])
         assert self.handle(ApplyNamespace(news)) is True
         assert self.handle(ApplyNamespace(news)) is False
-        self.models.setdefault(name, Model(policy)).policy = policy
+        history = self.engine._state.history
+        fresh = Model(
+            policy,
+            self.earlier[name],
+            lambda word: history.reason(self.namespace(name), key_of(word)),
+        )
+        self.models.setdefault(name, fresh).policy = policy
 
     @precondition(lambda self: len(self.models) == len(PARTS))
     @rule(name=NAME, really=st.integers(0, 7))
@@ -163,7 +170,8 @@ class Machine(RuleBasedStateMachine):
             return
         self.revisions[name] += 1
         gone = record(name, PARTS[name], revision=self.revisions[name], deleted=True)
-        del self.models[name]
+        model = self.models.pop(name)
+        self.earlier[name] |= {*model.blocks, *model.reasons}
         assert self.handle(ApplyNamespace(gone)) is True
         with pytest.raises(NamespaceNotFoundError):
             self.handle(BeginReadBatch(*self.named(name), ()))

@@ -6,7 +6,7 @@ only that they could go.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from kvorum.node.engine.events import Condition, Miss, Policy
@@ -42,9 +42,15 @@ def rank(group: int, clock: int, overwrite: bool) -> tuple[bool, int, int]:
 
 @dataclass(eq=False)
 class Model:
-    """One namespace."""
+    """One namespace.
+
+    The miss reason of a block that an `earlier` namespace of the same name had depends on how much
+    of that one has been reclaimed, so it is taken from the engine, through `earlier_reason`.
+    """
 
     policy: Policy
+    earlier: frozenset[str]
+    earlier_reason: Callable[[str], Miss]
     blocks: dict[str, Seen] = field(default_factory=dict)
     committed: dict[GroupName, dict[int, Content]] = field(default_factory=dict)
     tombstones: dict[str, int] = field(default_factory=dict)
@@ -113,6 +119,8 @@ class Model:
 
     def reason(self, word: str) -> Miss:
         """Return why a block is absent."""
+        if word in self.earlier:
+            return self.earlier_reason(word)
         return self.reasons.get(word, Miss.NEVER_STORED)
 
     def kept(self, word: str, now_ms: int) -> bool:
