@@ -50,6 +50,26 @@ def test_a_lost_base_is_a_miss_until_the_next_write(store):
     assert values.get("v") == data + b"2"
 
 
+def test_a_write_that_races_with_a_new_base_is_readable(store, monkeypatch):
+    slow, data = DeltaValues(store), random.Random(0).randbytes(10_000)
+    slow.put("v", data)
+    base = slow._base
+    monkeypatch.setattr(
+        slow, "_base", lambda name: DeltaValues(store).put("v", data[::-1]) and base(name)
+    )
+    assert slow.put("v", data + b"1") < 1_000
+    assert DeltaValues(store).get("v") == data + b"1"
+
+
+def test_deletion_removes_all_bases_even_after_expiry(store):
+    values = DeltaValues(store)
+    for value in (b"1", b"2", b"3"):
+        values.put("v", value, ttl_s=1e-6)
+    bases, table = list(values._bases), store.table("deltas", quota_bytes=1)
+    assert values.delete("v")
+    assert [table.get(base) for base in bases] == [None] * 3
+
+
 def test_expiry_and_outage_are_misses(store, dead_store):
     DeltaValues(store).put("v", b"1", ttl_s=1e-6)
     assert DeltaValues(store).get("v") is None

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from kvorum.client.prompts import ContextSettings, PinnedPrefixes, SharedContexts
@@ -31,9 +32,34 @@ def test_pin_prefills_only_what_is_missing(pins, client):
     assert (pins.unpin("a"), pins.unpin("a"), pinned(client, SYSTEM, "salt")) == (True, False, 0)
 
 
-def test_pin_of_a_missing_prefix_warns(pins, caplog):
-    assert pins.pin("a", SYSTEM) == 0
+def test_a_missing_prefix_does_not_replace_a_pinned_one(pins, client, caplog):
+    pins.pin("a", compute(client, SYSTEM))
+    assert pins.pin("a", SYSTEM + text(2, 1)) == 0
     assert "prefix is not fully stored" in caplog.text
+    assert (pins.names(), pinned(client, SYSTEM)) == ({"a": len(SYSTEM)}, 20)
+
+
+def test_concurrent_versions_under_one_name_leave_one_pinned(pins, client):
+    versions = [compute(client, text(seed, 2)) for seed in range(2, 6)]
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(pins.pin, "aaaa", versions))
+    assert sorted(pinned(client, tokens) for tokens in versions) == [0, 0, 0, 2]
+    assert pins.names() == {"a": 2 * BLOCK}
+
+
+def test_an_entry_that_a_failed_worker_staged_is_released(pins, client):
+    pins.pin("a", compute(client, SYSTEM))
+    pins.update(lambda old: {"staged/1": msgspec.structs.replace(old["a"], staged_at=1.0)})
+    pins.pin("b", compute(client, text(2, 1)))
+    assert (pins.names(), pinned(client, SYSTEM)) == ({"b": BLOCK}, 0)
+
+
+def test_a_removed_external_pin_does_not_return(pins, client):
+    client.pin(compute(client, SYSTEM))
+    pins.pin("a", SYSTEM)
+    client.unpin(SYSTEM)
+    pins.unpin("a")
+    assert pinned(client, SYSTEM) == 0
 
 
 def test_a_shared_head_stays_pinned_until_its_last_user_is_unpinned(pins, client, other_store):
@@ -137,7 +163,7 @@ def test_other_workers_assign_requests_to_the_nearest_context(pins, client, othe
         assert (exact.prefix_tokens, shifted.prefix_tokens) == (len(SYSTEM), 0)
         assert exact.name == shifted.name == contexts.observe(SYSTEM).name
         assert other.observe(legal).name != exact.name
-        assert other.observe(SYSTEM, extras="salt").prefix_tokens == 0
+        assert other.observe(SYSTEM, extras="salt") is None
         assert other.observe(text(3, 20)) is None
 
 

@@ -5,7 +5,7 @@ import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 
@@ -36,6 +36,10 @@ def counter():
 
 def search(query, limit=10, session=None):
     return {"query": query, "limit": limit, "at": time.time_ns(), "has_session": bool(session)}
+
+
+def for_user(user, function):
+    return wraps(function)(lambda query: [user, function(query)])
 
 
 def test_equal_calls_share_a_result_between_workers(workers):
@@ -130,6 +134,29 @@ async def test_a_waiter_takes_over_from_a_cancelled_caller(tools):
     assert await third == 2
 
 
+async def test_a_task_that_is_cancelled_while_it_claims_releases_the_claim(tools, monkeypatch):
+    async def answer():
+        return 1
+
+    def late_put(*args, **options):
+        claiming.set()
+        cancelled.wait(60)
+        claim = put(*args, **options)
+        claimed.set()
+        return claim
+
+    tool, put = cached(tools, answer, wait_s=3600), tools._table.put
+    claiming, cancelled, claimed = (threading.Event() for _ in range(3))
+    monkeypatch.setattr(tools._table, "put", late_put)
+    task = asyncio.create_task(tool())
+    await asyncio.to_thread(claiming.wait, 60)
+    task.cancel()
+    await asyncio.wait([task])
+    cancelled.set()
+    await asyncio.to_thread(claimed.wait, 60)
+    assert await tool() == 1
+
+
 @pytest.mark.parametrize("action", ["invalidate", "time out"])
 @pytest.mark.parametrize("worker", [0, 1])
 def test_a_superseded_call_does_not_store_its_result(workers, action, worker):
@@ -162,7 +189,9 @@ def test_a_full_quota_or_failed_cluster_only_disables_caching(store, dead_store,
 
 
 @pytest.mark.parametrize(
-    "function", [lambda: 1, counter(), partial(search, "a"), {}.get], ids="abcd"
+    "function",
+    [lambda: 1, counter(), partial(search, "a"), {}.get, for_user("ann", search)],
+    ids="abcde",
 )
 def test_functions_with_hidden_state_need_a_name(dead_store, function):
     with pytest.raises(InvalidArgumentError, match="pass name="):

@@ -34,7 +34,7 @@ def canonical(value: object, field: str) -> str:
 
 
 def _encode(value: object) -> str:
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple) and not hasattr(value, "_asdict"):
         return f"[{','.join(map(_encode, value))}]"
     if isinstance(value, set | frozenset):
         return f"set({','.join(sorted(map(_encode, value)))})"
@@ -54,6 +54,8 @@ def _content(value: object) -> object:
         return [str(value), str(getattr(value, "tzinfo", None))]
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return value._asdict()
     if hasattr(type(value), "model_fields"):  # Pydantic; `model_dump` would omit excluded fields
         return dict(value)  # type: ignore[call-overload]
     raise TypeError(f"unsupported type {type(value).__qualname__}")

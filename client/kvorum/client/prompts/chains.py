@@ -41,11 +41,6 @@ class ChainOps:
         meta, _ = self._run(AsyncDriver.begin)
         return list(meta.chain(ids, checked).keys)
 
-    def replicas(self) -> int:
-        """Return how many zones should hold each block."""
-        meta, _ = self._run(AsyncDriver.begin)
-        return meta.replicas
-
     def prefetch(self, keys: Sequence[bytes], lease_s: float) -> Hit:
         """Lease the longest stored prefix and read it, which promotes blocks from the cold tier."""
         call = LookupCall(self._known(keys), len(keys), limits.LOOKUP_BUDGET_S_CAP, lease_s)

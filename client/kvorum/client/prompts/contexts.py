@@ -111,8 +111,10 @@ class SharedContexts:
         prefixes = {self._name(ids[:size], checked) for size in set(sizes.values())} & sizes.keys()
         with self._lock:
             self._used_at.update(dict.fromkeys(prefixes, time.time()))
-        cosine, name = index.nearest(terms_of(ids))
-        if cosine < self._settings.cosine:
+        scope = _scope(checked)
+        candidates = prefixes or [name for name in sizes if name.startswith(scope)]
+        cosine, name = index.nearest(terms_of(ids), candidates)
+        if not prefixes and cosine < self._settings.cosine:
             return None
         return ContextMatch(name, cosine, sizes[name] if name in prefixes else 0)
 
@@ -165,7 +167,7 @@ class SharedContexts:
         for block, suffix in sorted(extras.suffixes(self._block_tokens).items()):
             if block * self._block_tokens < prefix.size:
                 digest.update(suffix)
-        return f"context/{short_name(digest.digest())}"
+        return _scope(extras) + short_name(digest.digest())
 
     def _is_idle(self, pin: Pin) -> bool:
         # The margin covers the uses that workers have not published yet.
@@ -204,6 +206,12 @@ class SharedContexts:
                 return
             self._wakeup.wait(min(_SYNC_S, self._settings.idle_s / 8))
             self._wakeup.clear()
+
+
+def _scope(extras: KeyExtras) -> str:
+    """Return how the names of the contexts with this cache salt and adapter start."""
+    suffix = KeyExtras(extras.cache_salt, extras.adapter).suffixes(1).get(0, b"")
+    return f"context/{short_name(hashlib.sha256(suffix).digest())}/"
 
 
 def _contexts(pins: Pins) -> Pins:

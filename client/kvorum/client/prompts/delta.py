@@ -35,10 +35,18 @@ _DTYPES: Final = {1: "uint8", 2: "float16", 4: "float32"}  # the codec uses only
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """A value's base, and its delta frame; empty if it equals the base."""
+    """The current state of a value.
+
+    Attributes:
+        previous: the former base, which is kept because a concurrent writer may still refer to it.
+        expires_at: Unix time; 0 for never. An expired head still names the bases to delete.
+        delta: the delta frame; empty if the value equals the base.
+    """
 
     base: str
+    previous: str
     size_bytes: int
+    expires_at: float
     item_bytes: int = 1
     delta: bytes = b""
 
@@ -72,20 +80,22 @@ class DeltaValues:
         data, item_bytes = _bytes_of(value)
         with self._store.best_effort():
             old, head, sent = self._head(key), None, 0
+            expires_at = ttl and time.time() + ttl
             if old is not None and (base := self._base(old.base)) is not None:
                 shape = _shape(len(data), item_bytes)
                 delta = encode_frame(Codec.DELTA, _fit(data, shape), shape, base=_fit(base, shape))
                 if len(delta) <= _DELTA_SHARE_MAX * len(data):
-                    head = _Head(old.base, len(data), item_bytes, delta)
+                    head = _Head(old.base, old.previous, len(data), expires_at, item_bytes, delta)
             if head is None:
-                head = _Head(f"{key}/{short_name(hashlib.sha256(data).digest())}", len(data))
+                new = f"{key}/{short_name(hashlib.sha256(data).digest())}"
+                head = _Head(new, new if old is None else old.base, len(data), expires_at)
                 self._table.put(head.base, data)
                 self._remember(head.base, data)
                 sent = len(data)
             encoded = msgspec.msgpack.encode(head)
-            self._table.put(key, encoded, ttl_s=ttl)
-            if old is not None and old.base != head.base:
-                self._table.delete(old.base)
+            self._table.put(key, encoded)
+            if old is not None and old.previous not in {head.base, head.previous}:
+                self._table.delete(old.previous)
             return sent + len(encoded)
         return 0
 
@@ -94,8 +104,9 @@ class DeltaValues:
         key = hashed_name(name, "name")
         with self._store.best_effort():
             head = self._head(key)
-            base = None if head is None else self._base(head.base)
-            if head is None or base is None or not head.delta:
+            if head is None or 0 < head.expires_at < time.time():
+                return None
+            if (base := self._base(head.base)) is None or not head.delta:
                 return base
             if head.item_bytes not in _DTYPES or not 0 <= head.size_bytes <= VALUE_BYTES_MAX:
                 raise ChecksumError("malformed delta value")
@@ -109,8 +120,9 @@ class DeltaValues:
         """Delete a value and return whether it existed; raises `KvorumError`."""
         key = hashed_name(name, "name")
         if (head := self._head(key)) is not None:
-            self._table.delete(head.base)
-            self._forget(head.base)
+            for base in (head.base, head.previous):
+                self._table.delete(base)
+                self._forget(base)
         self._table.delete(key)
         return head is not None
 

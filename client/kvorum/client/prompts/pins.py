@@ -7,6 +7,7 @@ blocks, so that releasing one prefix leaves the others pinned.
 from __future__ import annotations
 
 import logging
+import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
@@ -18,7 +19,9 @@ from kvorum.client.prompts.records import decode_record
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.sync import Client
+from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
+from kvorum.core.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
 
@@ -27,6 +30,7 @@ _LOG: Final = logging.getLogger(__name__)
 QUOTA_BYTES: Final = 16 << 20
 """Size of the registries of all namespaces."""
 _STORED_WAIT_S: Final = 10.0
+_STAGED_S: Final = 600.0
 _POLL_S: Final = 0.02
 _RECONCILE_ATTEMPTS: Final = 4
 
@@ -38,12 +42,14 @@ class Pin(msgspec.Struct, frozen=True):
         external: leading blocks that were already pinned by other means, and stay pinned.
         used_at: Unix time of a shared context's last use; None for a permanent pin.
         terms: a shared context's hashed terms.
+        staged_at: Unix time at which a temporary entry was made; 0 for any other.
     """
 
     keys: list[bytes]
     external: int = 0
     used_at: float | None = None
     terms: bytes = b""
+    staged_at: float = 0.0
 
 
 Pins: TypeAlias = dict[str, Pin]
@@ -75,22 +81,41 @@ class PinnedPrefixes:
             extras: the key extras that the engine uses.
 
         Returns:
-            The number of tokens pinned; 0 after a cluster failure.
+            The number of tokens pinned. After a failure it is 0, and the former prefix stays.
         """
         check_name(name, "name")
         with self.store.best_effort():
+            pins = self.read()  # first, because it fails at once during an outage
             keys = self.chains.keys(tokens, extras)
-            if prefill is not None and any(stat.reason for stat in self.chains.stat(keys)):
+            if prefill is not None and not self._is_stored(keys, 0.0):
                 prefill(token_array(tokens).tolist())
-                self._wait_until_stored(keys)
-            self.release(name, lambda old: old.keys != keys)
-            pin = Pin(keys, self.external_blocks(keys))
-            self.update(lambda pins: pins | {name: pin})
-            if (blocks := self.chains.pin(keys)) < len(keys):
-                message = "prefix is not fully stored, check prefill and extras: name=%s %d of %d"
-                _LOG.warning(message, name, blocks, len(keys))
-            return blocks * self.chains.block_tokens
+            if not self._is_stored(keys, 0.0 if prefill is None else _STORED_WAIT_S):
+                _LOG.warning("prefix is not fully stored, check prefill and extras: name=%s", name)
+                return 0
+            for staged, pin in pins.items():  # left by a worker that failed in `_replace`
+                if 0 < pin.staged_at < time.time() - _STAGED_S:
+                    self.unpin(staged)
+            is_registered = name in pins and pins[name].keys == keys
+            # A strong block has a version, and needs no pin.
+            if not is_registered or not all(x.pinned or x.version for x in self.chains.stat(keys)):
+                self._replace(name, Pin(keys, self.external_blocks(keys)))
+            return len(keys) * self.chains.block_tokens
         return 0
+
+    def _replace(self, name: str, pin: Pin) -> None:
+        """Pin under a temporary name, swap the two entries, and release the temporary name."""
+        staged = f"staged/{secrets.token_hex(8)}"
+
+        def stage(entry: Pin) -> Pins:
+            return {staged: msgspec.structs.replace(entry, staged_at=time.time())}
+
+        self.update(lambda pins: pins | stage(pin))
+        try:
+            if self.chains.pin(pin.keys) < len(pin.keys):
+                raise UnavailableError(f"a block of {name} was evicted before it was pinned")
+            self.update(lambda pins: pins | stage(pins.get(name, Pin([]))) | {name: pin})
+        finally:
+            self.unpin(staged)
 
     def unpin(self, name: str) -> bool:
         """Release a prefix and return whether it was registered; raises `KvorumError`."""
@@ -128,10 +153,10 @@ class PinnedPrefixes:
         # Other workers may be adding or removing prefixes with the same blocks.
         applied = None
         for _ in range(_RECONCILE_ATTEMPTS):
-            if (held := max(pin.external, _held(pin.keys, pins.values()))) == applied:
+            if (held := _held(pin.keys, pins.values())) == applied:
                 break
             self.chains.pin(pin.keys[:held])
-            self.chains.unpin(pin.keys, held)
+            self.chains.unpin(pin.keys, max(pin.external, held))
             applied, pins = held, self.read()
         return True
 
@@ -149,13 +174,18 @@ class PinnedPrefixes:
         permanent = _held(keys, [pin for pin in self.read().values() if pin.used_at is None])
         return max(permanent, self.external_blocks(keys))
 
-    def _wait_until_stored(self, keys: Sequence[bytes]) -> None:
-        """Engines store and nodes replicate in the background, and a pin needs its block."""
-        deadline, replicas = time.monotonic() + _STORED_WAIT_S, self.chains.replicas()
-        while time.monotonic() < deadline:
-            if all(len(stat.zones) >= replicas for stat in self.chains.stat(keys)):
-                return
+    def _is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
+        """Return whether all blocks are present, waiting for an engine's background store."""
+        deadline = time.monotonic() + wait_s
+        while reasons := {
+            stat.reason for stat in self.chains.stat(keys) if stat.reason is not None
+        }:
+            if reasons & {MissReason.NODE_DOWN, MissReason.TIMEOUT}:
+                raise UnavailableError("no replica of the prefix is reachable")
+            if time.monotonic() >= deadline:
+                return False
             time.sleep(_POLL_S)
+        return True
 
 
 def _held(keys: Sequence[bytes], pins: Iterable[Pin]) -> int:

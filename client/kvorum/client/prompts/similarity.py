@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -63,14 +63,13 @@ class TfIdfIndex:
         self._idf = np.log((1 + len(documents)) / (1 + frequency)) + 1
         self._vectors = {name: self._vector(terms) for name, terms in documents.items()}
 
-    def nearest(self, terms: bytes) -> tuple[float, str]:
-        """Return the best cosine and its document; (0, "") if there is none."""
+    def nearest(self, terms: bytes, among: Iterable[str]) -> tuple[float, str]:
+        """Return the best cosine of these documents and its name; (0, "") if there is none."""
         query = np.zeros(_TERMS)
         distinct, weights = self._vector(terms)
         query[distinct] = weights
-        cosines = (
-            (float(query[at] @ values), name) for name, (at, values) in self._vectors.items()
-        )
+        vectors = ((name, *self._vectors[name]) for name in among)
+        cosines = ((float(query[at] @ values), name) for name, at, values in vectors)
         return max(cosines, default=(0.0, ""))
 
     def _vector(self, terms: bytes) -> tuple[npt.NDArray[np.uint16], npt.NDArray[np.float64]]:

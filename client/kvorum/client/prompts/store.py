@@ -223,8 +223,7 @@ class Table:
 
     def list(self, prefix: str = "", *, limit: int | None = None) -> list[NamedEntry]:
         """Return the first `limit` entries whose names start with `prefix`."""
-        timeout_s = None if limit is None else self._timeout_s
-        return self._call(prefix, lambda values: values.list(prefix, limit=limit), timeout_s)
+        return self._call(prefix, lambda values: values.list(prefix, limit=limit), self._timeout_s)
 
     def update(
         self, name: str, change: Callable[[bytes | None], bytes | None], *, ttl_s: float = 0.0
@@ -258,12 +257,12 @@ class Table:
         return self.client.submit(run())
 
     def _call(
-        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float | None
+        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float
     ) -> T:
         return self.client.run(self._guarded(name, call, timeout_s))
 
     async def _guarded(
-        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float | None
+        self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float
     ) -> T:
         if self._probe is not None and not self._probe.done():
             raise UnavailableError(f"namespace {self.client.namespace} is unavailable")

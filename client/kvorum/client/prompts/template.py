@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -81,7 +81,8 @@ class PromptTemplate:
         static = "".join(part.text for part in parts if isinstance(part, Static))
         self._dynamic = "".join(part.text for part in parts if isinstance(part, Dynamic))
         self.fields = _field_names(self._dynamic)
-        self._formatter = _PlainTextFormatter(special_tokens(tokenizer))
+        specials = "|".join(map(re.escape, special_tokens(tokenizer))) or "(?!)"
+        self._specials = re.compile(f"(?=({specials}))(.)", re.DOTALL)  # finds overlapping ones too
         self._is_chat = chat
         self._head, self._tail = _chat_frame(tokenizer, static) if chat else (static, "")
         self._tokenizer = PrefixTokenizer(tokenizer, self._head, add_special_tokens=not chat)
@@ -122,7 +123,7 @@ class PromptTemplate:
                 f"missing values: {', '.join(sorted(missing))}", field="values"
             )
         try:
-            text = self._formatter.vformat(self._dynamic, (), values)
+            text = _fill(self._dynamic, values, self._specials)
             text.encode()
         except (TypeError, ValueError) as error:
             raise InvalidArgumentError(
@@ -131,15 +132,22 @@ class PromptTemplate:
         return text.strip() + self._tail if self._is_chat else text
 
 
-class _PlainTextFormatter(string.Formatter):
-    """Keeps values from spelling a special token, such as the end of a chat turn."""
+def _fill(text: str, values: Mapping[str, object], specials: re.Pattern[str]) -> str:
+    """Format a text, and break each special token that a value contributes to."""
+    formatter, filled, spans = string.Formatter(), "", []
+    for literal, name, spec, conversion in formatter.parse(text):
+        filled += literal
+        if name is not None:
+            value = format(formatter.convert_field(values[name], conversion), spec or "")
+            spans.append((len(filled), len(filled) + len(value)))
+            filled += value
 
-    def __init__(self, specials: Sequence[str]) -> None:
-        starts = (f"{re.escape(one[0])}(?={re.escape(one[1:])})" for one in specials if one[1:])
-        self._starts = re.compile("|".join(starts) or "(?!)")
+    def escape(match: re.Match[str]) -> str:
+        start, end = match.span(1)
+        is_from_value = any(max(start, begin) < min(end, stop) for begin, stop in spans)
+        return match[2] + _ZERO_WIDTH_SPACE * is_from_value
 
-    def format_field(self, value: object, format_spec: str) -> str:
-        return self._starts.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", format(value, format_spec))
+    return specials.sub(escape, filled)
 
 
 def _field_names(text: str) -> frozenset[str]:

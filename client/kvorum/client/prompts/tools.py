@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from pathlib import PurePath
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
@@ -254,8 +255,11 @@ class ToolCache:
                 if self._calls.get(call.key) is call:
                     del self._calls[call.key]
             call.done.set_result(has_outcome)
-            if version := call.version:
-                self._table.submit(lambda values: values.delete(call.key, if_version=version))
+            self._release(call)
+
+    def _release(self, call: _Call) -> None:
+        if version := call.version:
+            self._table.submit(lambda values: values.delete(call.key, if_version=version))
 
     def _read_or_claim(self, call: _Call, wait_s: float) -> bool:
         """Read the result or claim the call; return False while another worker computes it."""
@@ -271,6 +275,8 @@ class ToolCache:
                     if_version=None if found is None else found.version,
                 )
                 call.version = claim.version if claim.applied else 0
+                if call.done.done():  # its task was cancelled during this thread's write
+                    self._release(call)
             elif entry.result.strip():
                 call.data = entry.result
                 self.stats["hits"] += 1
@@ -295,16 +301,19 @@ def _encode(ttl_s: float, result: bytes) -> bytes:
 
 
 def _name_of(function: Callable[..., object]) -> str:
-    plain = inspect.unwrap(function)
-    if (
-        inspect.ismethod(function)
-        or not inspect.isfunction(plain)
-        or plain.__name__ == "<lambda>"
-        or set(plain.__code__.co_freevars) - {"__class__"}
-    ):
-        raise InvalidArgumentError(
-            "a lambda, closure, partial or bound method has state that its name does not identify",
-            field="name",
-            hint="pass name=, with whatever distinguishes this instance",
-        )
-    return f"{plain.__module__}.{plain.__qualname__}"
+    """Return the module and name, or raise if the function or a wrapper has state of its own."""
+    layer: object = function
+    while inspect.isfunction(layer) and layer.__name__ != "<lambda>":
+        wrapped = getattr(layer, "__wrapped__", None)
+        # A wrapper captures the function that it wraps.
+        if len(set(layer.__code__.co_freevars) - {"__class__"}) > (wrapped is not None):
+            break
+        if wrapped is None:
+            module, script = layer.__module__, PurePath(layer.__code__.co_filename).stem
+            return f"{script if module == '__main__' else module}.{layer.__qualname__}"
+        layer = wrapped
+    raise InvalidArgumentError(
+        "a lambda, closure, partial, bound method or wrapper has state that its name omits",
+        field="name",
+        hint="pass name=, with whatever distinguishes this instance",
+    )

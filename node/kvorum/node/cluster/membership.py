@@ -170,6 +170,10 @@ class Membership:
         """Return the members that were last seen running release 0.1.0."""
         return [name for name, member in self._members.items() if member.is_legacy]
 
+    def is_upgraded(self, name: str) -> bool:
+        """Return whether a member was last seen running a release after 0.1.0."""
+        return name == self._own_name or self._member(name).is_legacy is False
+
     def awaits_release(self, name: str) -> bool:
         """Return whether a member may be running, but no heartbeat has shown its release yet."""
         return self._member(name).is_legacy is None and self.state(name) is not MemberState.DOWN

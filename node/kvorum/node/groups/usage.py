@@ -119,6 +119,13 @@ class UsageRecorder:
                 f"{', '.join(old)} must be upgraded first: release 0.1.0 has no billing",
                 field="members",
             )
+        # A member that is down may run 0.1.0 too, unless an earlier command shows that none does.
+        billing = control.machine.billing
+        unknown = [name for name in names if not self._membership.is_upgraded(name)]
+        if unknown and not (billing.days or billing.prices or billing.hot):
+            raise UnavailableError(
+                f"billing starts once the release of {', '.join(unknown)} is known", field="members"
+            )
         return await control.submit(kind, body, deadline_s)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import PurePosixPath
+from typing import NamedTuple
 
 import pytest
 
@@ -16,6 +17,10 @@ class Level(enum.IntEnum):
     ONE = 1
 
 
+class Celsius(NamedTuple):
+    x: int
+
+
 @dataclass
 class Point:
     x: int
@@ -25,7 +30,7 @@ def test_different_values_differ():
     values = [
         *(1, 1.0, True, "1", b"1", Decimal(1), PurePosixPath("1"), Level.ONE, None, "null"),
         *([1], {1}, [[1]], [1, 2], [2, 1], ["1,2"], ["1", "2"], [], {}, set(), ""),
-        *({1: 1}, {"1": 1}, {"x": 1}, Point(1), Point(2), "\ud800"),
+        *({1: 1}, {"1": 1}, {"x": 1}, Point(1), Point(2), Celsius(1), "\ud800"),
         *(date(2026, 1, 1), "2026-01-01", datetime(2026, 1, 1, tzinfo=UTC)),
     ]
     assert len({canonical(value, "a") for value in values}) == len(values)

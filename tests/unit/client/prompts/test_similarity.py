@@ -15,6 +15,6 @@ def terms(*tokens):
 def test_terms_of_all_documents_weigh_less():
     index = TfIdfIndex({"a": terms(1, 2, 3), "b": terms(1, 2, 4)})
     rare = math.log(3 / 2) + 1  # the pair (1, 2) has the weight 1
-    assert index.nearest(terms(2, 3)) == (pytest.approx(rare / math.hypot(1, rare)), "a")
-    assert index.nearest(terms(1, 2, 4)) == (pytest.approx(1), "b")
-    assert index.nearest(terms(1))[0] == index.nearest(terms())[0] == 0
+    assert index.nearest(terms(2, 3), "ab") == (pytest.approx(rare / math.hypot(1, rare)), "a")
+    assert index.nearest(terms(1, 2, 4), "ab") == (pytest.approx(1), "b")
+    assert index.nearest(terms(1), "ab")[0] == index.nearest(terms(), "ab")[0] == 0

@@ -81,6 +81,11 @@ def test_static_parts_come_first_and_values_stay_text(tokenizer):
     assert prompt.tokens.count(tokenizer.token_to_id("<|end|>")) == 1
 
 
+def test_adjacent_values_do_not_form_a_special_token(tokenizer):
+    template = PromptTemplate([Dynamic("{a}{b}<{c}>")], tokenizer)
+    assert template.render(a="<|e", b="nd|>", c="s").text == "<\u200b|end|><\u200bs>"
+
+
 def test_the_static_text_is_tokenized_once(tokenizer):
     class Counting:
         chars = 0

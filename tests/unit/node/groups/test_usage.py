@@ -73,3 +73,14 @@ def test_nothing_is_proposed_unless_every_replica_is_upgraded(monkeypatch, addre
     (error,) = asyncio.run(node.report_all(["a"]))
     assert isinstance(error, UnavailableError)
     assert node.commands == []
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_an_unseen_member_that_is_down_blocks_only_the_first_command(monkeypatch, has_started):
+    node = Node()
+    node.membership.record_address("k-b-0", "127.0.0.1:1")
+    monkeypatch.setattr(CLOCK, "now_ms", lambda: 60_000)
+    if has_started:
+        node.machine.billing.days[0] = {}
+    (error,) = asyncio.run(node.report_all(["a"]))
+    assert (error is None, len(node.commands)) == (has_started, has_started)
