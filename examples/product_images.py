@@ -3,8 +3,10 @@
     pip install '.[transformers]' pillow
     python examples/product_images.py
 
+A request returns a photo's embedding, for visual search, and a verdict derived from its labels.
 The workload is synthetic: 100 generated photos, requested with Zipf popularity (exponent 1), as a
 file, as bytes or as a data: URL. Every request runs with and without the cache, which starts empty.
+Each photo misses once, so both ratios grow with the number of requests.
 """
 
 from __future__ import annotations
@@ -77,15 +79,17 @@ def serve(analyzer: Analyzer, features: ImageFeatures, images: list) -> dict[str
 
     def uncached(image: Path | bytes | str) -> tuple:
         embedding = analyzer.embed(image_bytes(image))
-        labels = analyzer.label(embedding)
-        return embedding, labels, analyzer.review(labels)
+        return embedding, analyzer.review(analyzer.label(embedding))
 
     def cached(image: Path | bytes | str) -> tuple:
         data = image_bytes(image)
         embedding = features.get_or_compute(data, embed)
-        labels = features.get_or_compute(data, lambda _: analyzer.label(embedding), "derived")
-        verdict = features.get_or_compute(data, lambda _: analyzer.review(labels), "compliance")
-        return embedding, labels, verdict
+
+        def review(data: bytes) -> dict[str, bool]:
+            labels = features.get_or_compute(data, lambda _: analyzer.label(embedding), "derived")
+            return analyzer.review(labels)
+
+        return embedding, features.get_or_compute(data, review, "compliance")
 
     uncached(images[0])  # the first call is slow, and must not count against the baseline
     for image in images:
@@ -94,7 +98,7 @@ def serve(analyzer: Analyzer, features: ImageFeatures, images: list) -> dict[str
         middle = time.perf_counter()
         actual = cached(image)
         uncached_s, cached_s = uncached_s + middle - start, cached_s + time.perf_counter() - middle
-        if not torch.allclose(actual[0], expected[0], atol=1e-4) or actual[1:] != expected[1:]:
+        if not torch.allclose(actual[0], expected[0], atol=1e-4) or actual[1] != expected[1]:
             raise SystemExit("cached features differ from computed ones")
     return {
         "requests": len(images),
@@ -110,7 +114,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--endpoints", help="HOST:PORT,...; by default a local cluster is started")
     parser.add_argument("--model", default="microsoft/resnet-50", help="a ResNet's name or path")
-    parser.add_argument("--requests", type=int, default=1000)
+    parser.add_argument("--requests", type=int, default=2000)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
     if arguments.requests < 1:

@@ -174,10 +174,9 @@ class ImageFeatures:
             )
         data = _checksum(name, payload) + payload
         ttl_s = check_duration(self._levels[level].ttl_s, "ttl_s")
-        stored = False
         with self._store.best_effort():
-            stored = self._tables[level].put(name, data, ttl_s=ttl_s).applied
-        return stored  # noqa: RET504  # a failure leaves the block
+            return self._tables[level].put(name, data, ttl_s=ttl_s).applied
+        return False
 
 
 def _checksum(name: str, payload: bytes | memoryview) -> bytes:

@@ -178,13 +178,12 @@ class SemanticCache:
             )
         query = self._query(prompt, scope)
         entry = _Entry(query.scope, query.text, query.vector.astype("<f4").tobytes(), encoded)
-        stored = False
         with self._store.best_effort():
             name = query.record["id"].tobytes().hex()
             self._entries.put(name, msgspec.msgpack.encode(entry), ttl_s=self._ttl_s)
             self._log.append(query.record.tobytes())
-            stored = True
-        return stored  # noqa: RET504  # a failure leaves the block
+            return True
+        return False
 
     def get_or_compute(
         self, prompt: Prompt, compute: Callable[[], Any], **scope: Unpack[Scope]
@@ -216,11 +215,10 @@ class SemanticCache:
 
     def sync(self) -> bool:
         """Add other workers' entries to the local index now; return False if the cluster failed."""
-        synchronized = False
         with self._store.best_effort():
             self._log.sync()
-            synchronized = True
-        return synchronized  # noqa: RET504  # a failure leaves the block
+            return True
+        return False
 
     def close(self) -> None:
         """Stop synchronizing in the background. Closing the store does so too."""
