@@ -119,8 +119,7 @@ def test_tenants_see_only_their_own_and_change_nothing(here, monkeypatch):
         admin, alpha = f"--admin-token={admin_token(cluster)}", f"--token={tokens['alpha']}"
         opened(cluster, "chat", token=tokens["beta"]).close()
         hot = (
-            "hot-pool",
-            "add",
+            "add-hot",
             "law",
             "--tenant=beta",
             "--namespace=chat",
