@@ -13,8 +13,8 @@ def with_subcommands(default: click.Command, *subcommands: click.Command) -> cli
 
     @click.pass_context
     def dispatch(context: click.Context, /, **flags: object) -> object:
-        if context.invoked_subcommand is None:
-            return context.invoke(default, **flags)
+        if context.invoked_subcommand is None and default.callback is not None:
+            return default.callback(**flags)  # in this context, which knows each flag's source
         for parameter in default.params:
             if context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE:
                 raise UsageError(

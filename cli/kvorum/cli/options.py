@@ -133,6 +133,7 @@ class Connection:
         )
 
 
+_COMMAND_LINE: Final = ParameterSource.COMMANDLINE
 _CONNECTION_FLAGS: Final = tuple(
     item.name for item in fields(Connection) if item.name != "endpoints"
 )
@@ -208,7 +209,7 @@ def connection_options(function: FunctionT) -> FunctionT:
 def tenant_token(token: str | None) -> str | None:
     """Return the value of `--token`; unless the flag is given, KVORUM_TOKEN_FILE is read too."""
     source = click.get_current_context().get_parameter_source("token")
-    file = None if source is ParameterSource.COMMANDLINE else environment.token_file()
+    file = None if source is _COMMAND_LINE else environment.token_file()
     return token if file is None else parse_token(read_file(file, environment.TOKEN_FILE))
 
 
@@ -262,6 +263,10 @@ def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = 
     def wrapped(
         admin_token: str | None, cluster: Path | None, connection: Connection, **flags: object
     ) -> object:
+        source = click.get_current_context().get_parameter_source
+        given = {x for x in ("token", "admin_token", "cluster") if source(x) is _COMMAND_LINE}
+        if given == {"token"} and not required and not tenant_first:
+            admin_token = cluster = None  # a flag takes precedence over the environment
         if tenant_first:
             try:
                 return function(connection=connection, **flags)

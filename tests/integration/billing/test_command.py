@@ -131,6 +131,10 @@ def test_tenants_see_only_their_own_and_change_nothing(here, monkeypatch):
             assert here("usage", *change, admin).code == 0
         for token in tokens.values():  # equal ids of different tenants are different reporters
             report(cluster.endpoints[0], "chat", FULL, token=token, reporter=bytes(16))
+        with monkeypatch.context() as environment:  # the flag takes precedence
+            environment.setenv("KVORUM_CLUSTER", str(cluster.cluster_file))
+            rows = here("usage", alpha, "--json").value["usage"]
+            assert [row["tenant"] for row in rows] == ["alpha"]
 
         def costs(*flags):
             rows = here("usage", *flags, "--json").value["usage"]

@@ -104,7 +104,7 @@ def test_a_context_made_of_one_users_turns_does_not_protect_them(index, pins, cl
         contexts.sync()
     assert all(stat.pinned for stat in client.stat(tokens))
     index.delete_user("ann")
-    assert present(client, tokens) == 0
+    assert (present(client, tokens), pins.names()) == (0, {})
 
 
 def test_concurrent_deletions_leave_nothing(index, client, store):
@@ -137,6 +137,11 @@ def test_a_failed_cluster_is_a_miss_except_for_deletions(dead_store, client):
     assert index.prefetch("ann", "1").reason is MissReason.NODE_DOWN
     with pytest.raises(KvorumError):
         index.delete_user("ann")
+
+
+def test_an_integer_id_equals_its_text(index):
+    assert index.record(7, 1, SYSTEM)
+    assert [one.id for one in index.conversations("7")] == ["1"]
 
 
 @pytest.mark.parametrize("ids", [("", "1"), ("ann", ""), (None, "1"), ("ann", "x" * 257)])

@@ -6,7 +6,12 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client.prompts import PromptStore
-from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    UnauthenticatedError,
+    UnavailableError,
+)
 from tests.integration.support.settling import eventually
 
 QUOTA = {"quota_bytes": 1 << 20}
@@ -36,6 +41,11 @@ def test_list_returns_the_first_entries(store):
     for name in ("b/3", "a", "b/1", "b/2"):
         table.put(name, b"")
     assert [entry.name for entry in table.list("b/", limit=2)] == ["b/1", "b/2"]
+
+
+def test_a_missing_token_file_fails_at_once(tmp_path):
+    with pytest.raises(InvalidArgumentError, match="cannot read the token file"):
+        PromptStore("127.0.0.1:1", token=tmp_path / "absent")
 
 
 def test_best_effort_does_not_hide_invalid_arguments(store):
@@ -74,6 +84,11 @@ def test_tenants_with_equal_store_names_share_nothing():
         PromptStore(cluster.endpoints, token=tokens["one"], timeout_s=20) as one,
         PromptStore(cluster.endpoints, token=tokens["two"], timeout_s=20) as two,
     ):
+        with (
+            PromptStore(cluster.endpoints, token="3" * 32) as x,
+            pytest.raises(UnauthenticatedError),
+        ):
+            x.connect()
         for tier in ("strong", "eventual"):
             one.table(tier, tier, **QUOTA).put("a", b"1")
             assert two.table(tier, tier, **QUOTA).get("a") is None

@@ -58,6 +58,11 @@ def test_names_and_schemas_separate_results(tools):
     assert [cached(tools, count, **options)() for options in variants] == [1, 2, 3, 1]
 
 
+def test_the_decorator_needs_a_ttl(dead_store):
+    with pytest.raises(InvalidArgumentError, match="ttl_s is a function"):
+        ToolCache(dead_store).cached(search)
+
+
 def test_results_expire(tools):
     count = cached(tools, counter(), ttl_s=0.05)
     assert count() == 1

@@ -12,6 +12,8 @@ from pathlib import PurePath
 from typing import Final
 from uuid import UUID
 
+import numpy as np
+
 from kvorum.core.errors import InvalidArgumentError
 
 _BY_TEXT: Final = (Decimal, UUID, PurePath, date, time, timedelta)
@@ -34,6 +36,8 @@ def canonical(value: object, field: str) -> str:
 
 
 def _encode(value: object) -> str:
+    if isinstance(value, np.bool_ | np.integer | np.floating):
+        value = value.item()
     if isinstance(value, list | tuple) and not hasattr(value, "_asdict"):
         return f"[{','.join(map(_encode, value))}]"
     if isinstance(value, set | frozenset):
@@ -45,11 +49,13 @@ def _encode(value: object) -> str:
     return f"{type(value).__qualname__}({_encode(_content(value))})"
 
 
-def _content(value: object) -> object:
+def _content(value: object) -> object:  # noqa: PLR0911  # one per type
     if isinstance(value, enum.Enum):
         return value.value
     if isinstance(value, bytes | bytearray):
         return value.hex()
+    if isinstance(value, np.ndarray):
+        return [value.dtype.str, value.shape, value.tolist()]
     if isinstance(value, _BY_TEXT):
         return [str(value), str(getattr(value, "tzinfo", None))]
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

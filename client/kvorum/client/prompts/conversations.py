@@ -18,7 +18,7 @@ import msgspec
 
 from kvorum.client.ops.calls import check_lease
 from kvorum.client.prompts.pins import PinnedPrefixes
-from kvorum.client.prompts.records import decode_record, hashed_name, short_name
+from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_name
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.results import Hit
 from kvorum.core import limits
@@ -71,8 +71,8 @@ class ConversationIndex:
 
     def record(
         self,
-        user: str,
-        conversation: str,
+        user: Id,
+        conversation: Id,
         tokens: Tokens,
         *,
         shared_tokens: int = 0,
@@ -92,7 +92,7 @@ class ConversationIndex:
         with self._store.best_effort():
             keys = self._chains.keys(tokens, extras)
             shared_blocks = shared_tokens // self._chains.block_tokens
-            branch = _Branch(conversation, keys, shared_blocks, time.time())
+            branch = _Branch(str(conversation), keys, shared_blocks, time.time())
             names = [owner + short_name(key) for key in (b"", *keys)]
             value = msgspec.msgpack.encode(branch)
             self._table.put(self._branches + names[-1], value, ttl_s=self._ttl_s)
@@ -105,7 +105,7 @@ class ConversationIndex:
             return True
         return False
 
-    def conversations(self, user: str) -> list[Conversation]:
+    def conversations(self, user: Id) -> list[Conversation]:
         """Return a user's conversations, latest first; none after a cluster failure."""
         owner, size = _owner(user), self._chains.block_tokens
         with self._store.best_effort():
@@ -115,7 +115,7 @@ class ConversationIndex:
             return [Conversation(x, len(y.keys) * size, y.updated_at) for x, y in latest.items()]
         return []
 
-    def prefetch(self, user: str, conversation: str, *, lease_s: float = 30.0) -> Hit:
+    def prefetch(self, user: Id, conversation: Id, *, lease_s: float = 30.0) -> Hit:
         """Load a conversation's blocks into the nodes' memory and lease them; never raises.
 
         Returns:
@@ -129,7 +129,7 @@ class ConversationIndex:
             return self._chains.prefetch(latest.keys, lease_s)
         return Hit(0, reason=MissReason.NODE_DOWN)
 
-    def delete_user(self, user: str) -> int:
+    def delete_user(self, user: Id) -> int:
         """Delete a user's conversations and the blocks that only they use; return those blocks.
 
         Raises:
@@ -137,7 +137,7 @@ class ConversationIndex:
         """
         return self._delete(_owner(user))
 
-    def delete_conversation(self, user: str, conversation: str) -> int:
+    def delete_conversation(self, user: Id, conversation: Id) -> int:
         """Delete one conversation; see `delete_user`."""
         return self._delete(_owner(user, conversation))
 
@@ -153,6 +153,9 @@ class ConversationIndex:
                 self._blocks_in_use(branch.keys),
                 *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches.values()),
             )
+            for name, pin in self._pins.read().items():
+                if pin.used_at is not None and common_prefix(pin.keys, branch.keys) > kept:
+                    self._pins.unpin(name)  # a shared context of this user's turns
             deleted += self._chains.delete(branch.keys, kept)
         for name in branches:
             self._table.delete(self._branches + name)
@@ -189,10 +192,10 @@ class ConversationIndex:
         return dict(sorted(found, key=lambda item: -item[1].updated_at))
 
 
-def _owner(user: str, *conversation: str) -> str:
+def _owner(user: Id, *conversation: Id) -> str:
     names = [hashed_name(user, "user"), *(hashed_name(one, "conversation") for one in conversation)]
     for one in conversation:
-        check_range(len(one), 1, _ID_CHARS_MAX, "len(conversation)")
+        check_range(len(str(one)), 1, _ID_CHARS_MAX, "len(conversation)")
     return "/".join(names) + "/"
 
 

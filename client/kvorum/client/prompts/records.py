@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import TypeVar
+from numbers import Integral
+from typing import TypeAlias, TypeVar
+from uuid import UUID
 
 import msgspec
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, shown
 
 T = TypeVar("T")
+Id: TypeAlias = str | int | UUID
 
 
 def decode_record(data: bytes, kind: type[T]) -> T:
@@ -26,10 +29,18 @@ def short_name(digest: bytes, chars: int = 22) -> str:
     return base64.urlsafe_b64encode(digest[:32]).decode()[:chars]
 
 
-def hashed_name(text: object, field: str) -> str:
-    """Return a fixed-length name for a user's identifier; raises `InvalidArgumentError`."""
+def identifier(value: object) -> object:
+    """Return an integer or a UUID as text, so that both spellings name the same user."""
+    return str(value) if isinstance(value, Integral | UUID) else value
+
+
+def hashed_name(value: object, field: str) -> str:
+    """Return a fixed-length name for an identifier; raises `InvalidArgumentError`."""
+    text = identifier(value)
     if not isinstance(text, str) or not text:
         raise InvalidArgumentError(
-            f"{field} is {shown(text)}", field=field, limit="a non-empty string"
+            f"{field} is {shown(text)}",
+            field=field,
+            limit="a non-empty string, an integer or a UUID",
         )
     return short_name(hashlib.sha256(text.encode(errors="surrogatepass")).digest())

@@ -20,7 +20,7 @@ from kvorum.client.admin import AsyncAdmin
 from kvorum.client.named import AsyncNamedValues
 from kvorum.client.policy import NamespacePolicy, Tier
 from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
-from kvorum.client.settings import Tls
+from kvorum.client.settings import Tls, call_metadata
 from kvorum.client.sync import Client
 from kvorum.core.errors import (
     ChecksumError,
@@ -31,7 +31,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint
+from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.core.validation import check_duration, check_name
 
 _LOG: Final = logging.getLogger(__name__)
@@ -102,6 +102,12 @@ class PromptStore:
         self._timeout_s = check_duration(timeout_s, "timeout_s")
         self._open = partial(Client, endpoints, zone=zone, token=token, tls=tls)
         self._admin = partial(AsyncAdmin, endpoints, token=token, tls=tls)
+        try:
+            call_metadata(token)
+        except OSError as error:
+            raise InvalidArgumentError(
+                f"cannot read the token file: {error.strerror}", field="token"
+            ) from None
         self._lock = threading.Lock()
         self._clients: list[Client] = []
         self._tables: dict[str, Table] = {}
@@ -122,7 +128,9 @@ class PromptStore:
             return self._tables[kind]
 
     def connect(self, timeout_s: float = 5.0) -> None:
-        """Open the namespaces of the features created so far; raises like `Client.connect`."""
+        """Check the connection, and open the features' namespaces; raises `KvorumError`."""
+        if not self._clients:
+            self._call_admin(AsyncAdmin.namespaces)
         for client in list(self._clients):
             client.connect(timeout_s)
 
@@ -132,13 +140,7 @@ class PromptStore:
         Raises:
             KvorumError: the namespace does not exist, or the cluster is unreachable.
         """
-
-        async def fingerprint() -> Fingerprint:
-            async with self._admin() as admin:
-                return (await admin.namespace(namespace)).fingerprint
-
-        with ThreadPoolExecutor(1) as pool:  # the caller's thread may be running an event loop
-            found = pool.submit(asyncio.run, fingerprint()).result()
+        found = self._call_admin(lambda admin: admin.namespace(namespace)).fingerprint
         with self._lock:
             self._check_open()
             client = self._open(namespace=namespace, fingerprint=found, create=False)
@@ -160,6 +162,14 @@ class PromptStore:
             self._closed = True
         for client in self._clients:
             client.close()
+
+    def _call_admin(self, call: Callable[[AsyncAdmin], Awaitable[T]]) -> T:
+        async def run() -> T:
+            async with self._admin() as admin:
+                return await call(admin)
+
+        with ThreadPoolExecutor(1) as pool:  # the caller's thread may be running an event loop
+            return pool.submit(asyncio.run, run()).result()
 
     def _check_open(self) -> None:
         if self._closed:

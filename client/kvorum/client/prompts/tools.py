@@ -142,8 +142,8 @@ class ToolCache:
 
     def cached(
         self,
-        *,
         ttl_s: float | timedelta,
+        *,
         schema: Mapping[str, Any] | None = None,
         name: str | None = None,
         ignore: Collection[str] = (),

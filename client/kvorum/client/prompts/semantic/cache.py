@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from kvorum.client.prompts.records import identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
 from kvorum.client.prompts.semantic.log import IndexLog
@@ -240,7 +241,8 @@ class SemanticCache:
         vector = self._embed(text) if is_embeddable else None
         if vector is None:
             text, messages, vector = "", [messages, text], np.ones(1, np.float32)
-        equal = [model, scope.get("params") or {}, scope.get("context"), scope.get("user")]
+        user = identifier(scope.get("user"))
+        equal = [model, scope.get("params") or {}, scope.get("context"), user]
         digest = _digest([self.embedder.identity, messages, *equal], "prompt or scope")
         key = self._verifier.key(text) if self._verifier else ""
         record = (
