@@ -66,11 +66,10 @@ def run(stack: ExitStack, endpoints: str | None, name: str, requests: int) -> di
         tokenizer,
         chat=True,
     )
-    start = time.perf_counter()
-    pinned = template.pin(
-        pins, "handbook", prefill=generator.prefill, extras=generator.key_extras()
-    )
+    extras, start = generator.key_extras(), time.perf_counter()
+    pinned = template.pin(pins, "handbook", prefill=generator.prefill, extras=extras)
     seconds = {False: 0.0, True: time.perf_counter() - start}
+    ttft_s = seconds.copy()
 
     rng, cached_tokens, prompt_tokens, identical = random.Random(0), 0, 0, 0  # noqa: S311
     for number in range(requests):
@@ -87,10 +86,9 @@ def run(stack: ExitStack, endpoints: str | None, name: str, requests: int) -> di
             )
             if cached:
                 tokens = [*prompt.tokens, *answer.tokens]
-                conversations.record(
-                    str(customer), str(number), tokens, extras=generator.key_extras()
-                )
+                conversations.record(str(customer), str(number), tokens, extras=extras)
             seconds[cached] += time.perf_counter() - start
+            ttft_s[cached] += answer.ttft_s
         cached_tokens += answers[True].cached_tokens
         prompt_tokens += answers[True].prompt_tokens
         identical += answers[True].tokens == answers[False].tokens
@@ -100,6 +98,7 @@ def run(stack: ExitStack, endpoints: str | None, name: str, requests: int) -> di
         "pinned_tokens": pinned,
         "hit_ratio": cached_tokens / prompt_tokens,
         "latency_ratio": seconds[False] / seconds[True],
+        "ttft_ratio": ttft_s[False] / ttft_s[True],
     }
 
 
