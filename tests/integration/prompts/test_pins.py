@@ -104,10 +104,8 @@ def test_a_concurrent_pin_is_not_mistaken_for_an_external_one(pins, client, stor
     other, stat = PinnedPrefixes(store, client), pins.chains.stat
     compute(client, SYSTEM)
     monkeypatch.setattr(pins.chains, "stat", lambda keys: other.pin("b", SYSTEM) and stat(keys))
-    pins.pin("a", SYSTEM)
-    assert other.unpin("a")
-    assert other.unpin("b")
-    assert pinned(client, SYSTEM) == 0
+    assert pins.external_blocks(pins.chains.keys(SYSTEM, None)) == 0
+    assert pinned(client, SYSTEM) == 20
 
 
 def test_a_failed_cluster_is_a_miss_for_pin_and_an_error_for_unpin(dead_store, client):

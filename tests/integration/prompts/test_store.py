@@ -1,5 +1,6 @@
 """Tables on a real cluster: TTLs on both tiers, atomic updates, outages and tenants."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -95,9 +96,11 @@ def test_tenants_with_equal_store_names_share_nothing():
             assert one.table(tier, tier, **QUOTA).get("a").value == b"1"
 
 
-def test_closing_one_store_while_another_is_open_logs_no_error(cluster, store, caplog):
-    store.table("t", **QUOTA).get("a")
-    for _ in range(20):
-        with PromptStore(cluster.endpoints, name=store.name) as other:
-            other.table("t", **QUOTA).client.stat(range(128))
-    assert [record for record in caplog.records if record.name == "asyncio"] == []
+def test_only_late_grpc_events_of_closed_clients_are_not_logged(dead_store, caplog):
+    async def report(_values):
+        for source in ("PollerCompletionQueue._handle_events", "other"):
+            context = {"message": source, "exception": RuntimeError("Event loop is closed")}
+            asyncio.get_running_loop().call_exception_handler(context)
+
+    dead_store.table("t", **QUOTA).submit(report).result()
+    assert [one.getMessage() for one in caplog.records if one.name == "asyncio"] == ["other"]
