@@ -27,10 +27,12 @@ WARM_S: Final = 0.01
 NODE_SECONDS: Final = 2.0
 """Virtual run time summed over all nodes; a run lasts at least `SECONDS_MIN`."""
 SECONDS_MIN: Final = 0.02
-_SETTINGS: Final = ClientSettings(transport="grpc")
+_SETTINGS: Final = ClientSettings(transport="grpc", report_usage=False)  # not simulated
 CORES: Final = 2
 """Cores of the calibrated machine."""
-_CALIBRATION_SETTINGS: Final = ClientSettings(transport="grpc", lookup_budget_s=5.0)
+_CALIBRATION_SETTINGS: Final = ClientSettings(
+    transport="grpc", report_usage=False, lookup_budget_s=5.0
+)
 """The lookup budget of the real calibration workers."""
 _LOCAL_S: Final = 1.0
 """Virtual duration of a validation run."""

@@ -18,7 +18,7 @@ PHASE_S: Final = 0.5
 """Virtual seconds of each phase: before, during and after the outage."""
 LOAD: Final = 0.5
 """Offered load as a share of the cluster's maximum throughput."""
-_SETTINGS: Final = ClientSettings(transport="grpc")
+_SETTINGS: Final = ClientSettings(transport="grpc", report_usage=False)  # not simulated
 
 
 @dataclass(frozen=True, slots=True)

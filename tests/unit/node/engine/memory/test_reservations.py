@@ -16,6 +16,7 @@ from kvorum.node.engine.events import (
     Pin,
     WriteReply,
 )
+from kvorum.node.engine.eviction.retention import _PIN_INDEX_BYTES
 from kvorum.node.engine.index.parts import index_bytes
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record
@@ -72,7 +73,7 @@ def test_an_arena_that_is_nearly_all_pinned_goes_on_within_its_bounds(
         assert isinstance(answer, WriteReply | OverloadedError)
     status = engine.status()
     assert status.pinned_bytes == pinned
-    assert status.index_bytes <= status.blocks * index_bytes(1)
+    assert status.index_bytes <= status.blocks * index_bytes(1) + pinned // size * _PIN_INDEX_BYTES
     assert status.counters["evicted_blocks"] > 15 * (capacity - pinned) // size
     tables = engine._state.rows._rows, engine._state.parts.runs._rows
     assert max(tables) < 3 * capacity // 1024  # rows come back
