@@ -173,7 +173,7 @@ class UsageMeter:
             if not self._hot_version:
                 with contextlib.suppress(KvorumError):
                     await self._refresh_hot_pool()
-            await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311
+            await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
             await self._try_report()
             self._log_dropped()
 

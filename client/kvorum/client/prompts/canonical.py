@@ -63,5 +63,5 @@ def _content(value: object) -> object:  # noqa: PLR0911  # one per type
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         return value._asdict()
     if hasattr(type(value), "model_fields"):  # Pydantic; `model_dump` would omit excluded fields
-        return dict(value)  # type: ignore[call-overload]
+        return dict(value)  # type: ignore[call-overload]  # a model yields its fields
     raise TypeError(f"unsupported type {type(value).__qualname__}")

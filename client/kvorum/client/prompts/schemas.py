@@ -16,8 +16,8 @@ def compile_schema(schema: Mapping[str, Any]) -> Callable[[object], str | None]:
     """
     try:
         import jsonschema  # noqa: PLC0415  # an extra
-        import referencing.exceptions  # noqa: PLC0415
-        import referencing.jsonschema  # noqa: PLC0415
+        import referencing.exceptions  # noqa: PLC0415  # an extra
+        import referencing.jsonschema  # noqa: PLC0415  # an extra
     except ImportError:
         raise InvalidArgumentError(
             "schema validation requires jsonschema", field="schema", hint=install_hint("prompts")

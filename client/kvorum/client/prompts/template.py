@@ -164,7 +164,7 @@ def _field_names(text: str) -> frozenset[str]:
     return frozenset(str(name) for name, _ in fields)
 
 
-def _chat_frame(tokenizer: Any, system: str) -> tuple[str, str]:  # noqa: ANN401
+def _chat_frame(tokenizer: Any, system: str) -> tuple[str, str]:  # noqa: ANN401  # optional library
     """Return the text before and after the user's message."""
     if not getattr(tokenizer, "chat_template", None):
         raise InvalidArgumentError("the tokenizer has no chat template", field="chat")

@@ -53,7 +53,7 @@ class PrefixTokenizer:
         stable_tokens: the prefix's token ids, without the last ones if a continuation changes them.
     """
 
-    def __init__(self, tokenizer: Any, prefix: str, *, add_special_tokens: bool) -> None:  # noqa: ANN401
+    def __init__(self, tokenizer: Any, prefix: str, *, add_special_tokens: bool) -> None:  # noqa: ANN401  # optional library
         self._tokenizer = tokenizer
         self._prefix = prefix
         self._add_special_tokens = add_special_tokens

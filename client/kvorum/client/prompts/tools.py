@@ -170,7 +170,7 @@ class ToolCache:
             is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
             wrap = self._wrap_async if is_async else self._wrap_sync
             wrapper = functools.wraps(function)(wrap(function, tool, ttl, timeout))
-            wrapper.cache_key = tool.key  # type: ignore[attr-defined]
+            wrapper.cache_key = tool.key  # type: ignore[attr-defined]  # for `invalidate`
             return cast("F", wrapper)
 
         return decorate
@@ -221,7 +221,7 @@ class ToolCache:
             if running:
                 return self._shared(running)
             with self._leading(call):
-                while not await asyncio.to_thread(self._read_or_claim, call, wait_s):  # noqa: ASYNC110
+                while not await asyncio.to_thread(self._read_or_claim, call, wait_s):  # noqa: ASYNC110  # polls the cluster
                     await asyncio.sleep(_POLL_S)
                 if call.data is None:
                     call.result = await function(*args, **kwargs)
