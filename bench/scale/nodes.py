@@ -69,6 +69,7 @@ class InProcessDriver:
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
+        self.offloader = driver.offloader
         self.view = driver.view
         self.span = driver.span
         self.namespace = driver.namespace

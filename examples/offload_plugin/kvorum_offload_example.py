@@ -11,7 +11,11 @@ from __future__ import annotations
 import enum
 import threading
 import zlib
+from collections.abc import Callable
 from typing import Final
+
+import zstandard
+from fastcrc import crc32
 
 from kvorum.core.errors import ChecksumError, OverloadedError, UnavailableError
 from kvorum.offload import Algorithm, Capabilities, ItemEngine
@@ -22,9 +26,8 @@ _CONTEXT_WAIT_S: Final = 1.0
 _CAPABILITIES: Final = Capabilities(
     name="example",
     version="0.1.0",
-    # Algorithms not listed here run in software. Software CRC-32C is faster than a round trip to a
-    # device.
-    algorithms=frozenset({Algorithm.DEFLATE}),
+    # Nodes and clients use CRC-32C and zstd. Algorithms that are not listed run in software.
+    algorithms=frozenset({Algorithm.CRC32C, Algorithm.ZSTD, Algorithm.DEFLATE}),
     batch_items_max=256,
     item_bytes_max=16 << 20,
 )
@@ -46,41 +49,54 @@ class Device:
         self._contexts = threading.BoundedSemaphore(CONTEXTS)
         self._is_open = True
 
-    def deflate(self, data: memoryview, timeout_s: float) -> tuple[Status, bytes]:
-        """Compress `data`. The output is empty unless the status is `DONE`."""
-        if not self._is_open:
-            return Status.GONE, b""
-        if not self._contexts.acquire(timeout=timeout_s):
-            return Status.BUSY, b""
-        try:
-            stream = zlib.compressobj(1, zlib.DEFLATED, _RAW)
-            return Status.DONE, stream.compress(data) + stream.flush()
-        finally:
-            self._contexts.release()
+    def checksum(self, data: memoryview) -> tuple[Status, bytes]:
+        """Return the CRC-32C of `data` as four little-endian bytes."""
+        return self._run(lambda: crc32.iscsi(data).to_bytes(4, "little"))
 
-    def inflate(self, data: memoryview, size: int, timeout_s: float) -> tuple[Status, bytes]:
-        """Decompress `data` to `size` bytes. The output is empty unless the status is `DONE`."""
-        if not self._is_open:
-            return Status.GONE, b""
-        if not self._contexts.acquire(timeout=timeout_s):
-            return Status.BUSY, b""
-        try:
-            stream = zlib.decompressobj(_RAW)
-            raw = stream.decompress(data, size + 1)
-        except zlib.error:
-            return Status.BAD_DATA, b""
-        finally:
-            self._contexts.release()
-        is_whole = len(raw) == size and stream.eof and not stream.unused_data
-        return (Status.DONE, raw) if is_whole else (Status.BAD_DATA, b"")
+    def compress(self, algorithm: Algorithm, data: memoryview) -> tuple[Status, bytes]:
+        """Compress `data`."""
+        if algorithm is Algorithm.ZSTD:
+            return self._run(lambda: zstandard.compress(data, 1))
+        return self._run(lambda: zlib.compress(data, 1, _RAW))
+
+    def decompress(self, algorithm: Algorithm, data: memoryview, size: int) -> tuple[Status, bytes]:
+        """Decompress `data` to exactly `size` bytes."""
+        expand = _unzstd if algorithm is Algorithm.ZSTD else _inflate
+        return self._run(lambda: expand(data, size))
 
     def close(self) -> None:
         """Release the device."""
         self._is_open = False
 
+    def _run(self, work: Callable[[], bytes | None]) -> tuple[Status, bytes]:
+        """Run one command in a free context. The output is empty unless the status is `DONE`."""
+        if not self._is_open:
+            return Status.GONE, b""
+        if not self._contexts.acquire(timeout=_CONTEXT_WAIT_S):
+            return Status.BUSY, b""
+        try:
+            output = work()
+        except (zlib.error, zstandard.ZstdError):
+            output = None
+        finally:
+            self._contexts.release()
+        return (Status.BAD_DATA, b"") if output is None else (Status.DONE, output)
+
+
+def _inflate(data: memoryview, size: int) -> bytes | None:
+    stream = zlib.decompressobj(_RAW)
+    raw = stream.decompress(data, size + 1)
+    return raw if len(raw) == size and stream.eof and not stream.unused_data else None
+
+
+def _unzstd(data: memoryview, size: int) -> bytes | None:
+    if zstandard.frame_content_size(data) != size:  # checked first: it determines the allocation
+        return None
+    return zstandard.ZstdDecompressor().decompress(data, allow_extra_data=False)
+
 
 class ExampleEngine(ItemEngine):
-    """Offloads DEFLATE to the device."""
+    """Offloads checksums, compression and decompression to the device."""
 
     def __init__(self) -> None:
         super().__init__(workers=CONTEXTS)
@@ -91,15 +107,21 @@ class ExampleEngine(ItemEngine):
         """The algorithms and limits of the device."""
         return _CAPABILITIES
 
-    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:  # noqa: ARG002  # DEFLATE only
-        """Return `data` as a raw DEFLATE stream."""
-        status, stream = self._device.deflate(data, _CONTEXT_WAIT_S)
+    def crc32c_one(self, data: memoryview) -> int:
+        """Return the CRC-32C of `data`."""
+        status, output = self._device.checksum(data)
         _check(status)
-        return stream
+        return int.from_bytes(output, "little")
 
-    def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:  # noqa: ARG002  # DEFLATE only
+    def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:
+        """Return `data` as one zstd frame or raw DEFLATE stream."""
+        status, output = self._device.compress(algorithm, data)
+        _check(status)
+        return output
+
+    def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
         """Decompress `data`, filling `into` exactly."""
-        status, raw = self._device.inflate(data, into.nbytes, _CONTEXT_WAIT_S)
+        status, raw = self._device.decompress(algorithm, data, into.nbytes)
         _check(status)
         if raw:
             into[:] = raw

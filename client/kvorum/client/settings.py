@@ -104,7 +104,8 @@ class ClientSettings:
         filter_age_s: maximum age in seconds of the nodes' Bloom filters, which answer a miss on the
             first block without a request. Blocks that other clients stored within this time may be
             missed. 0 disables filters.
-        offload: name of the engine that runs zstd compression; see docs/guides/offload.md.
+        offload: name of the engine that compresses and decompresses for the codecs; see
+            docs/guides/offload.md.
         calibration: the heads that the `mixed` codec keeps precise; None if it is not used.
         history: file in which to record operations for `kvorum check`, which clients may share;
             None disables recording. See docs/guides/chaos.md.

@@ -58,8 +58,8 @@ class ClientStats:
         decode_s: seconds spent decoding.
         codec_choices: stores with the "auto" codec, by choice: "raw", "lossless", or "probe"
             (lossless, to measure the benefit).
-        offload_items: work of the offload engine: "software" counts byte planes compressed without
-            it, "moved" those of them that it failed, and "refused" is 1 if it was rejected.
+        offload_items: byte planes that the offload engine did ("compress", "decompress"), and its
+            fallbacks; see docs/guides/offload.md.
         stores: completed stores.
         stored_blocks: blocks by outcome: STORED, ALREADY_STORED, STAGED or REFUSED.
         stored_bytes_by_zone: payload bytes sent, by zone.
@@ -183,7 +183,7 @@ class ClientStats:
             self.codec_choices[choice] += 1
 
     def note_offload(self, counts: Mapping[str, int]) -> None:
-        """Replace the offload engine's totals; see `ZstdStep.counts`."""
+        """Replace the offload engine's totals; see `Offloader.counts`."""
         with _LOCK:
             self.offload_items = Counter(counts)
 

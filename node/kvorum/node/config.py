@@ -166,7 +166,8 @@ class NodeConfig:
         cold_max: size of the cold tier; 0 if it is disabled.
         cold_store: URL of a remote store behind the cold tier, s3://... or redis://...; empty for
             none.
-        offload: name of the offload engine used for compression. See docs/guides/offload.md.
+        offload: name of the engine that takes over checksum, compression and decompression work.
+            See docs/guides/offload.md.
         tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
         tls_key: path of the private key for `tls_cert`.
         tls_ca: path of the CA certificate that client and peer certificates must chain to.

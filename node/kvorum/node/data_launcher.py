@@ -19,6 +19,7 @@ from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
 from kvorum.node.data.settings import DataSettings, Endpoints
+from kvorum.node.driver import start_offloader
 from kvorum.node.ipc.client import ENDED, RemoteDriver
 from kvorum.node.ipc.messages import Boot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
@@ -77,6 +78,8 @@ class DataProcessHandle:
         """Stop the process and wait for it to exit."""
         self.driver.close()
         await _reap(self._process)
+        if self.driver.offloader is not None:
+            await asyncio.to_thread(self.driver.offloader.close)
 
 
 async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> DataProcessHandle:
@@ -106,6 +109,7 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
         if isinstance(error, UnavailableError) and error.message == ENDED:
             raise UnavailableError(f"{ENDED} with status {status} during startup") from error
         raise
+    driver.offloader = start_offloader(settings.offload)
     return DataProcessHandle(process, driver, endpoints)
 
 

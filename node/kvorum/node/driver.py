@@ -8,6 +8,7 @@ reaches it over IPC through an `AsyncDriver`.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError, UnavailableError
@@ -25,6 +26,7 @@ from kvorum.node.engine.events import (
 
 if TYPE_CHECKING:
     from kvorum.node.engine import Engine, EngineStatus
+    from kvorum.offload import Offloader
 
 ReplyT = TypeVar("ReplyT")
 
@@ -39,6 +41,10 @@ class AsyncDriver(Protocol):
     @property
     def clock(self) -> Clock:
         """The node's clock."""
+
+    @property
+    def offloader(self) -> Offloader | None:
+        """This process's offload engine; None for software."""
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply.
@@ -96,12 +102,14 @@ class Driver:
     Attributes:
         engine: for queries only; events go through `tell`.
         on_effect: executes effects. Set it before the first event that produces one.
+        offloader: this process's offload engine; None for software.
     """
 
     def __init__(self, engine: Engine, arena: Arena, clock: Clock) -> None:
         self.engine = engine
         self.clock = clock
         self.on_effect: Callable[[Effect], None] = _no_handler
+        self.offloader: Offloader | None = None
         self._arena = arena
 
     def tell(self, event: Event[ReplyT]) -> ReplyT:
@@ -139,6 +147,27 @@ class Driver:
     def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """See `AsyncDriver.snapshot`."""
         return self.engine.snapshot(namespace, key, self.clock.now_ms())
+
+
+def start_offloader(engine: str) -> Offloader | None:
+    """Start the named offload engine in the background; return None for `software`."""
+    if engine == "software":
+        return None
+    from kvorum.offload import Offloader  # noqa: PLC0415  # NumPy and the codecs take memory
+
+    offloader = Offloader(engine)
+    offloader.start()
+    return offloader
+
+
+def with_offload_counts(status: EngineStatus, offloader: Offloader | None) -> EngineStatus:
+    """Add one process's `offload_` counters to those in `status`."""
+    if offloader is None:
+        return status
+    counters = dict(status.counters)
+    for name, count in offloader.counts().items():
+        counters[f"offload_{name}"] = counters.get(f"offload_{name}", 0) + count
+    return replace(status, counters=counters)
 
 
 def require_namespace(identity: NamespaceId, record: NamespaceRecord | None) -> NamespaceRecord:

@@ -4,14 +4,15 @@
     stored = engine.compress(Algorithm.DEFLATE, frames)
     engine.decompress(Algorithm.DEFLATE, stored, targets, crc32c=checksums)
 
-Kvorum itself offloads only the zstd compression of codecs. docs/guides/offload.md explains how to
-write a plug-in, and `python -m kvorum.offload.conformance NAME` tests one.
+Nodes and clients use an engine through `Offloader`. docs/guides/offload.md explains how to write a
+plug-in, and `python -m kvorum.offload.conformance NAME` tests one.
 """
 
 from kvorum.core.pacing.circuit_breaker import BreakerState
-from kvorum.offload.factory import ZstdStep, choose
+from kvorum.offload.factory import choose
 from kvorum.offload.fallback import FallbackEngine, OffloadStats
 from kvorum.offload.item_engine import ItemEngine
+from kvorum.offload.offloader import Offloader, ZstdStep
 from kvorum.offload.plugin import PluginStats
 from kvorum.offload.protocol import (
     COMPRESSIONS,
@@ -38,6 +39,7 @@ __all__ = [
     "OffloadEngine",
     "OffloadSettings",
     "OffloadStats",
+    "Offloader",
     "PluginStats",
     "Refusal",
     "RefusalReason",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import Generic, TypeVar
+from typing import ClassVar, Final, Generic, TypeVar
 
 from kvorum.core import checksum
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
@@ -19,10 +19,13 @@ from kvorum.offload.software import SoftwareEngine, fill
 
 ResultT = TypeVar("ResultT")
 
+OPERATIONS: Final = ("checksum", "compress", "decompress")
+
 
 class Job(abc.ABC, Generic[ResultT]):
     """A batch of items for one algorithm; `sizes` are their uncompressed sizes."""
 
+    operation: ClassVar[str]
     algorithm: Algorithm
     sizes: list[int]
 
@@ -43,8 +46,8 @@ class Job(abc.ABC, Generic[ResultT]):
         """Validate a plug-in's result; with `verify`, compare it with software's.
 
         Raises:
-            WrongAnswerError: the result is wrong.
-            DoubtfulAnswerError: the result is wrong, or the input is corrupt.
+            WrongResultError: the result is wrong.
+            SuspectResultError: the result is wrong, or the input is corrupt.
         """
 
 
@@ -58,6 +61,8 @@ class SuspectResultError(Exception):
 
 class ChecksumJob(Job[int]):
     """Computes the CRC-32C of each view."""
+
+    operation = "checksum"
 
     def __init__(self, views: Sequence[Octets]) -> None:
         self.algorithm = Algorithm.CRC32C
@@ -83,6 +88,8 @@ class ChecksumJob(Job[int]):
 
 class CompressJob(Job[bytes]):
     """Compresses each view."""
+
+    operation = "compress"
 
     def __init__(self, algorithm: Algorithm, views: Sequence[Octets]) -> None:
         self.algorithm = algorithm
@@ -114,6 +121,8 @@ class CompressJob(Job[bytes]):
 
 class DecompressJob(Job[None]):
     """Decompresses each item into its target, and verifies it if `crc32c` is given."""
+
+    operation = "decompress"
 
     def __init__(
         self,

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.core.pacing.circuit_breaker import BreakerState
-from kvorum.offload.batch_jobs import ChecksumJob, CompressJob, DecompressJob, Job
+from kvorum.offload.batch_jobs import OPERATIONS, ChecksumJob, CompressJob, DecompressJob, Job
 from kvorum.offload.plugin import Plugin, PluginOutcome, PluginStats
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
 from kvorum.offload.registry import Refusal, StartedEngine
@@ -30,11 +30,13 @@ class OffloadStats:
         software_items: items processed in software.
         moved_items: those among them that were first submitted to the plug-in.
         plugin: the plug-in's counters.
+        plugin_items: items that the plug-in completed, by operation.
     """
 
     software_items: int
     moved_items: int
     plugin: PluginStats = field(default_factory=PluginStats)
+    plugin_items: Mapping[str, int] = field(default_factory=dict, compare=False)
 
 
 class FallbackEngine:
@@ -46,6 +48,7 @@ class FallbackEngine:
 
     Attributes:
         refusal: why the plug-in was rejected, if it was.
+        offloaded: the algorithms that the plug-in supports; none without one.
     """
 
     def __init__(
@@ -55,8 +58,11 @@ class FallbackEngine:
         self._settings = settings
         self._software = SoftwareEngine(settings.workers, settings.pending_items_max)
         self._plugin: Plugin | None = None
+        self.offloaded: frozenset[Algorithm] = frozenset()
         if isinstance(found, StartedEngine):
+            self.offloaded = found.capabilities.algorithms
             self._plugin = Plugin(found, settings, self._software)
+        self._plugin_items = dict.fromkeys(OPERATIONS, 0)
         self._software_items = 0
         self._moved_items = 0
         self._pending = 0
@@ -84,7 +90,14 @@ class FallbackEngine:
         """A snapshot of the counters."""
         plugin = self._plugin.stats if self._plugin else PluginStats()
         with self._lock:
-            return OffloadStats(self._software_items, self._moved_items, plugin)
+            return OffloadStats(
+                self._software_items, self._moved_items, plugin, dict(self._plugin_items)
+            )
+
+    def distrust(self, why: str) -> None:
+        """Disable the plug-in, because the caller found one of its results to be wrong."""
+        if self._plugin is not None:
+            self._plugin.record_wrong_result(why)
 
     def crc32c(self, views: Sequence[Octets]) -> list[int]:
         """Return the CRC-32C of each view; see `OffloadEngine`."""
@@ -159,6 +172,7 @@ class FallbackEngine:
         results = outcome.results
         left = [at for at in wanted if at not in results]
         with self._lock:
+            self._plugin_items[job.operation] += len(results)
             self._software_items += len(left)
             self._moved_items += len(offered) - len(results)
         if left:

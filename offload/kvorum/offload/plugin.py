@@ -130,7 +130,7 @@ class Plugin:
     def penalize(self, outcome: PluginOutcome[ResultT]) -> None:
         """Penalize the plug-in for items that software then processed without error."""
         if outcome.doubtful:
-            self._record_wrong_result(
+            self.record_wrong_result(
                 "CRC-32C mismatch on data that software decompressed correctly"
             )
         elif outcome.refused:
@@ -158,10 +158,10 @@ class Plugin:
             self._record_failure(type(error).__name__, error)
             return None
         if not isinstance(futures, list) or len(futures) != len(batch):
-            self._record_wrong_result("expected one future per item")
+            self.record_wrong_result("expected one future per item")
             return None
         if not all(isinstance(future, Future) for future in futures):
-            self._record_wrong_result("a returned item is not a future")
+            self.record_wrong_result("a returned item is not a future")
             return None
         return futures
 
@@ -197,7 +197,7 @@ class Plugin:
             outcome.doubtful.append(at)
         except WrongResultError as error:
             outcome.results.clear()  # the unverified ones are equally suspect
-            self._record_wrong_result(error)
+            self.record_wrong_result(error)
             return False
         return True
 
@@ -224,7 +224,8 @@ class Plugin:
             self._breaker.record_failure(time.monotonic())
         _LOG.warning("offload engine timed out: engine=%s", self.name)
 
-    def _record_wrong_result(self, why: object) -> None:
+    def record_wrong_result(self, why: object) -> None:
+        """Disable the engine until the process restarts."""
         with self._lock:
             self._stats.wrong += 1
             self._breaker.distrust()

@@ -74,6 +74,7 @@ class Near:
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
+        self.offloader = driver.offloader
         self.view = driver.view
         self.span = driver.span
         self.namespace = driver.namespace

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 
 from kvorum.core.errors import ChecksumError, UnavailableError
+from kvorum.offload import FallbackEngine, Offloader, OffloadSettings
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
 from kvorum.offload.registry import StartedEngine
@@ -146,3 +148,15 @@ class Fussy(Stub):
 def started(engine: Stub) -> StartedEngine:
     """Return the engine as one that passed its self-test."""
     return StartedEngine(engine, engine.capabilities, PluginThread(engine.capabilities.name))
+
+
+@contextmanager
+def offloading(engine: Stub) -> Iterator[Offloader]:
+    """Yield an offloader on the engine, without deadlines or sampled verification."""
+    settings = OffloadSettings(engine="stub", deadline_s=30.0, verify_every=0)
+    offloader = Offloader("stub")
+    offloader._engine = FallbackEngine(settings, started(engine))
+    try:
+        yield offloader
+    finally:
+        offloader.close()

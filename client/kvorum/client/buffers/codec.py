@@ -40,7 +40,7 @@ from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.core.miss_reason import MissReason
-from kvorum.offload import ZstdStep
+from kvorum.offload import Offloader
 
 MARGIN: Final = 0.10
 """Advantage required before `AutoCodec` switches, as hysteresis."""
@@ -132,7 +132,7 @@ class DecodingDestination:
     """Passes raw blocks to `inner`, and buffers encoded ones until they are decoded into it.
 
     `codec_class` names the only lossy codec that is accepted. With an `executor`, decoding starts
-    as soon as a block arrives.
+    as soon as a block arrives. With an `offloader`, its engine decompresses.
     """
 
     def __init__(
@@ -140,6 +140,7 @@ class DecodingDestination:
     ) -> None:
         self.shape = shape
         self.executor: Executor | None = None
+        self.offloader: Offloader | None = None
         self._inner = inner
         self._frames = frames
         self._codec_class = codec_class
@@ -240,9 +241,13 @@ class DecodingDestination:
         frames = frame_views(coded.buffer.data, coded.sizes)
         runs = self._inner.runs(position, position + 1)
         if len(runs) == 1:
-            decode_frames(coded.codec, frames, runs[0], self.shape)
+            self._decode_frames(coded.codec, frames, runs[0])
         else:
             self._scatter(coded.codec, frames, runs)
+
+    def _decode_frames(self, codec: Codec, frames: Sequence[memoryview], into: memoryview) -> None:
+        decode = decode_frames if self.offloader is None else self.offloader.decode_frames
+        decode(codec, frames, into, self.shape)
 
     def _discard(self, position: int) -> None:
         """Drop a buffered block and make sure that no job still writes to its position."""
@@ -255,7 +260,7 @@ class DecodingDestination:
         self, codec: Codec, frames: Sequence[memoryview], runs: Sequence[memoryview]
     ) -> None:
         buffer = np.empty(self.block_bytes, dtype=np.uint8)
-        decode_frames(codec, frames, buffer.data, self.shape)
+        self._decode_frames(codec, frames, buffer.data)
         ends = itertools.accumulate(len(run) for run in runs)
         for run, end in zip(runs, ends, strict=True):
             np.frombuffer(run, dtype=np.uint8)[:] = buffer[end - len(run) : end]
@@ -405,7 +410,7 @@ class AutoCodec:
 
 
 class BlockCodec:
-    """Encodes and decodes the blocks of one client. `offload` names the zstd engine."""
+    """Encodes and decodes the blocks of one client. `offload` names the offload engine."""
 
     def __init__(
         self,
@@ -419,7 +424,7 @@ class BlockCodec:
         self._calibration = calibration
         self._stats = stats
         self._auto = AutoCodec()
-        self._step = ZstdStep(offload)
+        self._offloader = Offloader(offload) or None
         self._threads = threads
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="kvorum-codec")
         self._layout = layout_of(fingerprint)
@@ -442,9 +447,8 @@ class BlockCodec:
             return source
         shape, heads = FrameShape.of(self._layout), self._precise_heads(codec)
         start = time.perf_counter()
-        step = self._step or None
         done = self._pool.map(
-            lambda at: encode_block(source, at, codec, shape, heads, step), positions
+            lambda at: encode_block(source, at, codec, shape, heads, self._offloader), positions
         )
         blocks = dict(zip(positions, done, strict=True))
         seconds = time.perf_counter() - start
@@ -452,8 +456,7 @@ class BlockCodec:
         coded = sum(len(frame) for block in blocks.values() for frame in block)
         self._auto.record_encoded(self._layout.part_bytes, raw, coded, seconds)
         self._stats.count_encoded(codec.name, len(blocks), raw, coded, seconds)
-        if step is not None:
-            self._stats.note_offload(step.counts())
+        self._count_offloaded()
         return EncodedSource(int(codec), blocks)
 
     def record_sent(self, sent_bytes: int, seconds: float) -> None:
@@ -470,6 +473,7 @@ class BlockCodec:
         """Make a destination decode blocks as they arrive."""
         if isinstance(destination, DecodingDestination):
             destination.executor = self._pool
+            destination.offloader = self._offloader
 
     def needs_decoding(self, destination: Destination, blocks: int) -> bool:
         """Return whether any of the first `blocks` blocks is still encoded."""
@@ -488,6 +492,7 @@ class BlockCodec:
         good = Counter(result.codec.name for result in results if result.codec is not None)
         raw = destination.block_bytes * good.total()
         self._stats.count_decoded(good, raw, seconds)
+        self._count_offloaded()
         if self._layout is not None:
             self._auto.record_decoded(self._layout.part_bytes, raw, seconds)
         return [at for at, result in zip(positions, results, strict=True) if result.codec is None]
@@ -495,7 +500,12 @@ class BlockCodec:
     def close(self) -> None:
         """Shut down the threads after their current jobs."""
         self._pool.shutdown(wait=False)
-        self._step.close()
+        if self._offloader is not None:
+            self._offloader.close()
+
+    def _count_offloaded(self) -> None:
+        if self._offloader is not None:
+            self._stats.note_offload(self._offloader.counts())
 
     def _choose_codec(self, policy: CodecPolicy, positions: Sequence[int]) -> Codec:
         if policy is CodecPolicy.AUTO and self._layout is not None and positions:

@@ -19,11 +19,14 @@ from kvorum.core.codecs.frame import malformed
 
 Compressor: TypeAlias = Callable[[memoryview], bytes]
 """Produces one single-segment zstd frame that states its content size, or b"" on failure."""
+Decompressor: TypeAlias = Callable[[memoryview, int], memoryview]
+"""Returns the content of one zstd frame, given its size, or raises `ChecksumError`."""
 
 _IDLE_MAX: Final = 16
 _MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _PROLOGUE_BYTES: Final = 6
 _SINGLE_SEGMENT: Final = 0x20
+_WINDOWED: Final = (0x40, 0x80, 0xC0)  # descriptors with a window and a content size only
 _PARAMETERS: Final = zstandard.ZstdCompressionParameters.from_level(
     1,
     window_log=26,  # the window covers any whole plane
@@ -39,6 +42,7 @@ _compressors: list[zstandard.ZstdCompressor] = []
 _decompressors: list[zstandard.ZstdDecompressor] = []
 
 _chosen: Final = ContextVar[Compressor | None]("compressor", default=None)
+_chosen_decompressor: Final = ContextVar[Decompressor | None]("decompressor", default=None)
 
 
 @contextmanager
@@ -49,6 +53,27 @@ def compressing(compressor: Compressor | None) -> Iterator[None]:
         yield
     finally:
         _chosen.reset(token)
+
+
+@contextmanager
+def decompressing(decompressor: Decompressor) -> Iterator[None]:
+    """Use `decompressor` in this thread for the duration of the block."""
+    token = _chosen_decompressor.set(decompressor)
+    try:
+        yield
+    finally:
+        _chosen_decompressor.reset(token)
+
+
+def single_segment(frame: bytes, size: int) -> bytes:
+    """Return another compressor's frame of `size` bytes as `decompress` accepts it, or b"".
+
+    A compressor with a window smaller than the content declares that window. The same blocks are
+    valid with a larger one, so only the header changes.
+    """
+    if len(frame) > _PROLOGUE_BYTES and frame.startswith(_MAGIC) and frame[4] in _WINDOWED:
+        return _prologue(size) + frame[_PROLOGUE_BYTES + (1 << (frame[4] >> 6)) :]
+    return frame if _declared_size(memoryview(frame)) == size else b""
 
 
 def compress(data: memoryview | bytes) -> bytes:
@@ -72,17 +97,25 @@ def compress(data: memoryview | bytes) -> bytes:
     return packed
 
 
-def decompress(data: memoryview, size: int) -> bytes:
-    """Return the `size` bytes of one zstd frame; allocates nothing if it declares another size.
-
-    Raises:
-        ChecksumError: `data` is corrupt.
-    """
+def check_size(data: memoryview, size: int) -> None:
+    """Raise `ChecksumError` unless `data` is a single-segment frame that declares `size` bytes."""
     prologue = _prologue(size)
     if data[: len(prologue)] != prologue and _declared_size(data) != size:
         raise malformed(
             f"a compressed plane declares {_declared_size(data)} bytes", f"{size} bytes"
         )
+
+
+def decompress(data: memoryview, size: int) -> bytes | memoryview:
+    """Return the `size` bytes of one zstd frame; allocates nothing if it declares another size.
+
+    Raises:
+        ChecksumError: `data` is corrupt.
+    """
+    check_size(data, size)
+    chosen = _chosen_decompressor.get()
+    if chosen is not None:
+        return chosen(data, size)
     try:
         content = _decompress(data, size)
     except zstandard.ZstdError as error:

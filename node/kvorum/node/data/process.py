@@ -25,7 +25,7 @@ from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.driver import Driver
+from kvorum.node.driver import Driver, start_offloader, with_offload_counts
 from kvorum.node.edge.engine import EdgeEngine
 from kvorum.node.edge.events import ServedAtEdge, SetEdgeLease
 from kvorum.node.edge.invalidations import InvalidationLog
@@ -107,6 +107,7 @@ class DataProcess:
         kind = ReadThroughDriver if settings.cold_store else Driver
         self._driver = kind(engine, arena, clock)
         self._driver.on_effect = self._apply_effect
+        self._driver.offloader = start_offloader(settings.offload)
         self._invalidations = InvalidationLog(self._driver)
         self._ipc: IpcServer | None = None
         self._role = role_of(settings)
@@ -124,7 +125,7 @@ class DataProcess:
         self._save_lock = asyncio.Lock()
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._watermarks_restored = False
-        self._warm_tier = WarmTier(self._driver, offload=settings.offload)
+        self._warm_tier = WarmTier(self._driver)
         self._warm_tier.compacts_raw = settings.compact_raw
         self._tuning = Tuning()
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
@@ -186,6 +187,8 @@ class DataProcess:
         if self._tiers is not None:
             await self._tiers.close()
         self._deletes.close()
+        if self._driver.offloader is not None:
+            await asyncio.to_thread(self._driver.offloader.close)
 
     def _handlers(self) -> Handlers:
         sessions = self._sessions
@@ -372,7 +375,8 @@ class DataProcess:
         counts |= {f"warm_{name}": count for name, count in self._warm_tier.status().items()}
         if self._tiers is not None:
             counts |= {f"cold_{name}": count for name, count in self._tiers.status().items()}
-        return replace(status, counters={**status.counters, **counts})
+        status = replace(status, counters={**status.counters, **counts})
+        return with_offload_counts(status, self._driver.offloader)
 
     def _bulk_server(self, arena: Arena) -> BulkServer:
         # Both processes have mapped the arena, so forbid further writable mappings.

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from kvorum.core.checksum import frame_checksums
@@ -64,9 +65,10 @@ class Scrubber:
         while not self._closing.is_set():
             scrub = self._driver.tell(BeginScrub(position, STEP_BYTES))
             if scrub.grant_id:
-                damaged = [
-                    at for at, parts in enumerate(scrub.hot) if not all(map(self._is_intact, parts))
-                ]
+                if self._driver.offloader is None:
+                    damaged = self._damaged(scrub.hot)
+                else:  # waiting for an engine must not block the event loop
+                    damaged = await asyncio.to_thread(self._damaged, scrub.hot)
                 self._driver.tell(EndScrub(scrub.grant_id, damaged))
                 wrong += len(damaged)
             if self._tiers is not None:
@@ -79,8 +81,14 @@ class Scrubber:
                 break
         return wrong
 
+    def _damaged(self, blocks: Sequence[Sequence[Extent]]) -> list[int]:
+        return [at for at, parts in enumerate(blocks) if not all(map(self._is_intact, parts))]
+
     def _is_intact(self, part: Extent) -> bool:
-        return frame_checksums(self._driver.view(part), part.frame_sizes) == part.frame_crc32c
+        data, offloader = self._driver.view(part), self._driver.offloader
+        if offloader is not None and offloader.is_intact(data, part.frame_sizes, part.frame_crc32c):
+            return True
+        return frame_checksums(data, part.frame_sizes) == part.frame_crc32c
 
     async def _run(self) -> None:
         wait_s = self._rest_s

@@ -38,7 +38,7 @@ class DataSettings:
         cold_bytes_max: disk quota of the cold tier.
         restore_after_s: delay before cold blocks are restored after startup.
         cold_store: URL of the remote store; empty for none.
-        offload: name of the compression offload engine.
+        offload: name of the offload engine.
         scrub_bytes_per_s: scrub rate; 0 disables scrubbing.
         log_level: minimum level that is logged.
         json_logs: whether the log is JSON.

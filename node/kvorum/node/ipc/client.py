@@ -14,7 +14,7 @@ import mmap
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvorum.core.errors import (
     InternalError,
@@ -24,7 +24,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
-from kvorum.node.driver import require_namespace
+from kvorum.node.driver import require_namespace, with_offload_counts
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Effect,
@@ -47,6 +47,9 @@ from kvorum.node.ipc.messages import (
     reply_codec,
     request_codec,
 )
+
+if TYPE_CHECKING:
+    from kvorum.offload import Offloader
 
 _Undo = Callable[[Any], "Iterable[Event[None]]"]
 ReplyT = TypeVar("ReplyT")
@@ -174,6 +177,7 @@ class RemoteDriver(asyncio.Protocol):
         on_handover: executes forwarded strong-tier writes.
         areas: the staging buffers of those writes.
         closed: set when the connection ends.
+        offloader: this process's offload engine; None for software.
     """
 
     def __init__(self, arena: Arena, clock: Clock) -> None:
@@ -183,6 +187,7 @@ class RemoteDriver(asyncio.Protocol):
         self.on_handover: Callable[[ForwardedPut], None] = _unhandled
         self.areas = StagingMappings()
         self.closed = asyncio.Event()
+        self.offloader: Offloader | None = None
         self._arena = arena
         self._transport: asyncio.Transport | None = None
         self._inbox = FrameReader()
@@ -265,7 +270,7 @@ class RemoteDriver(asyncio.Protocol):
 
     async def status(self) -> EngineStatus:
         """Return the engine's current status."""
-        return await self.tell(GetStatus())
+        return with_offload_counts(await self.tell(GetStatus()), self.offloader)
 
     @property
     def silent_s(self) -> float:

@@ -379,6 +379,24 @@ _CACHE: Final = (
     ),
     _counter("warm_raw_bytes_total", "Bytes that the warm tier compressed.", "warm_recoded_bytes"),
     _counter("warm_saved_bytes_total", "Bytes that this saved.", "warm_saved_bytes"),
+    _counters(
+        "offload_items_total",
+        "Frames and byte planes that the offload engine processed.",
+        "operation",
+        checksum="offload_checksum",
+        compress="offload_compress",
+        decompress="offload_decompress",
+    ),
+    _counter(
+        "offload_software_items_total",
+        "Items that software processed because the offload engine could not.",
+        "offload_software",
+    ),
+    _counter(
+        "offload_wrong_results_total",
+        "Wrong results of the offload engine; the first disables it.",
+        "offload_wrong",
+    ),
     _counter("cold_warmed_blocks_total", "Blocks promoted by warming.", "cold_warmed_blocks"),
     _counters(
         "tuning",

@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.pacing.backoff import Backoff
@@ -23,6 +23,9 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId, Snapshot
 from kvorum.placement import Member, split_address
 from kvorum.v1 import replication_pb2
+
+if TYPE_CHECKING:
+    from kvorum.offload import Offloader
 
 SHARE_MIN: Final = 0.05
 """Minimum share of bytes saved, for a namespace and for a single part."""
@@ -136,7 +139,7 @@ class Compressor:
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, thread_name_prefix="compressor")
         loop = asyncio.get_running_loop()
-        results = await loop.run_in_executor(self._pool, _compress, blocks)
+        results = await loop.run_in_executor(self._pool, _compress, blocks, driver.offloader)
         for block, (parts, took_s) in zip(blocks, results, strict=True):
             payload_bytes = sum(view.nbytes for view, _ in block.parts)
             saved_bytes = sum(
@@ -175,14 +178,14 @@ class Compressor:
         return chosen
 
 
-def _compress(blocks: Sequence[_Block]) -> list[_Compressed]:
+def _compress(blocks: Sequence[_Block], offloader: Offloader | None) -> list[_Compressed]:
     """Runs on the compression thread."""
     coding: Any = importlib.import_module("kvorum.node.replication.wire_codec")
     results = []
     for block in blocks:
         started_s = time.thread_time()
         parts = tuple(
-            coding.compress_part(view, frame_sizes, block.fingerprint)
+            coding.compress_part(view, frame_sizes, block.fingerprint, offloader)
             for view, frame_sizes in block.parts
         )
         results.append(_Compressed(parts, time.thread_time() - started_s))

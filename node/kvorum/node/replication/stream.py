@@ -194,16 +194,19 @@ class ReplicationEncoder:
                     "too many open reads to replicate the block", field="engine.open_reads_max"
                 )
             snapshot = self._opened.pop(entry.sequence)
-            if isinstance(snapshot, Miss) or self._verify(snapshot):
+            if isinstance(snapshot, Miss) or await self._verify(snapshot):
                 return snapshot
             self._coded.pop(entry.sequence, None)
         return Miss.CHECKSUM
 
-    def _verify(self, snapshot: Snapshot) -> bool:
+    async def _verify(self, snapshot: Snapshot) -> bool:
         """Verify a block's checksums and report corruption to the engine."""
+        offloader = self._driver.offloader
         try:
             for extent in snapshot.extents:
-                verify(self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c)
+                part = self._driver.view(extent), extent.frame_sizes, extent.frame_crc32c
+                if offloader is None or not await asyncio.to_thread(offloader.is_intact, *part):
+                    verify(*part)
         except ChecksumError:
             self._driver.post(Corrupt(snapshot.grant_id))
             self._close_read(snapshot.grant_id)

@@ -184,7 +184,7 @@ class GetStream:
         data = bytes(part.data)  # the thread may outlive the read grant
         raw = await asyncio.to_thread(
             lambda: importlib.import_module(_CODING).decode_part(
-                record.fingerprint, data, part.frame_sizes
+                record.fingerprint, data, part.frame_sizes, self._driver.offloader
             )
         )
         if raw is not None:  # otherwise a client stored these bytes, and gets them back

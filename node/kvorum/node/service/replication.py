@@ -86,18 +86,18 @@ class WireEncoding:
 
     Attributes:
         sizes: wire size of each frame; equal to the raw size if the frame is not compressed.
-        expand: decompresses its first argument into its second.
+        expand: see `wire_codec.Expand`.
     """
 
     sizes: Sequence[int]
-    expand: Callable[[memoryview, memoryview], None]
+    expand: Callable[[memoryview, memoryview, int], Awaitable[None]]
 
 
 class CompressedPartWriter:
     """Like `PartWriter`, but decompresses each frame once its last byte has arrived.
 
-    Decompression takes at most about 3 ms. It runs on the event loop, so that nothing writes to the
-    arena after the stream is aborted.
+    Decompression takes at most about 3 ms. Only the event loop writes to the arena, so that nothing
+    does after the stream is aborted.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class CompressedPartWriter:
         self._filled = 0
         self._held = bytearray()
 
-    def write(self, offset: int, data: memoryview) -> None:
+    async def write(self, offset: int, data: memoryview) -> None:
         """Receive the next chunk and decompress the frames that it completes.
 
         Raises:
@@ -135,18 +135,18 @@ class CompressedPartWriter:
                 self._held += piece
             elif self._held:
                 self._held += piece
-                self._end_frame(memoryview(self._held))
+                await self._end_frame(memoryview(self._held))
                 self._held = bytearray()
             else:
-                self._end_frame(piece)
+                await self._end_frame(piece)
 
-    def _end_frame(self, data: memoryview) -> None:
+    async def _end_frame(self, data: memoryview) -> None:
         size = self._frame_sizes[self._frame]
         target = self._view[self._filled : self._filled + size]
         if data.nbytes == size:
             target[:] = data
         else:
-            self._encoding.expand(data, target)
+            await self._encoding.expand(data, target, self._frame_crc32c[self._frame])
         self._sums.update(target)
         self._sums.verify(self._frame_crc32c)
         self._filled += size
@@ -217,7 +217,7 @@ class ReplicaStream:
             while entries and entries[0].sequence <= chunk.sequence:
                 await self._begin_first(entries)
             end = start + chunk.length
-            self._write(chunk, frame.payload[start:end])
+            await self._write(chunk, frame.payload[start:end])
             start = end
             if self._has_expanded:  # yield to the loop: a message may expand a hundredfold
                 self._has_expanded = False
@@ -320,7 +320,7 @@ class ReplicaStream:
         fingerprint = self._driver.namespace(
             NamespaceId(message.tenant, message.namespace)
         ).fingerprint
-        expand = self._coding.expander(part.wire_codec, fingerprint)
+        expand = self._coding.expander(part.wire_codec, fingerprint, self._driver.offloader)
         return CompressedPartWriter(*whole, WireEncoding(tuple(part.wire_sizes), expand))
 
     def _event(self, message: replication_pb2.ReplicateEntry) -> ApplyTombstone | BeginReplica:
@@ -352,7 +352,7 @@ class ReplicaStream:
     def _happened_ms(self, message: replication_pb2.ReplicateEntry) -> int:
         return max(self._driver.clock.now_ms() - min(message.age_ms, _AGE_MS_MAX), 0)
 
-    def _write(self, chunk: replication_pb2.ReplicateChunk, data: memoryview) -> None:
+    async def _write(self, chunk: replication_pb2.ReplicateChunk, data: memoryview) -> None:
         entry = self._entry
         if entry is None or chunk.sequence != entry.sequence or data.nbytes > entry.left:
             raise InvalidArgumentError(
@@ -365,8 +365,11 @@ class ReplicaStream:
             try:
                 check_range(chunk.part, 0, len(entry.parts) - 1, "chunks.part")
                 part = entry.parts[chunk.part]
-                self._has_expanded |= isinstance(part, CompressedPartWriter)
-                part.write(chunk.offset, data)
+                if isinstance(part, CompressedPartWriter):
+                    self._has_expanded = True
+                    await part.write(chunk.offset, data)
+                else:
+                    part.write(chunk.offset, data)
             except KvorumError as error:
                 self._reject(entry, error)
         if not entry.left:

@@ -91,7 +91,7 @@ class Tiers:
     ) -> None:
         self._driver = driver
         self._settings = settings
-        self._store = SegmentStore(segments, driver.clock.now_ms, self._on_lost)
+        self._store = SegmentStore(segments, driver.clock.now_ms, self._on_lost, driver.offloader)
         self._promoter = Promoter(driver, self._store, settings)
         self._demoter = Demoter(driver, self._store, settings)
         self._warmer = Warmer(driver, self._promoter)

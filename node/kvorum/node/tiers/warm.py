@@ -43,6 +43,7 @@ _MIB: Final = 1 << 20
 _LOG: Final = logging.getLogger(__name__)
 _POLICIES: Final = {CodecPolicy.LOSSLESS.number, CodecPolicy.AUTO.number}
 _IDLE_S_MAX: Final = 5.0
+_FALLBACKS: Final = ("software", "moved", "refused")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +159,7 @@ class _NamespaceState:
 class WarmTier:
     """Runs the encoding rounds.
 
-    `offload` names the zstd engine (see `docs/guides/offload.md`); `now_s` is a monotonic clock.
+    `now_s` is a monotonic clock.
 
     Attributes:
         compacts: whether compaction is on.
@@ -169,7 +170,6 @@ class WarmTier:
         self,
         driver: Driver,
         settings: WarmSettings | None = None,
-        offload: str = "software",
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters = WarmCounters()
@@ -183,8 +183,6 @@ class WarmTier:
         self._includes_raw = False
         self._namespaces: dict[NamespaceId, _NamespaceState] = {}
         self._encoder: Any = None
-        self._offload = offload
-        self._compressor: Any = None
         self._pool: ThreadPoolExecutor | None = None
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -200,13 +198,14 @@ class WarmTier:
             await self._task
         if self._pool is not None:
             self._pool.shutdown()
-        if self._compressor is not None:
-            self._compressor.close()
 
     def status(self) -> dict[str, int]:
         """Return the counters by name."""
-        step = {} if self._compressor is None else self._compressor.counts()
-        return {**asdict(self.counters), **{f"offload_{name}": n for name, n in step.items()}}
+        counts, offloader = asdict(self.counters), self._driver.offloader
+        if self._encoder is not None:  # the names that 0.1.0 had for the fallback counters
+            found = {} if offloader is None else offloader.counts()
+            counts |= {f"offload_{name}": found.get(name, 0) for name in _FALLBACKS}
+        return counts
 
     async def run_once(self) -> int:
         """Run one round if the arena is full enough; return the number of blocks encoded."""
@@ -256,7 +255,6 @@ class WarmTier:
             if self._encoder is None:
                 # Imported lazily, because the codecs use memory that most nodes do not need.
                 self._encoder = importlib.import_module("kvorum.node.tiers.warm_codec")
-                self._compressor = self._encoder.new_compressor(self._offload)
             shape = self._encoder.shape_of(record.fingerprint)
             if shape is not None:
                 old = known.get(record.id)
@@ -280,7 +278,7 @@ class WarmTier:
         loop = asyncio.get_running_loop()
         shape = self._namespaces[space].shape
         made: list[EncodedBlock | KvorumError] = await loop.run_in_executor(
-            self._pool, self._encoder.encode_blocks, shape, views, self._compressor or None
+            self._pool, self._encoder.encode_blocks, shape, views, self._driver.offloader
         )
         return made
 

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvorum.core.checksum import frame_checksums, frame_views
-from kvorum.core.codecs import Codec, Compressor, FrameShape, decode_frames, encode_frame
+from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.node.engine.events import Extent, RecodedPart
 from kvorum.node.engine.index.parts import packed
 from kvorum.node.tiers.cold.io import check_part
-from kvorum.offload import ZstdStep
+from kvorum.offload import Offloader
 
 CODEC = Codec.LOSSLESS.value
 
@@ -38,15 +38,10 @@ def shape_of(fingerprint: Fingerprint) -> FrameShape | None:
         return None
 
 
-def new_compressor(engine: str) -> ZstdStep:
-    """Return the compressor for the codec's zstd step."""
-    return ZstdStep(engine)
-
-
 def encode_blocks(
     shape: FrameShape,
     blocks: Sequence[tuple[Sequence[memoryview], Sequence[Extent]]],
-    compressor: Compressor | None = None,
+    offloader: Offloader | None = None,
 ) -> list[EncodedBlock | KvorumError]:
     """Encode blocks, each given as one view and one extent per part.
 
@@ -55,22 +50,26 @@ def encode_blocks(
     made: list[EncodedBlock | KvorumError] = []
     for views, extents in blocks:
         try:
-            made.append(_encode(shape, views, extents, compressor))
+            made.append(_encode(shape, views, extents, offloader))
         except KvorumError as error:
             made.append(error)
     return made
 
 
 def decode_part(
-    fingerprint: Fingerprint, data: bytes, frame_sizes: Sequence[int]
+    fingerprint: Fingerprint,
+    data: bytes,
+    frame_sizes: Sequence[int],
+    offloader: Offloader | None = None,
 ) -> tuple[memoryview, tuple[int, ...], tuple[int, ...]] | None:
     """Return the raw bytes, sizes and checksums of encoded frames; None if they do not decode."""
     if (shape := shape_of(fingerprint)) is None:
         return None
     sizes = (shape.raw_bytes,) * len(frame_sizes)
     raw = memoryview(bytearray(sum(sizes)))
+    decode = decode_frames if offloader is None else offloader.decode_frames
     try:
-        decode_frames(Codec.LOSSLESS, frame_views(memoryview(data), frame_sizes), raw, shape)
+        decode(Codec.LOSSLESS, frame_views(memoryview(data), frame_sizes), raw, shape)
     except InvalidArgumentError:
         return None
     return raw, sizes, frame_checksums(raw, sizes)
@@ -80,15 +79,18 @@ def _encode(
     shape: FrameShape,
     views: Sequence[memoryview],
     extents: Sequence[Extent],
-    compressor: Compressor | None,
+    offloader: Offloader | None,
 ) -> EncodedBlock:
     parts, all_frames = [], []
     for view, extent in zip(views, extents, strict=True):
-        check_part(view, extent.frame_sizes, extent.frame_crc32c)
+        check_part(view, extent.frame_sizes, extent.frame_crc32c, offloader)
         frames, at = [], 0
         for size in extent.frame_sizes:
             frame = view[at : at + size]
-            frames.append(encode_frame(Codec.LOSSLESS, frame, shape, compressor=compressor))
+            if offloader is None:
+                frames.append(encode_frame(Codec.LOSSLESS, frame, shape))
+            else:
+                frames.append(offloader.encode_verified(frame, shape))
             at += size
         sizes = tuple(map(len, frames))
         sums = frame_checksums(memoryview(b"".join(frames)), sizes)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.engine.events import Cold, Effect, Miss, Refetch
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.shelves import SIZE, Shelves, open_shelves
+from tests.unit.offload import engines
 
 FAST = 1 << 40
 
@@ -46,6 +49,26 @@ async def test_what_is_damaged_in_the_arena_is_read_from_its_copy(tmp_path: Path
         payload(number, SIZE) for number in range(5)
     ]
     await shelves.tiers.close()
+
+
+@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
+async def test_an_offload_engine_verifies_but_cannot_condemn_intact_blocks(
+    tmp_path: Path, engine: type[engines.Stub]
+) -> None:
+    with engines.offloading(engine()) as offloader:
+        shelves = await open_shelves(tmp_path, offloader=offloader)
+        for number in range(5):
+            shelves.put(number)
+        await shelves.copied()
+        written = offloader.counts()["checksum"]
+        assert written > 0
+        flip_in_arena(shelves, 3)
+        assert await Scrubber(shelves.driver, shelves.tiers, FAST).run_pass() == 1
+        if engine is engines.Stub:  # once in the arena, and once on disk
+            assert offloader.counts()["checksum"] == 3 * written
+        assert (offloader.counts()["wrong"] > 0) == (engine is engines.Lying)
+        assert await shelves.get(3) == payload(3, SIZE)
+        await shelves.tiers.close()
 
 
 async def test_what_is_damaged_on_disk_goes_and_is_asked_for_again(tmp_path: Path) -> None:

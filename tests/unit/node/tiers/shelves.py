@@ -33,6 +33,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
+from kvorum.offload import Offloader
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 
@@ -115,6 +116,7 @@ async def open_shelves(
     settings: TieringSettings = EAGER,
     policy: Policy | None = None,
     created: int = 1,
+    offloader: Offloader | None = None,
     **fields: Any,
 ) -> Shelves:
     """Start a node's engine and tiers, then tell them of the namespace."""
@@ -122,6 +124,7 @@ async def open_shelves(
     arena = Arena(memory)
     engine = Engine(EngineSettings(capacity_bytes=memory, eviction="radix-lru"))  # predictable
     driver = ReadThroughDriver(engine, arena, Clock(time))
+    driver.offloader = offloader
     tiers = build_tiers(
         driver, cold_dir=str(directory), cold_bytes_max=cold_bytes_max, settings=settings, **fields
     )

@@ -42,6 +42,7 @@ from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
 from tests.unit.node.service.test_get_stream import Reader
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Near, Time
+from tests.unit.offload import engines
 
 LAYERS = 4
 SHAPED = replace(
@@ -239,6 +240,20 @@ async def test_lookups_report_the_raw_size_once_the_namespace_is_raw(blocks: int
     assert {view.size_bytes for view in driver.tell(lookup).blocks} == {LAYOUT.part_bytes}
     assert driver.tell(Stat(SPACE, SHAPED.digest(), (key(0),)))[0].size_bytes == LAYOUT.part_bytes
     assert driver.engine.find(SPACE, SHAPED.digest(), key(0), 0, driver.clock.now_ms()) is None
+
+
+@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
+async def test_blocks_survive_any_offload_engine(engine: type[engines.Stub]) -> None:
+    driver = driver_of()
+    put(driver, 0, tensor(0))
+    with engines.offloading(engine()) as driver.offloader:
+        tier = WarmTier(driver, EAGER)
+        assert await tier.run_once()
+        await tier.close()
+        counts = driver.offloader.counts()
+    assert get(driver, 0) == (Codec.LOSSLESS, tensor(0))
+    if engine is engines.Stub:
+        assert min(counts["checksum"], counts["compress"], counts["decompress"]) >= LAYERS
 
 
 async def test_compaction_leaves_a_leased_block_where_a_view_maps_it() -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
@@ -26,6 +26,9 @@ from kvorum.node.storage.files import read_all, sync_path, write_all
 from kvorum.node.tiers.cold.format import Record, padded, read_header
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES
+
+if TYPE_CHECKING:
+    from kvorum.offload import Offloader
 
 SCRATCH_BYTES: Final = 1 << 20
 _DIRECT: Final = getattr(os, "O_DIRECT", 0)
@@ -109,8 +112,15 @@ def copy(target: memoryview, source: memoryview) -> None:
     np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
-def check_part(data: memoryview, sizes: Sequence[int], checksums: Sequence[int]) -> None:
+def check_part(
+    data: memoryview,
+    sizes: Sequence[int],
+    checksums: Sequence[int],
+    offloader: Offloader | None = None,
+) -> None:
     """Verify every frame of a part; raise `ChecksumError` on a mismatch or truncation."""
+    if offloader is not None and offloader.is_intact(data, sizes, checksums):
+        return
     sums = FrameSums(sizes)
     for at in range(0, data.nbytes, _CHECK_BYTES):
         if at:
@@ -226,8 +236,9 @@ class PayloadSource(Protocol):
 class MemorySource:
     """Payload in memory, one view per part; it must not change until the write ends."""
 
-    def __init__(self, parts: Sequence[memoryview]) -> None:
+    def __init__(self, parts: Sequence[memoryview], offloader: Offloader | None = None) -> None:
         self._parts = parts
+        self._offloader = offloader
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """See `PayloadSource`."""
@@ -235,7 +246,7 @@ class MemorySource:
         for data, sizes, sums in zip(
             self._parts, block.frame_sizes, block.frame_crc32c, strict=True
         ):
-            check_part(data, sizes, sums)
+            check_part(data, sizes, sums, self._offloader)
             if record.is_inline:
                 target.put(data)
             else:
@@ -306,7 +317,7 @@ class ReadRequest(NamedTuple):
 
 
 def read_records(
-    disk: SegmentDirectory, wanted: Sequence[ReadRequest]
+    disk: SegmentDirectory, wanted: Sequence[ReadRequest], offloader: Offloader | None = None
 ) -> list[KvorumError | OSError | None]:
     """Read and verify records; return None or an error for each.
 
@@ -315,7 +326,7 @@ def read_records(
     """
     files: dict[int, int] = {}
     try:
-        return [_try_read(disk, files, one) for one in wanted]
+        return [_try_read(disk, files, one, offloader) for one in wanted]
     finally:
         for fd in files.values():
             disk.release(fd)
@@ -323,7 +334,7 @@ def read_records(
 
 
 def _try_read(
-    disk: SegmentDirectory, files: dict[int, int], one: ReadRequest
+    disk: SegmentDirectory, files: dict[int, int], one: ReadRequest, offloader: Offloader | None
 ) -> KvorumError | OSError | None:
     number = one.place.segment
     try:
@@ -342,7 +353,7 @@ def _try_read(
         for data, sizes, sums in zip(
             one.targets, block.frame_sizes, block.frame_crc32c, strict=True
         ):
-            check_part(data, sizes, sums)
+            check_part(data, sizes, sums, offloader)
     except (KvorumError, OSError) as error:
         return error
     return None

@@ -12,7 +12,7 @@ import fcntl
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, TooLargeError
 from kvorum.core.pacing.rate_limiter import RateLimiter
@@ -39,6 +39,9 @@ from kvorum.node.tiers.cold.recovery import (
 from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.settings import SegmentSettings
+
+if TYPE_CHECKING:
+    from kvorum.offload import Offloader
 
 _BATCH_BYTES = 4 << 20
 _PERIOD_S = 0.25
@@ -146,7 +149,8 @@ def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]
 class SegmentStore:
     """Stores blocks in the segment files of one directory.
 
-    `on_lost` receives the handles of records lost to the quota or to disk errors.
+    `on_lost` receives the handles of records lost to the quota or to disk errors. `offloader`
+    verifies the records that are written and read.
     """
 
     def __init__(
@@ -154,8 +158,10 @@ class SegmentStore:
         settings: SegmentSettings,
         now_ms: Callable[[], int],
         on_lost: Callable[[Sequence[int]], None],
+        offloader: Offloader | None = None,
     ) -> None:
         self.settings = settings
+        self._offloader = offloader
         self.on_lost = on_lost
         self._now_ms = now_ms
         self._threads = IoThreads(settings.threads)
@@ -390,7 +396,7 @@ class SegmentStore:
     def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> WriteJob:
         sequence, self._next_sequence = self._next_sequence, self._next_sequence + 1
         record, header = pack_record(block, sequence)
-        job = WriteJob(record, header, MemorySource(parts))
+        job = WriteJob(record, header, MemorySource(parts, self._offloader))
         if job.size > self.settings.bytes_max // 4:
             raise TooLargeError(
                 f"record of {job.size} bytes is too large for the cold tier",
@@ -424,7 +430,9 @@ class SegmentStore:
         if not wanted:
             return []
         moved = []
-        outcomes = await self._threads.run(read_records, self._retention.disk, wanted)
+        outcomes = await self._threads.run(
+            read_records, self._retention.disk, wanted, self._offloader
+        )
         for (position, item), one, outcome in zip(issued, wanted, outcomes, strict=True):
             if isinstance(outcome, OSError):
                 answers[position] = disk_error(outcome, "read a record")
