@@ -24,7 +24,14 @@ from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
 _OPTIONAL_WAITS_S_MAX: Final = {"poll_s": SPAN_S_MAX, "connect_wait_s": limits.CALL_S_MAX}
-_NOT_NUMBERS: Final = ("transport", "calibration", "offload", "history", "report_usage")
+_NOT_NUMBERS: Final = (
+    "transport",
+    "calibration",
+    "offload",
+    "one_sided_transport",
+    "history",
+    "report_usage",
+)
 _COUNTS: Final = {
     "breaker_failures": (1, 1_000),
     "breaker_timeouts": (1, 1_000),
@@ -96,6 +103,8 @@ class ClientSettings:
         transport: "auto" uses shared memory on the same machine and framed TCP elsewhere; "shm",
             "unix" or "tcp" allows only that transport; "grpc" allows none of them. gRPC is the
             fallback in every case.
+        one_sided_transport: name of a transport plug-in, such as "nixl", for fetches without TLS
+            from nodes that offer it; empty for none. See docs/guides/transports.md.
         bulk_channels_per_node: maximum bulk connections per node.
         poll_s: seconds to busy-poll for a bulk response before sleeping, which avoids wake-up
             latency. Used only while polling succeeds; 0 disables it.
@@ -150,6 +159,7 @@ class ClientSettings:
     calibration: Calibration | None = None
     history: str | os.PathLike[str] | None = None
     report_usage: bool = True
+    one_sided_transport: str = ""
 
     def __post_init__(self) -> None:
         self.validate()
@@ -201,6 +211,13 @@ class ClientSettings:
         self._check_order("backoff_min_s", "backoff_max_s")
 
     def _check_transport(self) -> None:
+        name = self.one_sided_transport
+        if not isinstance(name, str) or len(name) > limits.OFFLOAD_CHARS_MAX:
+            raise InvalidArgumentError(
+                f"one_sided_transport is {shown(name)}",
+                field="settings.one_sided_transport",
+                limit=f"a name of at most {limits.OFFLOAD_CHARS_MAX} characters",
+            )
         names = [kind.value for kind in Transport]
         if self.transport not in names:
             raise InvalidArgumentError(

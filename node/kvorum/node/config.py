@@ -156,8 +156,10 @@ class NodeConfig:
         bulk_port: port of the bulk plane on the host of `listen`; 0 picks a free port.
         unix_dir: directory of the bulk plane's Unix socket for local clients; empty for a private
             temporary directory, or one in `state_dir` if there is none.
-        share_arena_across_tenants: let local clients map the arena even if there are several
-            tenants. This is faster, but each such client can read every tenant's blocks.
+        share_arena_across_tenants: allow shared memory and `one_sided_transport` even if there are
+            several tenants. This is faster, but each such client can read every tenant's blocks.
+        one_sided_transport: name of a transport plug-in, such as "nixl", through which clients read
+            the arena directly and without TLS; empty for none. See docs/guides/transports.md.
         staging_max: shared memory outside the arena in which local clients stage stores; 0 disables
             staging.
         poll_s: how long the bulk plane busy-polls for the next request before it sleeps, when
@@ -231,6 +233,7 @@ class NodeConfig:
     bulk_port: int = 0
     unix_dir: str = ""
     share_arena_across_tenants: bool = False
+    one_sided_transport: str = ""
     staging_max: int = 64 * _MIB
     poll_s: float = SPAN_S_DEFAULT
     cold_dir: str = ""
@@ -387,6 +390,19 @@ class NodeConfig:
                 )
 
     def _check_bulk(self) -> None:
+        transport = self.one_sided_transport
+        if not isinstance(transport, str) or len(transport) > limits.OFFLOAD_CHARS_MAX:
+            raise InvalidArgumentError(
+                f"one_sided_transport is {shown(transport)}",
+                field="one_sided_transport",
+                limit=f"a name of at most {limits.OFFLOAD_CHARS_MAX} characters",
+            )
+        if transport and not self.bulk:
+            raise InvalidArgumentError(
+                "one_sided_transport requires the bulk plane",
+                field="one_sided_transport",
+                hint="set bulk, or unset one_sided_transport",
+            )
         room = UNIX_PATH_BYTES_MAX - len(f"/{self.name[:40]}-{_PID_MAX}.sock")
         if len(os.fsencode(self.unix_dir)) > room:
             raise InvalidArgumentError(

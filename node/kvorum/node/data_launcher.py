@@ -141,6 +141,7 @@ def data_settings(
         tls_ca=config.tls_ca,
         tenants=tenants,
         share_arena_across_tenants=config.share_arena_across_tenants,
+        one_sided_transport=config.one_sided_transport,
         poll_s=config.poll_s,
         compact_raw=config.compact_raw,
         state_dir=str(config.state_folder),

@@ -47,13 +47,13 @@ class PluginThread:
         future: Future[ResultT] = Future()
         with self._lock:
             if self._closed:
-                raise UnavailableError(f"offload engine {self._name} is closed")
+                raise UnavailableError(f"plug-in {self._name} is closed")
             self._start()
             try:
                 self._calls.put_nowait((future, function))
             except queue.Full:
                 raise OverloadedError(
-                    f"call queue of offload engine {self._name} is full",
+                    f"call queue of plug-in {self._name} is full",
                     field="calls",
                     limit=f"{WAITING_CALLS_MAX} calls",
                 ) from None
@@ -62,7 +62,7 @@ class PluginThread:
         except TimeoutError:
             # A TimeoutError raised by `function` itself is treated the same.
             future.cancel()
-            raise DeadlineError(f"offload engine {self._name} timed out") from None
+            raise DeadlineError(f"plug-in {self._name} timed out") from None
 
     def close(self) -> None:
         """Cancel queued calls and stop the thread after the current one."""

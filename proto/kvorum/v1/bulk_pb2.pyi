@@ -52,8 +52,11 @@ class BulkServiceHelloRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    ONE_SIDED_TRANSPORT_FIELD_NUMBER: _builtins.int
     session: _builtins.bytes
     """A session of this node to renew; empty for a new one."""
+    one_sided_transport: _builtins.str
+    """The one-sided transport that the caller can use; empty for none."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -63,10 +66,11 @@ class BulkServiceHelloRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         session: _builtins.bytes = ...,
+        one_sided_transport: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "one_sided_transport", b"one_sided_transport", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -83,6 +87,7 @@ class BulkServiceHelloResponse(_message.Message):
     SESSION_TTL_MS_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
+    ONE_SIDED_FIELD_NUMBER: _builtins.int
     session: _builtins.bytes
     """The secret 32-byte session token, which authenticates the caller on the bulk plane. Empty if
     the node has no bulk plane.
@@ -99,6 +104,10 @@ class BulkServiceHelloResponse(_message.Message):
     def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___BulkEndpoint]:
         """The bulk endpoints, fastest first."""
 
+    @_builtins.property
+    def one_sided(self) -> Global___OneSidedAccess:
+        """Set if the node offers the request's `one_sided_transport`."""
+
     def __init__(
         self,
         *,
@@ -107,14 +116,45 @@ class BulkServiceHelloResponse(_message.Message):
         session_ttl_ms: _builtins.int = ...,
         endpoints: _abc.Iterable[Global___BulkEndpoint] | None = ...,
         boot_id: _builtins.str = ...,
+        one_sided: Global___OneSidedAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "one_sided", b"one_sided"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "boot_id", b"boot_id", "endpoints", b"endpoints", "session", b"session", "session_ttl_ms", b"session_ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "boot_id", b"boot_id", "endpoints", b"endpoints", "one_sided", b"one_sided", "session", b"session", "session_ttl_ms", b"session_ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BulkServiceHelloResponse: _TypeAlias = BulkServiceHelloResponse  # noqa: Y015
+
+@_typing.final
+class OneSidedAccess(_message.Message):
+    """What a client needs to read one incarnation's arena through a transport plug-in."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONNECTION_DATA_FIELD_NUMBER: _builtins.int
+    ARENA_BYTES_FIELD_NUMBER: _builtins.int
+    BOARD_SLOTS_FIELD_NUMBER: _builtins.int
+    connection_data: _builtins.bytes
+    """The plug-in's own addresses and keys; secret, at most 64 KiB."""
+    arena_bytes: _builtins.int
+    """Size of the arena in bytes."""
+    board_slots: _builtins.int
+    """Number of 4-byte slots of the lease board."""
+    def __init__(
+        self,
+        *,
+        connection_data: _builtins.bytes = ...,
+        arena_bytes: _builtins.int = ...,
+        board_slots: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arena_bytes", b"arena_bytes", "board_slots", b"board_slots", "connection_data", b"connection_data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OneSidedAccess: _TypeAlias = OneSidedAccess  # noqa: Y015
 
 @_typing.final
 class BulkEndpoint(_message.Message):

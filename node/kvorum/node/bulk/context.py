@@ -69,7 +69,8 @@ class ServerContext:
     """Dependencies, limits and counters shared by all connections.
 
     Attributes:
-        board: generation counters in shared memory; None without a Unix socket.
+        board: generation counters in shared memory; None without a Unix socket and
+            without one-sided reads.
         copy_pool: threads that copy from staging buffers.
         promote: None if there is no cold tier.
         granted: arena bytes held by reads, writes and views.
@@ -78,6 +79,7 @@ class ServerContext:
         timed_turns: yields whether to measure the CPU time of a connection's next turn.
         scratch: receives discarded payload.
         background: work that may outlive its connection; awaited at shutdown.
+        one_sided: whether clients can read the arena through a transport plug-in.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -100,6 +102,7 @@ class ServerContext:
     )
     scratch: memoryview = field(default_factory=lambda: memoryview(bytearray(SCRATCH_BYTES)))
     background: set[asyncio.Future[Any]] = field(default_factory=set)
+    one_sided: bool = False
     pins: SendfilePins = field(init=False)
     tenants: TenantConnections = field(init=False)
     poller: BusyPoller = field(init=False)

@@ -52,7 +52,7 @@ class RequestHandler:
 
     Attributes:
         session: None until AUTH.
-        views: the client's shared-memory reads; None without shared memory.
+        views: the client's direct reads of the arena; None if it cannot read it.
         may_begin: returns whether a request may run inline instead of as a job.
         handles: the open namespaces by handle.
     """
@@ -70,7 +70,8 @@ class RequestHandler:
         self._context = context
         self._forwarder = forwarder
         self.may_begin = may_begin
-        board = context.board if shares else None
+        self._shares = shares and context.board is not None
+        board = context.board if shares or context.one_sided else None
         self.views = None if board is None else ViewLeases(context, board)
         self._staging: StagingBuffer | None = None
         self.handles: dict[int, NamespaceHandle] = {}
@@ -141,7 +142,7 @@ class RequestHandler:
         if self.session is None:
             context.tenants.enter(session.tenant)
         self.session = session
-        board = context.board if self.views is not None else None
+        board = context.board if self._shares else None
         welcome = bulk.AuthResult(
             session_ms=max(session.expires_ms - context.driver.clock.now_ms(), 0),
             requests_max=settings.requests_max,
@@ -293,7 +294,7 @@ class RequestHandler:
 
     def _stage(self, header: bulk.Header, body: memoryview) -> Response:
         size = bulk.parse_stage(body)
-        if self.views is None:
+        if not self._shares:
             raise _no_shared_memory("STAGE")
         if self._staging is not None:
             self._staging.close()

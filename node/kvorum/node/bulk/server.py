@@ -12,10 +12,11 @@ import struct
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.histogram import Histogram
+from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
 from kvorum.node.bulk.connection import Connection
@@ -27,10 +28,14 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
+from kvorum.node.data.settings import OneSidedAccess
 from kvorum.node.driver import Driver
 from kvorum.node.tls.checks import node_files
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.tls_files import TlsFiles
+
+if TYPE_CHECKING:
+    from kvorum.node.bulk.one_sided import ArenaRegistration
 
 _PREFIX: Final = "kvorum-"
 _DIRECTORIES_MAX: Final = 1_024
@@ -45,6 +50,9 @@ _BACKLOG: Final = 512
 _COPY_THREADS_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 107
 _CREDENTIALS: Final = struct.Struct("3i")
+_SEVERAL_TENANTS: Final = (
+    "one-sided reads are off: there are several tenants, and share_arena_across_tenants is not set"
+)
 _NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
@@ -129,6 +137,7 @@ class BulkServer:
         self.forwarder: StrongPutForwarder | None = None
         self._context: ServerContext | None = None
         self._tls: TlsFiles | None = None
+        self._registration: ArenaRegistration | None = None
         self._listeners: list[socket.socket] = []
         self._directory: str = ""
         self._path: str = ""
@@ -150,7 +159,7 @@ class BulkServer:
             sessions=self._sessions,
             role=self._role,
             settings=settings,
-            board=self._board() if settings.unix else None,
+            board=self._board() if settings.unix or settings.one_sided_transport else None,
             copy_pool=ThreadPoolExecutor(
                 min(_COPY_THREADS_MAX, os.cpu_count() or 1), thread_name_prefix="kvorum-mover"
             ),
@@ -176,9 +185,42 @@ class BulkServer:
             raise InvalidArgumentError(
                 f"bulk server cannot listen: {error}", field=field
             ) from error
+        if settings.one_sided_transport:
+            await self._register_arena(self._context)
         for listener in self._listeners:
             loop.add_reader(listener.fileno(), self._accept, listener)
         return Endpoints(address, path, settings.tls)
+
+    @property
+    def one_sided(self) -> OneSidedAccess | None:
+        """What clients need for one-sided reads; None if they are off."""
+        return None if self._registration is None else self._registration.access
+
+    def check_tenants(self) -> None:
+        """End one-sided reads if they would expose several tenants.
+
+        This blocks, so that access ends before the node stores a block of another tenant.
+        """
+        if self._registration is not None and self.one_sided and not self._may_share_arena():
+            _LOG.warning(_SEVERAL_TENANTS)
+            self._registration.close()
+            if self._context is not None:
+                self._context.one_sided = False
+
+    async def _register_arena(self, context: ServerContext) -> None:
+        from kvorum.node.bulk.one_sided import ArenaRegistration  # noqa: PLC0415  # takes memory
+
+        if context.board is None or not self._may_share_arena():
+            _LOG.warning(_SEVERAL_TENANTS)
+            return
+        self._registration = ArenaRegistration(self._settings.one_sided_transport)
+        await asyncio.to_thread(
+            self._registration.open,
+            self._arena.view(0, self._arena.capacity),
+            context.board.counters,
+            loopback=is_loopback_host(self._settings.host),
+        )
+        context.one_sided = self.one_sided is not None
 
     def _board(self) -> LeaseBoard:
         """Create the lease board and move the engine's generation counters into it."""
@@ -194,6 +236,8 @@ class BulkServer:
                 context.loop.remove_reader(listener.fileno())
             listener.close()
         self._listeners.clear()
+        if self._registration is not None:
+            await asyncio.to_thread(self._registration.close)
         for connection in list(self._connections):
             connection.close()
         if self._sweep is not None:
@@ -230,6 +274,7 @@ class BulkServer:
                 "staged_bytes": context.staged.held,
                 "views": 0 if context.board is None else context.board.in_use,
                 "sessions": len(self._sessions),
+                "one_sided": int(context.one_sided),
             }
         )
 
@@ -314,7 +359,7 @@ class BulkServer:
         if self._tls is not None and not is_unix:
             channel = TlsChannel(connection, self._arena, server_context(self._tls.current()))
         elif is_unix:
-            copies = self._is_multi_tenant() and not self._settings.share_arena_across_tenants
+            copies = not self._may_share_arena()
             channel = PlainChannel(connection, self._arena, copies=copies)
             context.counters.arena_shared += not copies
         else:
@@ -325,6 +370,9 @@ class BulkServer:
         self._connections.add(Connection(context, channel, self.forwarder, self._closed))
         if self._sweep is None:
             self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
+
+    def _may_share_arena(self) -> bool:
+        return self._settings.share_arena_across_tenants or not self._is_multi_tenant()
 
     def _is_multi_tenant(self) -> bool:
         """Return whether the arena can hold blocks of more than one tenant.

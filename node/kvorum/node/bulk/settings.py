@@ -27,7 +27,8 @@ class BulkSettings:
         tls_ca: path of the CA that must have signed client certificates.
         tcp_copies: whether to disable sendfile over TCP even with a single tenant.
         tenants: names of the cluster's tenants.
-        share_arena_across_tenants: whether local clients may map an arena of several tenants.
+        share_arena_across_tenants: whether clients may read an arena of several tenants directly.
+        one_sided_transport: name of the transport plug-in for one-sided reads; empty for none.
         connections_max: concurrent connections.
         requests_max: concurrent requests per connection.
         handles_max: open namespaces per connection.
@@ -53,6 +54,7 @@ class BulkSettings:
     tcp_copies: bool = False
     tenants: tuple[str, ...] = ()
     share_arena_across_tenants: bool = False
+    one_sided_transport: str = ""
     connections_max: int = 1_024
     requests_max: int = 32
     handles_max: int = 64

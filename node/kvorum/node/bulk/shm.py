@@ -65,6 +65,7 @@ class LeaseBoard:
     Attributes:
         slots: number of view counters.
         size: total number of counters.
+        counters: all of them.
         ledger: the engine's generation table, which follows the view counters.
     """
 
@@ -73,8 +74,8 @@ class LeaseBoard:
         self.size = slots + entries
         self._fd, octets = shared_file("kvorum-leases", self.size * _WORD, writable=False)
         octets[:] = (1).to_bytes(_WORD, "little") * self.size
-        self._words = octets.cast("I")
-        self.ledger = self._words[slots:]
+        self.counters = octets.cast("I")
+        self.ledger = self.counters[slots:]
         self._free = list(range(slots))
 
     @property
@@ -87,17 +88,17 @@ class LeaseBoard:
         if not self._free:
             return None
         slot = self._free.pop()
-        return slot, self._words[slot]
+        return slot, self.counters[slot]
 
     def release(self, slot: int) -> None:
         """Invalidate a slot's view and free the slot."""
-        self._words[slot] = self._words[slot] % (_END - 1) + 1  # never 0: that means no view
+        self.counters[slot] = self.counters[slot] % (_END - 1) + 1  # never 0: that means no view
         self._free.append(slot)
 
     def entry(self, offset: int) -> tuple[int, int, int]:
         """Return (counter index, generation, offset) for the block at an arena offset."""
         slot = self.slots + generation_index(offset, len(self.ledger))
-        return slot, self._words[slot], offset
+        return slot, self.counters[slot], offset
 
     def descriptor(self) -> int:
         """Return a new read-only descriptor, which the caller closes."""

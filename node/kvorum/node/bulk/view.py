@@ -1,4 +1,4 @@
-"""Serves VIEW and RELEASE: zero-copy reads of the arena by local clients.
+"""Serves VIEW and RELEASE: direct reads of the arena, in shared memory or one-sided.
 
 A view ends on release, disconnect or lease expiry. Its lease-board counter always changes before
 its memory can be reused.

@@ -49,6 +49,7 @@ from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.messages import (
     EndWrites,
+    GetOneSided,
     GetStatus,
     GetTimings,
     OpenSession,
@@ -197,6 +198,7 @@ class DataProcess:
             GetTimings: lambda _: DataTimings(
                 time.process_time(), {} if self._bulk is None else self._bulk.durations()
             ),
+            GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
             TakeSnapshot: self._snapshot,
             Delete: self._delete,
@@ -246,6 +248,7 @@ class DataProcess:
     def _set_tenants(self, request: SetTenants) -> None:
         if self._bulk is not None:
             self._bulk.tenants = request.tenants
+            self._bulk.check_tenants()
 
     def _forward(self, message: ForwardedPut | int) -> None:
         if self._ipc is not None:  # the bulk plane starts before the IPC server
@@ -284,6 +287,8 @@ class DataProcess:
         if self._ipc is None:
             raise InternalError("received a namespace before the IPC server started")
         changed = self._ipc.apply_namespace(request)
+        if self._bulk is not None:
+            self._bulk.check_tenants()
         self._restore_tombstones(request.record.id)
         return (
             changed if self._namespaces is None else self._save_namespaces(request, changed=changed)
@@ -433,6 +438,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         tls_ca=settings.tls_ca,
         tenants=settings.tenants,
         share_arena_across_tenants=settings.share_arena_across_tenants,
+        one_sided_transport=settings.one_sided_transport,
         poll_s=settings.poll_s,
         staging_bytes_max=settings.staging_bytes_max,
         part_bytes_max=settings.part_bytes_max,

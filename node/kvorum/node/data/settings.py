@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class DataSettings:
         tls_key: path of the private key.
         tls_ca: path of the CA that must have signed client certificates.
         tenants: names of the cluster's tenants.
-        share_arena_across_tenants: whether local clients may map an arena of several tenants.
+        share_arena_across_tenants: whether clients may read an arena of several tenants directly.
         poll_s: seconds that the bulk plane busy-polls after a request.
         state_dir: directory of the node's persistent state.
         cold_dir: directory of the cold tier; empty disables it.
@@ -44,6 +44,7 @@ class DataSettings:
         json_logs: whether the log is JSON.
         compact_raw: whether compaction includes `raw` namespaces.
         is_edge: whether this is an edge node.
+        one_sided_transport: name of the transport plug-in for one-sided reads; empty for none.
     """
 
     name: str
@@ -80,6 +81,7 @@ class DataSettings:
     json_logs: bool = False
     is_edge: bool = False
     compact_raw: bool = True
+    one_sided_transport: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,3 +91,13 @@ class Endpoints:
     port: int = 0
     unix_path: str = ""
     tls: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class OneSidedAccess:
+    """What clients need to read the arena through `transport`; see `bulk.proto`."""
+
+    transport: str
+    connection_data: bytes = field(repr=False)
+    arena_bytes: int
+    board_slots: int

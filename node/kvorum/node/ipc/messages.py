@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final
 
 from kvorum.core.tuning import Tuning
-from kvorum.node.data.settings import DataSettings, Endpoints
+from kvorum.node.data.settings import DataSettings, Endpoints, OneSidedAccess
 from kvorum.node.edge import events as edge
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
@@ -47,6 +47,11 @@ class GetStatus(Event[EngineStatus]):
 @dataclass(frozen=True, slots=True)
 class GetTimings(Event[DataTimings]):
     """Return the data process's CPU time and request durations."""
+
+
+@dataclass(frozen=True, slots=True)
+class GetOneSided(Event[OneSidedAccess | None]):
+    """Return what clients need for one-sided reads, unless they are off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +170,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     Ping,
     GetStatus,
     GetTimings,
+    GetOneSided,
     TakeSnapshot,
     PromoteCold,
     OpenSession,

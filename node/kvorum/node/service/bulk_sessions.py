@@ -15,7 +15,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError, Unauthenti
 from kvorum.node.auth import presented_digest
 from kvorum.node.data.settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
-from kvorum.node.ipc.messages import OpenSession
+from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.service.context import ReadContext
 from kvorum.node.service.interceptor import Context
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
@@ -83,6 +83,12 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
                 request.session, tenant, bearer
             )
             response.endpoints.extend(self._endpoints)
+            if request.one_sided_transport:
+                access = await self._node.driver.tell(GetOneSided())
+                if access is not None and access.transport == request.one_sided_transport:
+                    response.one_sided.connection_data = access.connection_data
+                    response.one_sided.arena_bytes = access.arena_bytes
+                    response.one_sided.board_slots = access.board_slots
         return response
 
     async def Filter(

@@ -39,7 +39,7 @@ def test_slots_are_bounded() -> None:
 
 def test_a_generation_is_never_0_even_after_the_last() -> None:
     board = LeaseBoard(1)
-    board._words[0] = 2**32 - 1
+    board.counters[0] = 2**32 - 1
     assert board.acquire() == (0, 2**32 - 1)
     board.release(0)
     assert board.acquire() == (0, 1)

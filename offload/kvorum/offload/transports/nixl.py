@@ -1,0 +1,126 @@
+"""One-sided reads with NIXL's UCX backend: RDMA between hosts, and TCP on loopback.
+
+The connection data is each region's address, followed by the NIXL agent's metadata. It travels in
+`BulkService.Hello`, so neither NIXL's own listener nor its etcd support is used.
+
+This uses NIXL's bindings directly, because its Python wrapper makes an idle node spin on one core.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import secrets
+import struct
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from kvorum.core.errors import DeadlineError, UnavailableError, install_hint
+from kvorum.offload.transports.protocol import INTERFACE_VERSION, READ_BYTES_MAX, Region
+
+try:
+    from nixl_cu12 import _bindings as nixl
+except ImportError as error:
+    raise UnavailableError(
+        f"the transport nixl is not installed: {error}",
+        field="one_sided_transport",
+        hint=install_hint("nixl"),
+    ) from error
+
+_ADDRESSES: Final = struct.Struct(f"<{len(Region)}Q")
+_IDLE_WAIT_US: Final = 100_000  # an event wakes the progress thread earlier
+_LOOPBACK: Final = {"TLS": "tcp", "NET_DEVICES": "lo"}
+# Over TCP, UCX lets whoever connects read and write any address of the process.
+_RDMA_ONLY: Final = {"TLS": "ib"}
+
+
+class NixlTransport:
+    """A `Transport`. The variables `UCX_TLS` and `UCX_NET_DEVICES` override its choice of links."""
+
+    interface_version = INTERFACE_VERSION
+
+    def register(self, regions: Sequence[memoryview], *, loopback: bool) -> NixlRegistration:
+        """See `Transport`. NIXL cannot register memory for reading only."""
+        return NixlRegistration(regions, loopback=loopback)
+
+    def connect(self, connection_data: bytes, *, loopback: bool) -> NixlReader:
+        """See `Transport`."""
+        return NixlReader(connection_data, loopback=loopback)
+
+
+class NixlRegistration:
+    """An agent whose progress thread serves the node's memory."""
+
+    def __init__(self, regions: Sequence[memoryview], *, loopback: bool) -> None:
+        self._agent = _agent(regions, loopback=loopback, serves=True)
+        self._regions = regions  # must outlive the agent
+        self.connection_data = _ADDRESSES.pack(*map(_address, regions)) + self._agent.getLocalMD()
+
+    def close(self) -> None:
+        """Destroy the agent, which closes its connections and deregisters the memory."""
+        self._agent = None
+
+
+class NixlReader:
+    """An agent with one registered buffer. It makes progress only during `read`."""
+
+    def __init__(self, connection_data: bytes, *, loopback: bool) -> None:
+        buffer = memoryview(mmap.mmap(-1, READ_BYTES_MAX, flags=mmap.MAP_PRIVATE))
+        self._agent = _agent([buffer], loopback=loopback, serves=False)
+        self._buffer = buffer  # must outlive the agent
+        self._addresses = _ADDRESSES.unpack_from(connection_data)
+        self._node = self._agent.loadRemoteMD(connection_data[_ADDRESSES.size :])
+
+    def read(
+        self, region: Region, ranges: Sequence[tuple[int, int]], timeout_s: float
+    ) -> memoryview:
+        """See `Reader`."""
+        deadline = time.monotonic() + timeout_s
+        base, start = self._addresses[region], _address(self._buffer)
+        local, remote, total = [], [], 0
+        for offset, size in ranges:
+            local.append((start + total, size, 0))
+            remote.append((base + offset, size, 0))
+            total += size
+        request = self._agent.createXferReq(
+            nixl.NIXL_READ,
+            nixl.nixlXferDList(nixl.DRAM_SEG, local),
+            nixl.nixlXferDList(nixl.DRAM_SEG, remote),
+            self._node,
+        )
+        try:
+            status = self._agent.postXferReq(request)  # the bindings raise on any error status
+            while status == nixl.NIXL_IN_PROG:
+                if time.monotonic() > deadline:
+                    raise DeadlineError(f"NIXL read of {total} bytes took over {timeout_s:g} s")
+                os.sched_yield()
+                status = self._agent.getXferStatus(request)
+        finally:
+            self._agent.releaseXferReq(request)
+        return self._buffer[:total]
+
+    def close(self) -> None:
+        """Destroy the agent, which ends its reads and deregisters the buffer."""
+        self._agent = None
+
+
+def _agent(regions: Sequence[memoryview], *, loopback: bool, serves: bool) -> Any:  # noqa: ANN401  # NIXL is untyped here
+    """Return a new agent with the regions registered."""
+    config = nixl.nixlAgentConfig()
+    config.useProgThread = serves
+    config.pthrDelay = _IDLE_WAIT_US
+    config.useListenThread = False
+    agent = nixl.nixlAgent(f"kvorum-{secrets.token_hex(8)}", config)
+    links = _LOOPBACK if loopback else _RDMA_ONLY
+    chosen = [f"{key}={value}" for key, value in links.items() if f"UCX_{key}" not in os.environ]
+    agent.createBackend("UCX", {"engine_config": ",".join(chosen)})
+    memory = [(_address(region), region.nbytes, 0, "") for region in regions]
+    agent.registerMem(nixl.nixlRegDList(nixl.DRAM_SEG, memory))
+    return agent
+
+
+def _address(region: memoryview) -> int:
+    return np.frombuffer(region, np.uint8).ctypes.data
