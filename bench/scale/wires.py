@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from types import SimpleNamespace
@@ -252,8 +253,12 @@ class Channels:
     def __init__(self, wires: SimulatedTransport, source: str, token: str) -> None:
         self.metadata = credentials(token)
         self.compressor = Compressor("off")  # 64-byte payloads represent 256 KiB blocks
+        self.traffic = Counter[str]()
         self._wires = wires
         self._source = source
+
+    def bulk(self, _: Member) -> None:
+        """Return None: the bulk plane is not simulated."""
 
     def open(self, member: Member) -> Any:
         """Return a channel that supports only `Replicate`; the simulation needs no repair."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201
@@ -65,7 +66,7 @@ def frame(
 
 def vectors() -> list[dict[str, Any]]:
     """Return all vectors."""
-    return [*_session(), *_reads(), *_writes(), *_others()]
+    return [*_session(), *_reads(), *_writes(), *_others(), *_calls()]
 
 
 def _session() -> list[dict[str, Any]]:
@@ -268,6 +269,16 @@ def _others() -> list[dict[str, Any]]:
         frame("fatal", bulk.Opcode.ERROR, bulk.pack_error(error), error, flags=ends | bulk.FATAL),
         frame("ping", bulk.Opcode.PING, b"hello", {}),
         frame("cancel", bulk.Opcode.CANCEL, b"", {}),
+    ]
+
+
+def _calls() -> list[dict[str, Any]]:
+    opening = CallOpen(Method.REPLICATE, "Bearer " + "p" * 16)
+    call = bulk.Opcode.CALL
+    return [
+        frame("call", call, pack_call(*opening), opening, b"\x0a\x00", count=1),
+        frame("call ended by the caller", call, b"", {}, flags=bulk.LAST),
+        frame("call answered", call, b"", {}, b"\x08\x07", flags=bulk.REPLY, handle=1, count=1),
     ]
 
 

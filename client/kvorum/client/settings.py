@@ -309,7 +309,11 @@ class Tls:
             OSError: a file cannot be read.
             InvalidArgumentError: only one of `cert` and `key` is given.
         """
-        files = TlsFiles({"ca": ca, "cert": cert, "key": key})
+        return cls.following(TlsFiles({"ca": ca, "cert": cert, "key": key}), server_name)
+
+    @classmethod
+    def following(cls, files: TlsFiles, server_name: str | None = None) -> Self:
+        """Like `from_files`, for files that are already open."""
         first = files.loaded
         tls = cls(ca=first.ca, cert=first.cert, key=first.key, server_name=server_name)
         object.__setattr__(tls, "_files", files)

@@ -362,6 +362,7 @@ class Node:
             self._edges,
             KeyStore(node, self._replicator, self.health.is_refilling, self._config),
             self._usage,
+            self._channels,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

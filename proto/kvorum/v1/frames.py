@@ -40,21 +40,30 @@ class Frame(Generic[Head]):
     payload: memoryview = _EMPTY
     pieces: Sequence[memoryview] = ()
 
+    @property
+    def payload_bytes(self) -> int:
+        """Size of the payload."""
+        return sum([piece.nbytes for piece in self.pieces]) or self.payload.nbytes
+
+
+def serialize(frame: Frame[Head]) -> list[memoryview]:
+    """Return the pieces of the serialized `frame`, none empty, without copying the payload."""
+    head, length = frame.head.SerializeToString(), frame.payload_bytes
+    if length:
+        head += bytes((_PAYLOAD_TAG,)) + _varint(length)
+    pieces = (memoryview(head), *(frame.pieces or (frame.payload,)))
+    return [piece for piece in pieces if piece.nbytes]
+
 
 def encode(frame: Frame[Head]) -> bytes:
     """Serialize `frame` for gRPC, with one copy of the payload."""
-    pieces = frame.pieces or ((frame.payload,) if frame.payload.nbytes else ())
-    length = sum(piece.nbytes for piece in pieces)
-    head = frame.head.SerializeToString()
-    if not length:
-        return head
-    return b"".join((head, bytes((_PAYLOAD_TAG,)), _varint(length), *pieces))
+    return b"".join(serialize(frame))
 
 
-def decoder(message: type[Head]) -> Callable[[bytes], Frame[Head]]:
+def decoder(message: type[Head]) -> Callable[[bytes | bytearray], Frame[Head]]:
     """Return a gRPC deserializer for frames whose head is `message`."""
 
-    def decode(data: bytes) -> Frame[Head]:
+    def decode(data: bytes | bytearray) -> Frame[Head]:
         """Parse `data`; the payload is a view of it.
 
         Raises:
@@ -62,9 +71,9 @@ def decoder(message: type[Head]) -> Callable[[bytes], Frame[Head]]:
         """
         start, begin, end = _find_payload(data)
         if start < 0:
-            return Frame(message.FromString(data))
+            return Frame(message.FromString(bytes(data)))
         head = data[:start] if end == len(data) else data[:start] + data[end:]
-        return Frame(message.FromString(head), memoryview(data)[begin:end])
+        return Frame(message.FromString(bytes(head)), memoryview(data)[begin:end])
 
     return decode
 
@@ -85,7 +94,7 @@ def _varint(value: int) -> bytes:
     return bytes(out)
 
 
-def _read_varint(data: bytes, at: int, bytes_max: int) -> tuple[int, int]:
+def _read_varint(data: bytes | bytearray, at: int, bytes_max: int) -> tuple[int, int]:
     """Return the value and the offset after it."""
     value = 0
     for count in range(bytes_max):
@@ -99,7 +108,7 @@ def _read_varint(data: bytes, at: int, bytes_max: int) -> tuple[int, int]:
     raise DecodeError("truncated or overlong varint")
 
 
-def _find_payload(data: bytes) -> tuple[int, int, int]:
+def _find_payload(data: bytes | bytearray) -> tuple[int, int, int]:
     """Return the offsets of the payload's tag, first byte and end; the first is -1 if absent.
 
     Walks top-level fields only. A repeated payload, which protobuf would accept, is rejected.
@@ -118,7 +127,7 @@ def _find_payload(data: bytes) -> tuple[int, int, int]:
     return found
 
 
-def _skip(data: bytes, tag: int, at: int) -> int:
+def _skip(data: bytes | bytearray, tag: int, at: int) -> int:
     """Return the offset after the field whose value starts at `at`."""
     match tag & 7:
         case 0:
@@ -151,6 +160,8 @@ StageHandler: TypeAlias = (
 )
 FillHandler: TypeAlias = "Callable[[edge_pb2.FillRequest, Any], Awaitable[None]]"
 StrongFetchHandler: TypeAlias = "Callable[[strong_pb2.FetchRequest, Any], Awaitable[None]]"
+Handlers: TypeAlias = "dict[str, grpc.RpcMethodHandler[Any, Any]]"
+"""Handlers by method path."""
 
 
 class _GenericOnly:
@@ -173,7 +184,7 @@ def generic_only(server: grpc.aio.Server) -> grpc.aio.Server:
     return cast("grpc.aio.Server", _GenericOnly(server))
 
 
-def serve_cache_frames(server: grpc.aio.Server, get: GetHandler, put: PutHandler) -> None:
+def serve_cache_frames(server: grpc.aio.Server, get: GetHandler, put: PutHandler) -> Handlers:
     """Serve `CacheService.Get` and `.Put` as frames.
 
     Call it before the generated `add_CacheServiceServicer_to_server`, both with `generic_only`.
@@ -190,22 +201,22 @@ def serve_cache_frames(server: grpc.aio.Server, get: GetHandler, put: PutHandler
             response_serializer=cache_pb2.PutResponse.SerializeToString,
         ),
     }
-    _serve(server, "kvorum.v1.CacheService", handlers)
+    return _serve(server, "kvorum.v1.CacheService", handlers)
 
 
-def serve_replication_frames(server: grpc.aio.Server, replicate: ReplicateHandler) -> None:
+def serve_replication_frames(server: grpc.aio.Server, replicate: ReplicateHandler) -> Handlers:
     """Serve `ReplicationService.Replicate` as frames; see `serve_cache_frames`."""
     handler = grpc.stream_stream_rpc_method_handler(
         replicate,
         request_deserializer=decode_replicate_request,
         response_serializer=replication_pb2.ReplicateResponse.SerializeToString,
     )
-    _serve(server, "kvorum.v1.ReplicationService", {"Replicate": handler})
+    return _serve(server, "kvorum.v1.ReplicationService", {"Replicate": handler})
 
 
 def serve_strong_frames(
     server: grpc.aio.Server, stage: StageHandler, fetch: StrongFetchHandler
-) -> None:
+) -> Handlers:
     """Serve `StrongService.Stage` and `.Fetch` as frames; see `serve_cache_frames`."""
     handlers = {
         "Stage": grpc.stream_stream_rpc_method_handler(
@@ -219,7 +230,7 @@ def serve_strong_frames(
             response_serializer=encode,
         ),
     }
-    _serve(server, "kvorum.v1.StrongService", handlers)
+    return _serve(server, "kvorum.v1.StrongService", handlers)
 
 
 def serve_fill_frames(server: grpc.aio.Server, fill: FillHandler) -> None:
@@ -239,8 +250,9 @@ def fill_frames(channel: grpc.aio.Channel) -> grpc.aio.UnaryStreamMultiCallable[
     )
 
 
-def _serve(server: grpc.aio.Server, service: str, handlers: dict[str, Any]) -> None:
+def _serve(server: grpc.aio.Server, service: str, handlers: dict[str, Any]) -> Handlers:
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
+    return {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
 
 def get_frames(channel: grpc.aio.Channel) -> grpc.aio.UnaryStreamMultiCallable[Any, Any]:
@@ -271,12 +283,10 @@ def replicate_frames(channel: grpc.aio.Channel) -> grpc.aio.StreamStreamMultiCal
 
 
 def stage_frames(channel: grpc.aio.Channel) -> grpc.aio.StreamStreamMultiCallable[Any, Any]:
-    """Return the stub of `StrongService.Stage`, which takes the output of `encode`.
-
-    The caller serializes once and sends the same bytes to several members.
-    """
+    """Return the stub of `Stage`: `Frame[StageRequest]` or its bytes in, StageResponse out."""
     return channel.stream_stream(
         "/kvorum.v1.StrongService/Stage",
+        request_serializer=lambda one: encode(one) if isinstance(one, Frame) else one,
         response_deserializer=strong_pb2.StageResponse.FromString,
     )
 

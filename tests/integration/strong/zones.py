@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
@@ -182,7 +183,7 @@ class Zones:
             for at, each in enumerate(addresses)
         ]
         for at, zone in enumerate(self.zones):
-            channels = cast("PeerChannels", SimpleNamespace(metadata=(), open=self._open))
+            channels = self._grpc_only()
             peers = [
                 PeerClient(m, bit, channels, b"") for bit, m in enumerate(members) if bit != at
             ]
@@ -198,11 +199,15 @@ class Zones:
 
     def know(self, other: Zones) -> None:
         """Let every zone ask the members of another shard."""
-        channels = cast("PeerChannels", SimpleNamespace(metadata=(), open=self._open))
+        channels = self._grpc_only()
         members = other.zones[0].context.members
         far = [PeerClient(member, bit, channels, b"") for bit, member in enumerate(members)]
         for zone in self.zones:
             object.__setattr__(zone.context, "remote_peers", lambda _: far)
+
+    def _grpc_only(self) -> PeerChannels:
+        fake = SimpleNamespace(metadata=(), open=self._open, bulk=lambda _: None, traffic=Counter())
+        return cast("PeerChannels", fake)
 
     def _open(self, member: Member) -> grpc.aio.Channel:
         channel = grpc.aio.insecure_channel(member.address)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.calls import parse_call
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VECTORS: list[dict[str, Any]] = json.loads((FOLDER / "wire.json").read_text(encoding="utf-8"))
@@ -40,6 +41,7 @@ PARSERS: dict[str, Callable[[bulk.Header, bytes], Any]] = {
     "stage": lambda _, body: bulk.parse_stage(body),
     "stage answered": lambda _, body: bulk.parse_stage(body),
     "commit": bulk.parse_put,
+    "call": lambda _, body: parse_call(body),
     "error": lambda _, body: bulk.parse_error(body),
     "fatal": lambda _, body: bulk.parse_error(body),
 }

@@ -27,6 +27,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.node.bulk.calls import CallReceiver, CallRelay, ConnectionCalls
 from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Frame, Inbox, SocketWatcher
 from kvorum.node.bulk.context import TURNS_PER_SAMPLE, ServerContext
 from kvorum.node.bulk.fast_path import FastPath
@@ -45,6 +46,7 @@ from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
+from kvorum.v1.bulk.calls import CALLS_FIELD
 
 _POLL_S_MIN: Final = 0.005
 _POLL_S_MAX: Final = 0.1
@@ -247,6 +249,7 @@ class Connection:
         context: ServerContext,
         channel: Channel,
         forwarder: StrongPutForwarder | None,
+        relay: CallRelay | None,
         on_close: Callable[[Connection], None],
     ) -> None:
         self._context = context
@@ -257,7 +260,10 @@ class Connection:
         self._inbox = Inbox()
         pins = context.pins if channel.zero_copy else None
         self._outbox = Outbox(channel, context.end_read, context.counters, pins)
-        self._handler = RequestHandler(context, forwarder, self._may_begin, shares=channel.shares)
+        calls = None if relay is None else ConnectionCalls(context, relay, self._push)
+        self._handler = RequestHandler(
+            context, forwarder, calls, self._may_begin, shares=channel.shares
+        )
         self._fast_path = FastPath(self._inbox, self._handler, self._outbox, context)
         wake = partial(context.loop.call_soon, self._writable)
         self._tasks = RequestScheduler(context.settings.requests_max, wake)
@@ -437,6 +443,8 @@ class Connection:
             task = self._task(header, None)
             self._tasks.add(task)
             self._receiver, self._put_request = answer, task
+        elif isinstance(answer, CallReceiver | DiscardReceiver):
+            self._receiver = answer
         elif self._may_begin():
             self._begin(header, answer)
         else:
@@ -498,6 +506,11 @@ class Connection:
         self._stop_timer(task.request_id)
 
     # Sending
+
+    def _push(self, frame: OutgoingFrame) -> None:
+        """Send a frame that was produced outside this connection's turns."""
+        self._outbox.push(frame)
+        self._writable()
 
     def _writable(self) -> None:
         self._turn(self._channel.handshake)
@@ -561,8 +574,9 @@ class Connection:
         return progressed
 
     def _refuse(self, request_id: int, error: KvorumError) -> None:
-        self._context.counters.failed(error)
-        self._context.counters.overloaded += isinstance(error, OverloadedError)
+        if error.field != CALLS_FIELD:  # gRPC serves such a call, so it is no sign of overload
+            self._context.counters.failed(error)
+            self._context.counters.overloaded += isinstance(error, OverloadedError)
         self._outbox.push(OutgoingFrame(error_frame(self._context.role, request_id, error)))
 
     # Timeouts and closing

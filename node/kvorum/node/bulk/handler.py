@@ -13,15 +13,17 @@ from kvorum.core.errors import (
     KvorumError,
     MapMismatchError,
     OverloadedError,
+    PermissionDeniedError,
     ProtocolVersionError,
     UnauthenticatedError,
 )
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, SinglePutReceiver
+from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, DiscardReceiver, SinglePutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import pack_locations, read_only
@@ -34,7 +36,8 @@ from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import fast_requests
 
-Response: TypeAlias = "bytes | OutgoingFrame | Job | BatchPutReceiver | SinglePutReceiver | None"
+_Receiver: TypeAlias = "BatchPutReceiver | SinglePutReceiver | CallReceiver | DiscardReceiver"
+Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
 """A response, a job that produces one, a receiver for the payload, or None for no response."""
 
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
@@ -44,7 +47,7 @@ _PING_BYTES_MAX: Final = 64
 _NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # twice as fast as calling the class
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
 _MODES: Final = tuple(LookupMode)
-_PUT: Final = int(bulk.Opcode.PUT)
+_WITH_PAYLOAD: Final = (int(bulk.Opcode.PUT), int(bulk.Opcode.CALL))
 
 
 class RequestHandler:
@@ -61,6 +64,7 @@ class RequestHandler:
         self,
         context: ServerContext,
         forwarder: StrongPutForwarder | None,
+        calls: ConnectionCalls | None,
         may_begin: Callable[[], bool],
         *,
         shares: bool,
@@ -69,6 +73,7 @@ class RequestHandler:
         self._closed = False
         self._context = context
         self._forwarder = forwarder
+        self._calls = calls
         self.may_begin = may_begin
         self._shares = shares and context.board is not None
         board = context.board if shares or context.one_sided else None
@@ -88,6 +93,8 @@ class RequestHandler:
             bulk.Opcode.REPORT: self._report,
             bulk.Opcode.PING: self._ping,
         }
+        if calls is not None:
+            serve[bulk.Opcode.CALL] = partial(self._call, calls)
         self._serve = {int(opcode): one for opcode, one in serve.items()}
 
     def handle(self, header: bulk.Header, body: memoryview) -> Response:
@@ -100,7 +107,7 @@ class RequestHandler:
                 limit=f"version {bulk.VERSION}",
             )
         self._context.role.check(header.epoch, header.incarnation)
-        if header.payload_bytes and header.opcode != _PUT:
+        if header.payload_bytes and header.opcode not in _WITH_PAYLOAD:
             bulk.check_payload(header, 0)
         return serve(header, body)
 
@@ -111,6 +118,8 @@ class RequestHandler:
 
     def close(self) -> None:
         """Release everything that the client held."""
+        if self._calls is not None:
+            self._calls.close()
         if self.views is not None:
             self.views.close()
         if self._staging is not None:
@@ -155,7 +164,12 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        return self._with_files(header, bulk.pack_welcome(welcome), files, bulk.TRAILER | bulk.MODE)
+        flags = bulk.TRAILER | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
+        return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
+
+    def _call(self, calls: ConnectionCalls, header: bulk.Header, body: memoryview) -> Response:
+        is_peer = self.session is not None and self.session.is_peer
+        return calls.receive(header, body, is_peer=is_peer)
 
     def _open(self, header: bulk.Header, body: memoryview) -> Response:
         opening = bulk.parse_open(body)
@@ -167,6 +181,12 @@ class RequestHandler:
         if self.session is None:
             raise UnauthenticatedError(
                 "connection is not authenticated", field="session", hint="send AUTH first"
+            )
+        if self.session.is_peer:
+            raise PermissionDeniedError(
+                "a member's session cannot open a namespace",
+                field="session",
+                hint="use a tenant token",
             )
         handle = len(self.handles) + 1
         namespace = NamespaceId(self.session.tenant, opening.name)

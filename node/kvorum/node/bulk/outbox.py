@@ -64,6 +64,8 @@ class Counters:
         cpu_us: estimated CPU time of serving connections, which excludes busy polling.
         shared_bytes_in: payload stored through shared memory.
         shared_bytes_out: payload viewed in shared memory, or located there by a lookup.
+        call_bytes_in: the part of `bytes_in` that CALL frames make up.
+        call_bytes_out: the same of `bytes_out`.
         items_read: parts returned by GET or VIEW.
         items_stored: parts accepted.
         crc_failures: received parts that failed their checksum.
@@ -86,6 +88,8 @@ class Counters:
     cpu_us: int = 0
     shared_bytes_in: int = 0
     shared_bytes_out: int = 0
+    call_bytes_in: int = 0
+    call_bytes_out: int = 0
     items_read: int = 0
     items_stored: int = 0
     crc_failures: int = 0
@@ -108,20 +112,22 @@ class Counters:
 class OutgoingFrame:
     """A frame to send: header and body, arena ranges, descriptors and its read grant.
 
-    `is_last` marks the final frame of a request.
+    `is_last` marks the final frame of a request. `on_done` is called once `head` is no longer
+    needed, because the frame was sent or the connection closed.
     """
 
-    __slots__ = ("files", "grant_id", "granted", "head", "is_last", "runs")
+    __slots__ = ("files", "grant_id", "granted", "head", "is_last", "on_done", "runs")
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the frame's fields
         self,
-        head: bytes,
+        head: bytes | memoryview,
         runs: Sequence[Run] = (),
         grant_id: int = 0,
         granted: int = 0,
         files: Sequence[int] = (),
         *,
         is_last: bool = True,
+        on_done: Callable[[], None] | None = None,
     ) -> None:
         self.head = memoryview(head)
         self.runs = deque(runs)
@@ -129,6 +135,7 @@ class OutgoingFrame:
         self.granted = granted
         self.files = files
         self.is_last = is_last
+        self.on_done = on_done
 
 
 class Outbox:
@@ -298,6 +305,8 @@ class Outbox:
             self._close_files(frame)
             if frame.grant_id:
                 self._end_read(frame.grant_id, frame.granted)
+            if frame.on_done is not None:
+                frame.on_done()
         for _, grant_id, size in self._unacked:
             self._end_read(grant_id, size)
         self._unpin(len(self._pinned))
@@ -317,6 +326,8 @@ class Outbox:
         if frame.grant_id:
             self._unacked.append((self._sent, frame.grant_id, frame.granted))
             self.unacked_bytes += frame.granted
+        if frame.on_done is not None:
+            frame.on_done()
 
     @staticmethod
     def _close_files(frame: OutgoingFrame) -> None:

@@ -18,6 +18,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
+from kvorum.node.bulk.calls import CallRelay
 from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import Promote, ServerContext
@@ -116,6 +117,7 @@ class BulkServer:
 
     Attributes:
         forwarder: forwards strong-tier writes, if set before `start`.
+        relay: serves CALL, if set before `start`.
     """
 
     def __init__(
@@ -135,6 +137,7 @@ class BulkServer:
         self.tenants = settings.tenants
         self._promote = promote
         self.forwarder: StrongPutForwarder | None = None
+        self.relay: CallRelay | None = None
         self._context: ServerContext | None = None
         self._tls: TlsFiles | None = None
         self._registration: ArenaRegistration | None = None
@@ -273,6 +276,7 @@ class BulkServer:
                 "granted_bytes": context.granted.held,
                 "staged_bytes": context.staged.held,
                 "views": 0 if context.board is None else context.board.in_use,
+                "calls": 0 if self.relay is None else len(self.relay),
                 "sessions": len(self._sessions),
                 "one_sided": int(context.one_sided),
             }
@@ -367,7 +371,9 @@ class BulkServer:
             channel = PlainChannel(connection, self._arena, copies=copies)
         context.counters.accepted += 1
         context.counters.connections += 1
-        self._connections.add(Connection(context, channel, self.forwarder, self._closed))
+        self._connections.add(
+            Connection(context, channel, self.forwarder, self.relay, self._closed)
+        )
         if self._sweep is None:
             self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
 

@@ -9,16 +9,22 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core.errors import OverloadedError, UnauthenticatedError
+from kvorum.placement.credentials import PEER
 
 SESSIONS_MAX: Final = 16_384
 
 
 @dataclass(slots=True)
 class Session:
-    """A tenant's session, checked on every request; closing it sets `expires_ms` to 0."""
+    """A session, checked on every request; closing it sets `expires_ms` to 0."""
 
     tenant: str
     expires_ms: int
+
+    @property
+    def is_peer(self) -> bool:
+        """Whether it belongs to a member instead of a tenant."""
+        return self.tenant == PEER
 
     def check(self, now_ms: int) -> None:
         """Raise `UnauthenticatedError` if the session has expired."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+import os
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, cast
@@ -10,15 +11,17 @@ from typing import Final, cast
 import grpc
 import grpc.aio
 
+from kvorum.client.settings import Tls
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
+from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerBulk
 from kvorum.node.config import NodeConfig
 from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, status
 from kvorum.v1.channels import ReopeningChannel, channel_credentials, open_channel
-from kvorum.v1.proxy import proxy_option
+from kvorum.v1.proxy import PROXY_VARIABLE, proxy_option
 from kvorum.v1.tls_files import TlsFiles
 
 _HEAD_BYTES_MAX: Final = 64 << 10
@@ -53,6 +56,7 @@ class PeerChannels:
         credentials: returns the current TLS credentials; None without TLS.
         compressor: shared by all replication streams.
         addresses: where each peer is dialed, by name.
+        traffic: payload bytes that this node's calls to peers sent and received, by transport.
     """
 
     def __init__(self, config: NodeConfig, peer_token: str, tls: TlsFiles | None = None) -> None:
@@ -62,6 +66,10 @@ class PeerChannels:
         self.compressor = Compressor(config.pipe_compression)
         self.addresses: dict[str, str] = {}
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
+        self.traffic = Counter({BULK: 0, GRPC: 0})
+        self._bulk: dict[str, PeerBulk] = {}
+        # Bulk connections would bypass a proxy.
+        self._uses_bulk = config.bulk and not os.environ.get(PROXY_VARIABLE)
         self._closed = False
 
     def open(self, member: Member) -> grpc.aio.Channel:
@@ -71,6 +79,19 @@ class PeerChannels:
         )
         self._open[member.name].append(channel)
         return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
+
+    def bulk(self, member: Member) -> PeerBulk | None:
+        """Return the bulk connections to `member`; None if this node uses only gRPC."""
+        name = member.name
+        if self._uses_bulk and name not in self._bulk:
+            self._bulk[name] = PeerBulk(
+                name,
+                lambda: self.addresses.get(name, member.address),
+                self.open(member),
+                self.metadata,
+                None if self._tls is None else Tls.following(self._tls),
+            )
+        return self._bulk.get(name)
 
     def connect(self, address: str) -> grpc.aio.Channel:
         """Return a channel to a fixed address, which the caller must close."""
@@ -88,10 +109,14 @@ class PeerChannels:
         """Close the connections to a peer once they are idle; later calls use new ones."""
         for channel in self._open[name]:
             channel.reopen(self.addresses.get(name))
+        if name in self._bulk:
+            self._bulk[name].forget()
 
     async def close(self) -> None:
         """Close every channel, cancelling in-flight RPCs."""
         self._closed = True
+        for bulk in self._bulk.values():
+            bulk.close()
         for channel in self._all():
             await channel.close()
         await self.compressor.close()

@@ -15,6 +15,7 @@ from typing import Final
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
+from kvorum.node.bulk.calls import CallRelay
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
@@ -47,6 +48,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
+from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.messages import (
     EndWrites,
     GetOneSided,
@@ -133,6 +135,9 @@ class DataProcess:
         self._forwarder = (
             None if fd_socket is None else StrongPutForwarder(fd_socket, self._forward)
         )
+        self._relay = (
+            None if fd_socket is None or settings.is_edge else CallRelay(fd_socket, self._forward)
+        )
         self._bulk = self._bulk_server(arena) if settings.bulk else None
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
@@ -215,6 +220,7 @@ class DataProcess:
             ApplyNamespace: self._apply_namespace,
             SyncDeletes: lambda _: self._sync_deletes(),
             ForwardedPutResult: self._complete_forwarded,
+            CallOutput: self._respond_to_call,
             SetEdgeLease: self._set_edge_lease,
             ServedAtEdge: self._demote,
             **self._invalidations.handlers(),
@@ -250,13 +256,17 @@ class DataProcess:
             self._bulk.tenants = request.tenants
             self._bulk.check_tenants()
 
-    def _forward(self, message: ForwardedPut | int) -> None:
+    def _forward(self, message: ForwardedPut | CallInput | int) -> None:
         if self._ipc is not None:  # the bulk plane starts before the IPC server
             self._ipc.hand(message)
 
     def _complete_forwarded(self, message: ForwardedPutResult) -> None:
         if self._forwarder is not None:
             self._forwarder.complete(message)
+
+    def _respond_to_call(self, output: CallOutput) -> None:
+        if self._relay is not None:
+            self._relay.respond(output)
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:
@@ -391,7 +401,7 @@ class DataProcess:
         bulk = bulk_settings(self._settings, unix=is_sealed)
         promote = None if self._tiers is None else self._tiers.promote
         server = BulkServer(self._driver, arena, self._sessions, self._role, bulk, promote)
-        server.forwarder = self._forwarder
+        server.forwarder, server.relay = self._forwarder, self._relay
         return server
 
     async def _tick(self) -> None:

@@ -36,6 +36,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.forwarded_put import AREA, ForwardedPut
+from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,
@@ -74,7 +75,7 @@ QUEUED_BYTES_MAX: Final = 64 << 20
 
 
 class StagingMappings:
-    """Read-only mappings of the staging buffers that clients use for strong-tier writes.
+    """Mappings of the call area, and read-only ones of clients' staging buffers.
 
     Each descriptor arrives on a separate socket before the first write that refers to it. A buffer
     cannot shrink, but its client may modify it at any time.
@@ -116,7 +117,8 @@ class StagingMappings:
             try:
                 (number,) = AREA.unpack(message)
                 size = os.fstat(descriptor).st_size
-                mapping = mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
+                access = mmap.ACCESS_WRITE if number == AREA_NUMBER else mmap.ACCESS_READ
+                mapping = mmap.mmap(descriptor, size, access=access)
                 self._areas[number] = memoryview(mapping)
             finally:
                 os.close(descriptor)
@@ -175,7 +177,8 @@ class RemoteDriver(asyncio.Protocol):
         on_effect: executes engine effects.
         on_lost: receives the number of effects dropped because this process was too slow.
         on_handover: executes forwarded strong-tier writes.
-        areas: the staging buffers of those writes.
+        on_call: serves bulk calls.
+        areas: the shared memory of those writes and calls.
         closed: set when the connection ends.
         offloader: this process's offload engine; None for software.
     """
@@ -185,6 +188,7 @@ class RemoteDriver(asyncio.Protocol):
         self.on_effect: Callable[[Effect], None] = _unhandled
         self.on_lost: Callable[[int], None] = _note_lost
         self.on_handover: Callable[[ForwardedPut], None] = _unhandled
+        self.on_call: Callable[[CallInput], None] = _unhandled
         self.areas = StagingMappings()
         self.closed = asyncio.Event()
         self.offloader: Offloader | None = None
@@ -360,6 +364,8 @@ class RemoteDriver(asyncio.Protocol):
                 self.on_lost(value)
             elif kind == MessageKind.HANDOVER:
                 self.on_handover(value)
+            elif kind == MessageKind.CALL:
+                self.on_call(value)
             elif kind == MessageKind.AREA_GONE:
                 self.areas.forget(value)
             else:
@@ -428,7 +434,7 @@ class RemoteDriver(asyncio.Protocol):
             self.post(event)
 
 
-def _unhandled(effect: Effect | ForwardedPut) -> None:
+def _unhandled(effect: Effect | ForwardedPut | CallInput) -> None:
     raise InternalError(f"no handler is set for {type(effect).__name__}")
 
 

@@ -23,6 +23,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
+from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
 from kvorum.node.metrics.requests import DataTimings
 
@@ -151,6 +152,8 @@ class MessageKind(enum.IntEnum):
     AREA_GONE = 8
     """A staging buffer was closed."""
     SEGMENT_EVICTED = 9
+    CALL = 10
+    """An event of a bulk call."""
 
 
 CODECS: Final = {
@@ -160,6 +163,7 @@ CODECS: Final = {
     MessageKind.SEGMENT_EVICTED: Codec(SegmentEvicted),
     MessageKind.HANDOVER: Codec(ForwardedPut),
     MessageKind.AREA_GONE: Codec(int),
+    MessageKind.CALL: Codec(CallInput),
     MessageKind.LOST: Codec(int),
     MessageKind.NAMESPACE: Codec(NamespaceRecord),
 }
@@ -183,6 +187,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SetTenants,
     SetTuning,
     ForwardedPutResult,
+    CallOutput,
     edge.ReadInvalidations,
     edge.ServedAtEdge,
     edge.Invalidate,

@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
 )
 from kvorum.node.forwarded_put import ForwardedPut
+from kvorum.node.ipc.calls import CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,
@@ -48,6 +49,11 @@ _KINDS: Final[Mapping[type[_SentEffect], MessageKind]] = {
     ReplicateTombstone: MessageKind.TOMBSTONE,
     Refetch: MessageKind.REFETCH,
     SegmentEvicted: MessageKind.SEGMENT_EVICTED,
+}
+_FORWARDED: Final = {
+    ForwardedPut: MessageKind.HANDOVER,
+    CallInput: MessageKind.CALL,
+    int: MessageKind.AREA_GONE,
 }
 
 EFFECTS_MAX: Final = 65_536
@@ -101,9 +107,9 @@ class IpcServer(asyncio.Protocol):
             self._lost_unreported += 1
         self._waiting.append(_packed(effect))
 
-    def hand(self, told: ForwardedPut | int) -> None:
-        """Forward a strong-tier write, or the id of a closed staging buffer."""
-        kind = MessageKind.HANDOVER if isinstance(told, ForwardedPut) else MessageKind.AREA_GONE
+    def hand(self, told: ForwardedPut | CallInput | int) -> None:
+        """Forward a strong-tier write, an event of a call, or the id of a closed staging buffer."""
+        kind = _FORWARDED[type(told)]
         self._send(frame(kind, 0, CODECS[kind].encode(told)))
 
     def answer(self, number: int, identity: int, reply: object) -> None:

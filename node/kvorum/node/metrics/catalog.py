@@ -229,6 +229,13 @@ _RESOURCES: Final = (
         received="bulk_bytes_in",
         sent="bulk_bytes_out",
     ),
+    _counters(
+        "peer_payload_bytes_total",
+        "Payload that this node's calls to other members sent and received.",
+        "transport",
+        bulk="peer_bulk_bytes",
+        grpc="peer_grpc_bytes",
+    ),
     _counter("bulk_connections", "Open connections of the bulk plane.", "bulk_connections"),
 )
 

@@ -34,13 +34,16 @@ class LoadMeter:
         def total(*names: str) -> int:
             return sum(status.counters.get(name, 0) for name in names)
 
+        # Clients' bulk calls are in `calls`, and those of members are no client load.
+        sent = total("bulk_bytes_out", "bulk_shared_bytes_out") - total("bulk_call_bytes_out")
+        received = total("bulk_bytes_in", "bulk_shared_bytes_in") - total("bulk_call_bytes_in")
         bulk_errors = (name for name in status.counters if name.startswith("bulk_errors_"))
         limits = (admission.calls, admission.gets, admission.puts)
         counters = load_pb2.LoadCounters(
             bulk_cpu_s=total("bulk_cpu_us") / 1e6,
             control_cpu_s=time.process_time() - self._startup_cpu_s,
-            sent_bytes=total("bulk_bytes_out", "bulk_shared_bytes_out") + calls.sent_bytes,
-            received_bytes=total("bulk_bytes_in", "bulk_shared_bytes_in") + calls.received_bytes,
+            sent_bytes=sent + calls.sent_bytes,
+            received_bytes=received + calls.received_bytes,
             grpc_bytes=calls.sent_bytes + calls.received_bytes,
             grpc_requests=sum(grpc.counts),
             refused=total("bulk_overloaded", "bulk_refused") + sum(one.refused for one in limits),

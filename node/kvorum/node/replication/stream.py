@@ -1,4 +1,4 @@
-"""The sending side of replication: one reconnecting gRPC stream per peer.
+"""The sending side of replication: one reconnecting stream per peer.
 
 The replication queue decides what to send and keeps entries until they are acknowledged. A
 connection is dropped when the peer stalls, and the next one resumes at the first unacknowledged
@@ -18,8 +18,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
-import grpc.aio
-
 from kvorum.core.checksum import verify
 from kvorum.core.errors import (
     ChecksumError,
@@ -30,8 +28,9 @@ from kvorum.core.errors import (
 )
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.membership import Membership, MemberState
+from kvorum.node.cluster.peer_calls import PeerCall, PeerMethod
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
@@ -50,7 +49,8 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, replication_pb2, status
+from kvorum.v1 import common_pb2, replication_pb2
+from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, replicate_frames
 
 Write: TypeAlias = "Callable[[Frame[replication_pb2.ReplicateRequest]], Awaitable[None]]"
@@ -63,8 +63,6 @@ _NOTHING: Final = memoryview(b"")
 
 _LOG: Final = logging.getLogger(__name__)
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
-
 KEEPALIVE_S: Final = 1.0
 """Keepalive interval. The peer answers each keepalive, so a stall is detected."""
 
@@ -73,6 +71,8 @@ PEER_TIMEOUT_S: Final = 10.0
 
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
+GRPC_S_MIN: Final = 2.0
+"""Age at which a gRPC stream is replaced if the bulk plane has become available."""
 
 
 _FILL_MAX: Final = 0.5
@@ -116,7 +116,7 @@ class ReplicationEncoder:
 
     Args:
         driver: reads blocks.
-        write: sends a frame; gRPC has copied the payload when it returns.
+        write: sends a frame; the payload is no longer needed when it returns.
         on_lost: called for each block that was evicted or corrupted before it was sent.
         traffic: updated with the bytes sent.
     """
@@ -307,6 +307,12 @@ class ReplicationStream:
         self.connected = False
         self.traffic = TrafficStats()
         self._replicate = replicate_frames(channels.open(peer))
+        self._method = PeerMethod(
+            Method.REPLICATE,
+            channels.bulk(peer),
+            lambda data: replication_pb2.ReplicateResponse.FromString(bytes(data)),
+            channels.traffic,
+        )
         self._channels = channels
         self._metadata = channels.metadata
         own = lifecycle.identity.member
@@ -363,7 +369,9 @@ class ReplicationStream:
         self.queue.reconnect()
         self._in_flight.clear()
         self._responded.clear()
-        call = self._replicate(metadata=self._metadata)
+        if self._method.bulk is not None:
+            await self._method.bulk.renew()
+        call = PeerCall(self._method, lambda: self._replicate(metadata=self._metadata))
         writer = ReplicationEncoder(
             self._driver, lambda frame: _write(call, frame), self._on_lost, self.traffic
         )
@@ -387,13 +395,13 @@ class ReplicationStream:
     async def _run_direction(self, half: Coroutine[Any, Any, None]) -> None:
         """Run one direction of the stream and log why it fails."""
         try:
-            await half
-        except grpc.aio.AioRpcError as error:
-            reason = status.from_rpc_error(error, self.peer.name)
+            with rpc_errors(self.peer.name):
+                await half
+        except KvorumError as reason:
             _LOG.warning("replication stream failed: peer=%s: %s", self.peer.name, reason)
             if isinstance(reason, IncarnationError):  # another node may have the peer's IP address
                 self._channels.reopen(self.peer.name)
-        except (asyncio.InvalidStateError, TimeoutError, KvorumError) as error:
+        except (asyncio.InvalidStateError, TimeoutError) as error:
             # InvalidStateError: a write on a call that has just ended.
             _LOG.warning(
                 "replication stream failed: peer=%s: %s %s",
@@ -402,13 +410,16 @@ class ReplicationStream:
                 error,
             )
 
-    async def _send(self, call: _Call, writer: ReplicationEncoder) -> None:
+    async def _send(self, call: PeerCall, writer: ReplicationEncoder) -> None:
         await _write(call, Frame(self._opening()))
+        await _wait_acknowledged(call)  # so that a fallback to gRPC has no payload to repeat
         if self._compressor is not None:
             # The first response lists the peer's codecs. Older releases list none.
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
+            await _wait_acknowledged(call)
             await self._responded.wait()
-        while True:
+        replace_at_s = time.monotonic() + GRPC_S_MIN
+        while not self._should_replace(call, replace_at_s):
             entries = self.queue.take()
             for run in read_batches(entries):
                 writer.compressor = self._compressor if self._should_compress() else None
@@ -422,6 +433,11 @@ class ReplicationStream:
             if not entries:
                 await self._wait_idle(call)
 
+    def _should_replace(self, call: PeerCall, replace_at_s: float) -> bool:
+        """Return whether to move from gRPC to the bulk plane. This also keeps the session alive."""
+        is_ready = self._method.bulk is not None and self._method.bulk.is_ready()
+        return is_ready and call.grpc_call is not None and time.monotonic() >= replace_at_s
+
     def _should_compress(self) -> bool:
         """Return whether to compress the next blocks.
 
@@ -434,13 +450,14 @@ class ReplicationStream:
     def _on_lost(self) -> None:
         self.queue.overflowed += 1
 
-    async def _wait_idle(self, call: _Call) -> None:
+    async def _wait_idle(self, call: PeerCall) -> None:
         """Wait for new entries, or send a keepalive after `KEEPALIVE_S`."""
         self._wake.clear()
+        await _wait_acknowledged(call)
         if not await wait_for_event(self._wake, KEEPALIVE_S):
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
 
-    async def _receive(self, call: _Call) -> None:
+    async def _receive(self, call: PeerCall) -> None:
         while True:
             async with asyncio.timeout(PEER_TIMEOUT_S):
                 response = await call.read()
@@ -488,9 +505,14 @@ def read_batches(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]
         yield entries[start:]
 
 
-async def _write(call: _Call, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
+async def _write(call: PeerCall, frame: Frame[replication_pb2.ReplicateRequest]) -> None:
     async with asyncio.timeout(PEER_TIMEOUT_S):
         await call.write(frame)
+
+
+async def _wait_acknowledged(call: PeerCall) -> None:
+    async with asyncio.timeout(PEER_TIMEOUT_S):
+        await call.wait_acknowledged()
 
 
 class BackfillThrottle:

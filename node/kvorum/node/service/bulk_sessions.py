@@ -18,6 +18,7 @@ from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.service.context import ReadContext
 from kvorum.node.service.interceptor import Context
+from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 
 SESSION_BYTES: Final = 32
@@ -73,7 +74,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         self, request: bulk_pb2.BulkServiceHelloRequest, context: Context
     ) -> bulk_pb2.BulkServiceHelloResponse:
         """Open a session on the bulk plane, or renew one."""
-        tenant = self._node.authorizer.tenant(request.context, context)
+        tenant = self._node.authorizer.tenant_or_peer(request.context, context)
         response = bulk_pb2.BulkServiceHelloResponse(
             answerer=self._node.lifecycle.answerer(), boot_id=self._boot_id
         )
@@ -102,7 +103,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         """End each session no later than the bearer token that renewed it."""
         expires_ms = self._node.authorizer.authenticator.expires_ms
         for digest in list(self._sessions):
-            if (one := self._sessions.get(digest)) is not None:
+            if (one := self._sessions.get(digest)) is not None and one.tenant != PEER:
                 ends_ms = expires_ms(one.bearer, one.tenant, one.expires_ms)
                 if ends_ms < one.expires_ms:
                     await self._open(digest, one._replace(expires_ms=ends_ms))
@@ -135,7 +136,9 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             raise UnauthenticatedError("the session belongs to another tenant", field="session")
         token = presented if owner is not None else secrets.token_bytes(SESSION_BYTES)
         authenticator = self._node.authorizer.authenticator
-        expires_ms = authenticator.expires_ms(bearer, tenant, now_ms + SESSION_MS)
+        expires_ms = now_ms + SESSION_MS
+        if tenant != PEER:  # a member can only make calls, and each of them carries its token
+            expires_ms = authenticator.expires_ms(bearer, tenant, expires_ms)
         await self._open(_digest(token), _Session(tenant, bearer, expires_ms))
         return token, max(expires_ms - now_ms, 1)
 

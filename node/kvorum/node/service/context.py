@@ -17,6 +17,7 @@ from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.service.interceptor import Admission, Context
 from kvorum.node.service.proto_conversion import check_namespace
 from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import PEER
 from kvorum.v1 import common_pb2
 
 
@@ -59,6 +60,13 @@ class Authorizer:
         tenant = self.authenticator.tenant(context.invocation_metadata())
         self.check_context(request)
         return tenant
+
+    def tenant_or_peer(self, request: common_pb2.RequestContext, context: Context) -> str:
+        """Like `tenant`, but also authorize a cluster member, and return `PEER` for it."""
+        if not self.authenticator.caller(context.invocation_metadata()).is_peer:
+            return self.tenant(request, context)
+        self.check_context(request)
+        return PEER
 
     def namespace(
         self, request: common_pb2.RequestContext, ref: common_pb2.NamespaceRef, context: Context

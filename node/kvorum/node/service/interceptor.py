@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
 
 import grpc
@@ -45,8 +46,9 @@ RETRY_AFTER_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
-_Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 _Serve: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
+_Abort: TypeAlias = Callable[[Context, KvorumError], Awaitable[NoReturn]]
 
 _Read: TypeAlias = Callable[[bytes], Any]
 _Write: TypeAlias = Callable[[Any], bytes]
@@ -148,13 +150,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._admission = admission
         self._call_s_max = call_s_max
         self._is_synced = is_synced
-        self._wrapped: dict[str, _Handler] = {}
+        self._wrapped: dict[str, Handler] = {}
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler | None]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> _Handler | None:
+    ) -> Handler | None:
         """Return the method's wrapped handler, which is cached."""
         method = handler_call_details.method
         guarded = self._wrapped.get(method)
@@ -162,16 +164,14 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             handler = await continuation(handler_call_details)
             if handler is None or not method.startswith(_PREFIX):
                 return handler
-            guarded = self._wrapped[method] = self._wrap(handler, method)
+            guarded = self._wrapped[method] = self.wrap(handler, method, _abort)
         return guarded
 
-    def _wrap(self, handler: _Handler, method: str) -> _Handler:
-        kind = "_".join(
-            "stream" if streaming else "unary"
-            for streaming in (handler.request_streaming, handler.response_streaming)
-        )
-        serve: _Serve = getattr(handler, kind)
+    def wrap(self, handler: Handler, method: str, abort: _Abort) -> Handler:
+        """Return a method's handler with admission and a deadline; `abort` ends a failed call."""
+        serve = behavior_of(handler)
         limits, operation = self._limits(method), _operation(method)
+        fail = partial(self._fail, abort)
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
             with ExitStack() as stack:
@@ -185,9 +185,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                         _check_readable(request)
                         return await serve(request, context)
                 except KvorumError as error:
-                    await self._fail(context, self._client_error(error))
+                    await fail(context, self._client_error(error))
                 except TimeoutError:
-                    await self._fail(context, DeadlineError("deadline exceeded"))
+                    await fail(context, DeadlineError("deadline exceeded"))
                 except grpc.aio.InternalError as error:
                     # The caller disconnected during a send. Treat it as a cancellation, or gRPC
                     # logs a traceback for every such call.
@@ -196,15 +196,15 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                     raise  # the call was aborted, or gRPC was misused
                 except Exception:  # noqa: BLE001  # a bug fails the call, not the node
                     _LOG.exception("call failed: method=%s", method)
-                    await self._fail(context, InternalError("internal error; see the node's log"))
+                    await fail(context, InternalError("internal error; see the node's log"))
 
-        build = getattr(grpc, f"{kind}_rpc_method_handler")
+        build = getattr(grpc, f"{_kind(handler)}_rpc_method_handler")
         read = _strict if handler.request_streaming else _lenient
         parse: _Read = handler.request_deserializer or bytes
         serialize: _Write | None = handler.response_serializer
         if operation:
             parse, serialize = self._counted(parse, serialize or bytes)
-        wrapped: _Handler = build(
+        wrapped: Handler = build(
             guarded, request_deserializer=read(parse), response_serializer=serialize
         )
         return wrapped
@@ -227,9 +227,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     def _record_duration(self, operation: str, started_s: float) -> None:
         self._admission.stats.durations[operation].observe(time.perf_counter() - started_s)
 
-    async def _fail(self, context: Context, error: KvorumError) -> NoReturn:
+    async def _fail(self, abort: _Abort, context: Context, error: KvorumError) -> NoReturn:
         self._admission.stats.errors[error.code.name] += 1
-        await _abort(context, error)
+        await abort(context, error)
 
     def _client_error(self, error: KvorumError) -> KvorumError:
         """Make "namespace not found" retryable until the node has synced."""
@@ -249,6 +249,19 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if method in _LONG_LIVED:
             return remaining
         return self._call_s_max if remaining is None else min(remaining, self._call_s_max)
+
+
+def behavior_of(handler: Handler) -> _Serve:
+    """Return the coroutine function that serves a handler's calls."""
+    serve: _Serve = getattr(handler, _kind(handler))
+    return serve
+
+
+def _kind(handler: Handler) -> str:
+    return "_".join(
+        "stream" if streaming else "unary"
+        for streaming in (handler.request_streaming, handler.response_streaming)
+    )
 
 
 def _operation(method: str) -> str:

@@ -11,7 +11,7 @@ from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.channels import MESSAGE_OPTIONS
+from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import (
@@ -31,6 +31,7 @@ from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
+from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
@@ -154,6 +155,7 @@ class ServerDependencies:
     edges: EdgeRegistry
     keys: KeyStore
     usage: UsageRecorder
+    channels: PeerChannels
 
 
 def make_server(
@@ -170,7 +172,7 @@ def make_server(
     config, view = deps.config, deps.node.groups.view
     interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
     server = listening_server(interceptor, address, deps.certificates)
-    streaming = _add_services(deps, frames.generic_only(server), child)
+    streaming = _add_services(deps, frames.generic_only(server), child, interceptor)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
@@ -197,7 +199,10 @@ def listening_server(
 
 
 def _add_services(
-    deps: ServerDependencies, server: grpc.aio.Server, child: DataProcessHandle
+    deps: ServerDependencies,
+    server: grpc.aio.Server,
+    child: DataProcessHandle,
+    interceptor: CallInterceptor,
 ) -> tuple[StreamingService, ...]:
     """Register every service and return those with long-lived streams."""
     config, node = deps.config, deps.node
@@ -209,12 +214,16 @@ def _add_services(
     strong = StrongService(node, lambda: deps.strong.store)
     passages = PassageService(node.authorizer, deps.strong)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
-    frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
     cache = CacheService(node, config.part_bytes_max, blocks)
-    frames.serve_cache_frames(server, cache.Get, cache.Put)
     forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
     child.driver.on_handover = forwarded.start
-    frames.serve_replication_frames(server, replication.Replicate)
+    with_payload = (
+        frames.serve_strong_frames(server, strong.Stage, strong.Fetch)
+        | frames.serve_cache_frames(server, cache.Get, cache.Put)
+        | frames.serve_replication_frames(server, replication.Replicate)
+    )
+    calls = BulkCalls(child.driver, interceptor, with_payload)
+    child.driver.on_call = calls.handle
     cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
     replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
     bulk_pb2_grpc.add_BulkServiceServicer_to_server(deps.bulk, server)
@@ -237,6 +246,7 @@ def _add_services(
             **deps.anti_entropy.counters(),
             **deps.migration.streams.counters(),
             **deps.health.counters(),
+            **deps.channels.traffic,
             **edges.counters(),
         },
         monitor=deps.monitor,
@@ -270,4 +280,4 @@ def _add_services(
     autoscaler_pb2_grpc.add_AutoscalerServiceServicer_to_server(AutoscalerService(node), server)
     named = NamedService(node, deps.strong)
     named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
-    return replication, groups, named, cluster, strong
+    return replication, groups, named, cluster, strong, calls

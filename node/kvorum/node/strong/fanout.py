@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import grpc.aio
 
@@ -21,14 +21,15 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
+from kvorum.node.cluster.peer_calls import PeerCall
 from kvorum.node.runtime import ignore_exception
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
-from kvorum.node.strong.peer_client import PeerClient, StageStream, channel_closed
+from kvorum.node.strong.peer_client import PeerClient, channel_closed
 from kvorum.node.strong.store.payload_store import IncomingPayload
 from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import strong_pb2
-from kvorum.v1.frames import Frame, encode
+from kvorum.v1.frames import Frame
 from kvorum.v1.status import from_detail, from_rpc_error
 
 QUEUE_FRAMES: Final = 1
@@ -47,11 +48,7 @@ class PayloadChunk(NamedTuple):
     data: memoryview
 
 
-class _Message(NamedTuple):
-    """An encoded message for all zones, and the number of payloads that it completes."""
-
-    wire: bytes
-    ends: int
+_Message: TypeAlias = "Frame[strong_pb2.StageRequest]"
 
 
 class _Remote:
@@ -104,7 +101,7 @@ class _Remote:
             else:
                 call.cancel()
 
-    async def _exchange(self, call: StageStream) -> bool:
+    async def _exchange(self, call: PeerCall) -> bool:
         """Stage the payloads and return whether the stream can be reused."""
         name = self.peer.member.name
         pending_response = asyncio.ensure_future(call.read())
@@ -133,13 +130,14 @@ class _Remote:
             self.results[index] = None if result.durable else _rejection(name, result)
         return ends == self._payloads and not any(self.results.values())
 
-    async def _send(self, call: StageStream, pending_response: asyncio.Future[Any]) -> int:
+    async def _send(self, call: PeerCall, pending_response: asyncio.Future[Any]) -> int:
         """Send until the queue ends or a response arrives; return the completed payloads."""
         ends = 0
         try:
             while (message := await self._queue.get()) is not None and not pending_response.done():
-                await call.write(message.wire)
-                ends += message.ends
+                total = ends + len(message.head.ends)
+                await call.write(message, last=total == self._payloads)
+                ends = total
             if ends < self._payloads:  # the peer is still expecting payload
                 await call.done_writing()
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError, grpc.aio.InternalError):
@@ -220,14 +218,14 @@ class Fanout:
     def _message(
         self, head: strong_pb2.StageRequest, pieces: Sequence[memoryview] = ()
     ) -> _Message | None:
-        """Encode a message. The first one also declares the payloads."""
+        """Return a message for all zones. The first one also declares the payloads."""
         if not self._remotes:
             return None
         if not self._is_open:
             self._is_open = True
             head.open.context.CopyFrom(self._remotes[0].peer.request_context)
             head.open.payloads.extend(item.payload.to_message() for item in self._items)
-        return _Message(encode(Frame(head, pieces=pieces)), len(head.ends))
+        return Frame(head, pieces=pieces)
 
     def _is_last(self, chunks: Sequence[PayloadChunk]) -> bool:
         """Whether these chunks complete all payloads."""

@@ -1,24 +1,27 @@
-"""The gRPC client that stages payloads on, and fetches them from, another member."""
+"""The client that stages payloads on, and fetches them from, another member."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer_calls import PeerCall, PeerMethod
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.placement import Member
 from kvorum.v1 import strong_pb2
-from kvorum.v1.frames import Frame, stage_frames, strong_fetch_frames
+from kvorum.v1.bulk.calls import Method
+from kvorum.v1.frames import Frame, decode_fetch_response, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
 
 IDLE_MAX: Final = 16
-"""Idle stage streams kept per peer."""
+"""Idle gRPC stage streams kept per peer."""
 IDLE_S: Final = 20.0
 """An idle stream is not reused after this long, because the peer may be about to close it."""
 CHUNK_TIMEOUT_S: Final = 2.0
@@ -39,9 +42,15 @@ class PeerClient:
         self._stage = stage_frames(channel)
         self._idle: list[tuple[StageStream, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
+        bulk, traffic = channels.bulk(member), channels.traffic
+        self._stage_method = PeerMethod(Method.STAGE, bulk, _parse_stage_response, traffic)
+        self._fetch_method = PeerMethod(Method.FETCH, bulk, decode_fetch_response, traffic)
 
-    def stage(self) -> StageStream:
-        """Take a stage stream from the pool or open one. The caller must release or cancel it."""
+    def stage(self) -> PeerCall:
+        """Start a staging. The caller must release or cancel it."""
+        return PeerCall(self._stage_method, self._grpc_stream)
+
+    def _grpc_stream(self) -> StageStream:
         while self._idle:
             call, since = self._idle.pop()
             if time.monotonic() - since < IDLE_S and not call.done():
@@ -49,10 +58,10 @@ class PeerClient:
             call.cancel()
         return self._stage(metadata=self._metadata)
 
-    def release(self, call: StageStream) -> None:
-        """Return a stream to the pool. All payloads of its last staging must be durable."""
-        if len(self._idle) < IDLE_MAX:
-            self._idle.append((call, time.monotonic()))
+    def release(self, call: PeerCall) -> None:
+        """End a staging whose payloads are all durable, and keep its gRPC stream for reuse."""
+        if call.grpc_call is not None and len(self._idle) < IDLE_MAX:
+            self._idle.append((call.grpc_call, time.monotonic()))
         else:
             call.cancel()
 
@@ -68,9 +77,10 @@ class PeerClient:
         request = strong_pb2.FetchRequest(
             context=self.request_context, write_id=payload_id.write_id, part=payload_id.part
         )
-        call = self._fetch(request, metadata=self._metadata, timeout=deadline_s)
+        open_grpc = partial(self._fetch, request, metadata=self._metadata, timeout=deadline_s)
+        call = PeerCall(self._fetch_method, open_grpc, deadline_s)
         try:
-            first = await self._next(call)
+            first = await self._next(call, request)
             if first is None or not first.head.HasField("head"):
                 raise ChecksumError(f"{self.member.name} sent no payload header", field="head")
             payload = Payload.from_message(first.head.head, "head")
@@ -86,10 +96,12 @@ class PeerClient:
             call.cancel()
 
     async def _next(
-        self, call: grpc.aio.UnaryStreamCall[Any, Any]
+        self, call: PeerCall, request: strong_pb2.FetchRequest | None = None
     ) -> Frame[strong_pb2.FetchResponse] | None:
         try:
             async with asyncio.timeout(CHUNK_TIMEOUT_S):
+                if request is not None:
+                    await call.request(Frame(request))
                 frame: Any = await call.read()
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, self.member.name) from error
@@ -100,6 +112,10 @@ class PeerClient:
         except asyncio.CancelledError as error:
             raise channel_closed(self.member.name, error) from error
         return None if frame is grpc.aio.EOF else frame
+
+
+def _parse_stage_response(data: bytearray) -> strong_pb2.StageResponse:
+    return strong_pb2.StageResponse.FromString(bytes(data))
 
 
 def channel_closed(name: str, error: asyncio.CancelledError) -> KvorumError:

@@ -17,6 +17,7 @@ from kvorum.v1.bulk.fast_responses import (
     parse_results_fast,
 )
 from kvorum.v1.bulk.header import (
+    CALLS,
     DESCRIBE,
     FATAL,
     FDS,
@@ -112,6 +113,7 @@ usual_results = parse_results_fast
 
 __all__ = [
     "ARENA_HEAD_BYTES",
+    "CALLS",
     "DESCRIBE",
     "FATAL",
     "FDS",

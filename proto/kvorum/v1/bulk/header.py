@@ -45,6 +45,7 @@ class Opcode(enum.IntEnum):
     ERROR = 11
     PING = 12
     CANCEL = 13
+    CALL = 14
 
 
 class Flag(enum.IntFlag):
@@ -52,7 +53,8 @@ class Flag(enum.IntFlag):
 
     Attributes:
         REPLY: the frame is a response.
-        LAST: the response ends with this frame. Also set in ERROR frames.
+        LAST: the response ends with this frame. Also set in ERROR frames. In a CALL request:
+            the caller sends no more messages.
         DESCRIBE: in LOOKUP: describe every block. In its response: block states follow.
         FATAL: in ERROR: the connection closes after this frame.
         FDS: file descriptors are attached to the frame's first byte as ancillary data.
@@ -62,7 +64,8 @@ class Flag(enum.IntFlag):
             AUTH response: the node supports this.
         MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the
             node supports modes and QUIET.
-        QUIET: in LOOKUP with a mode: send no response.
+        QUIET: in LOOKUP with a mode: send no response. In CALL: defer the acknowledgement.
+        CALLS: in the AUTH response: the node supports CALL.
     """
 
     REPLY = 1
@@ -74,6 +77,7 @@ class Flag(enum.IntFlag):
     TRAILER = 64
     MODE = 128 | 256
     QUIET = 512
+    CALLS = 1024
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -86,6 +90,7 @@ TRAILER: Final = int(Flag.TRAILER)
 MODE: Final = int(Flag.MODE)
 MODE_SHIFT: Final = 7
 QUIET: Final = int(Flag.QUIET)
+CALLS: Final = int(Flag.CALLS)
 
 
 class Header(NamedTuple):

@@ -33,7 +33,7 @@ class Rig:
 
         node: Any = SimpleNamespace(
             authorizer=SimpleNamespace(
-                tenant=lambda *_: self.tenant,
+                tenant_or_peer=lambda *_: self.tenant,
                 authenticator=SimpleNamespace(expires_ms=lambda _digest, _tenant, ms: ms),
             ),
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),

@@ -24,6 +24,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.v1.bulk import (
+    CALLS,
     DESCRIBE,
     FATAL,
     FDS,
@@ -107,7 +108,7 @@ class Connection:
         self.received = self.incarnation = self.request_id = 0
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
-        self.supports_trailers = self.supports_modes = False
+        self.supports_trailers = self.supports_modes = self.supports_calls = False
         self.shared: SharedMemory | None = None
         self.stage: StagingArea | None = None
         self.handles: dict[tuple[str, bytes], int] = {}
@@ -628,6 +629,7 @@ class Connection:
             self.welcome = self.parse_body(lambda _, data: parse_welcome(data), header, body)
             self.supports_trailers = bool(header.flags & TRAILER)
             self.supports_modes = bool(header.flags & MODE)
+            self.supports_calls = bool(header.flags & CALLS)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

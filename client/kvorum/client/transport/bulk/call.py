@@ -1,0 +1,188 @@
+"""The caller's side of CALL: a gRPC method's messages over a bulk connection.
+
+One thread uses the connection at a time, so responses are received only while a request waits for
+the window, and when the caller asks for them.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, IoExecutor
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.v1.bulk import LAST, QUIET, Opcode
+from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, WINDOW, Method, pack_call
+
+Metadata: TypeAlias = "Iterable[tuple[str, str]]"
+
+CONNECT_S: Final = 1.0
+"""Timeout for a new connection, after which the call is left to gRPC."""
+
+
+class Call:
+    """One call on a connection, with blocking methods. `metadata` is that of the gRPC call.
+
+    Attributes:
+        responses: the serialized messages received so far, for the caller to remove.
+        unacknowledged: requests that the node has not finished.
+        is_closed: whether the last request may have been sent.
+        is_over: whether the node has ended the call, so that the connection is free.
+        is_served: whether the node has responded other than by declining to start the call.
+    """
+
+    def __init__(
+        self, conn: Connection, method: Method, metadata: Metadata, timeouts: Timeouts
+    ) -> None:
+        self.conn = conn
+        self.responses: deque[bytearray] = deque()
+        self.is_closed = self.is_over = self.is_served = False
+        self._opening = pack_call(method, dict(metadata).get("authorization", ""))
+        self._timeouts = timeouts
+        self._request_id = self.unacknowledged = 0
+
+    def send(
+        self, message: Sequence[memoryview] | None, *, last: bool = False, quiet: bool = False
+    ) -> None:
+        """Send the pieces of a message, or only the end; nothing if the call is over.
+
+        `quiet` saves the acknowledgement of a first message that another follows directly.
+        """
+        count = int(message is not None)
+        while self.unacknowledged + count > WINDOW and not self.is_over:
+            self._receive()
+        if self.is_over or self.is_closed:
+            return
+        self.is_closed = last
+        request_id = self.conn.send(
+            Opcode.CALL,
+            b"" if self._request_id else self._opening,
+            self._timeouts,
+            count=count,
+            flags=(LAST if last else 0) | (QUIET if quiet else 0),
+            payload=message or (),
+            payload_bytes=sum([piece.nbytes for piece in message or ()]),
+        )
+        self._request_id = self._request_id or request_id
+        self.unacknowledged += count
+
+    def wait(self) -> None:
+        """Receive until all requests are acknowledged or, after the last one, a message arrives."""
+        while not self.is_over and (not self.responses if self.is_closed else self.unacknowledged):
+            self._receive()
+
+    def _receive(self) -> None:
+        conn = self.conn
+        try:
+            header, _ = conn.receive(self._request_id, Opcode.CALL, self._timeouts)
+        except KvorumError as error:
+            self.is_over = error is conn.node_error
+            self.is_served |= self.is_over and error.field != CALLS_FIELD
+            raise
+        self.is_served = True
+        size_max = MESSAGE_BYTES_MAX if header.count == 1 else 0
+        if header.payload_bytes > size_max or header.handle > self.unacknowledged:
+            conn.fail(ChecksumError(f"invalid call response from {conn.node}", field="header"))
+        if header.count:
+            message = bytearray(header.payload_bytes)
+            conn.fill([memoryview(message)] if message else [], self._timeouts)
+            self.responses.append(message)
+        self.unacknowledged -= header.handle
+        self.is_over = bool(header.flags & LAST)
+
+
+class AsyncCall:
+    """Runs a `Call` in transfer threads, on a connection of `pool`. `close` must follow.
+
+    It ends at the monotonic `deadline`, or when it is cancelled or closed.
+
+    Attributes:
+        call: None until there is a connection.
+    """
+
+    def __init__(
+        self,
+        executor: IoExecutor,
+        pool: ConnectionPool,
+        method: Method,
+        metadata: Metadata,
+        deadline: float,
+    ) -> None:
+        self.call: Call | None = None
+        self._executor = executor
+        self._pool = pool
+        self._method = method
+        self._metadata = metadata
+        self._timeouts = Timeouts(deadline, max(deadline - time.monotonic(), CONNECT_S))
+        self._cancel_handle = CancelHandle()
+        self._lock = threading.Lock()
+        self._conn: Connection | None = None
+        self._is_running = self._is_closed = False
+
+    @property
+    def is_served(self) -> bool:
+        """See `Call`. Until then, a failed call may be repeated over gRPC if it is idempotent."""
+        return self.call is not None and self.call.is_served
+
+    async def run(self, step: Callable[[Call], None]) -> Call:
+        """Run one step at a time. A cancelled step stops using the caller's memory first.
+
+        Raises:
+            UnavailableError: there is no connection to a node that supports calls.
+            KvorumError: the call failed.
+        """
+        return await self._executor.run_transfer(lambda: self._run(step), self._cancel_handle)
+
+    async def receive(self) -> bytearray | None:
+        """Return the next response after the last request; None at the end of the call."""
+        call = self.call
+        if call is None or not (call.responses or call.is_over):
+            call = await self.run(Call.wait)
+        return call.responses.popleft() if call.responses else None
+
+    def close(self) -> None:
+        """Cancel the call unless it is over, and give up the connection."""
+        with self._lock:
+            self._is_closed = True
+            if self._is_running:
+                self._cancel_handle.abort()
+            else:
+                self._release()
+
+    def _run(self, step: Callable[[Call], None]) -> Call:
+        with self._lock:
+            if self._is_closed:
+                raise self._unavailable()
+            self._is_running = True
+        try:
+            call = self.call = self.call or self._connect()
+            if not call.is_over:
+                self._cancel_handle.use(call.conn, lambda _: step(call))
+            return call
+        finally:
+            with self._lock:
+                self._is_running = False
+                if self._is_closed or (self.call is not None and self.call.is_over):
+                    self._release()
+
+    def _connect(self) -> Call:
+        deadline = min(self._timeouts.deadline, time.monotonic() + CONNECT_S)
+        conn = self._conn = self._pool.acquire(deadline, CONNECT_S)
+        if conn is None or not conn.supports_calls:
+            raise self._unavailable()
+        return Call(conn, self._method, self._metadata, self._timeouts)
+
+    def _release(self) -> None:
+        conn, self._conn = self._conn, None
+        if conn is not None:
+            if self.call is not None and not self.call.is_over:
+                conn.abort()  # the node cancels the call
+            self._pool.release(conn)
+
+    def _unavailable(self) -> UnavailableError:
+        return UnavailableError(f"no bulk connection to {self._pool.node}", field="endpoints")
