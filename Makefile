@@ -15,7 +15,7 @@ ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
 
-.PHONY: help demo test test-smoke test-all test-engines test-vllm-smoke test-k8s k8s-tools sim chaos docs fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs fix check proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -65,6 +65,10 @@ sim: $(VENV)/dev.stamp ## Simulate consensus groups, 2,100 seeds; narrow with AR
 chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an hour, as root; ARGS="--duration-s 60"
 	@$(BIN)/python -m tests.chaos $(ARGS)
 
+fuzz: $(VENV)/dev.stamp ## Compare the C module with Python under ASan and UBSan, 10 million frames; ARGS="--frames 100000"
+	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/unit/native tests/unit/v1 tests/unit/node/bulk
+	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
+
 docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards and the Helm schema
 	@$(BIN)/python docs/generate.py
 	@$(BIN)/python deploy/grafana/generate.py
@@ -101,7 +105,8 @@ $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "kvorum needs Python >= 3.11; set PYTHON=")'
 	@$(PYTHON) -m venv --upgrade-deps $(VENV)
 
-$(VENV)/run.stamp: pyproject.toml requirements.lock | $(BIN)/python
+# The editable install compiles the C module in place, if it can.
+$(VENV)/run.stamp: pyproject.toml requirements.lock native/build.py $(wildcard native/src/*) | $(BIN)/python
 	@$(PIP) --constraint requirements.lock --editable .
 	@touch $@
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from fastcrc import crc32
 
+from kvorum import native
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
 
 
@@ -16,52 +17,83 @@ class _Sum(Protocol):
 
 
 _EMPTY: Final = memoryview(b"")
+_COPY_BYTES: Final = 256 << 10
+"""Bytes copied before they are checksummed, small enough to stay in the CPU cache."""
 
 
 crc32c: Final[_Sum] = crc32.iscsi  # not wrapped: a call costs as much as a short sum
 """Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of bytes, continuing from `initial`."""
 
 
-class FrameSums:
-    """Computes and verifies the CRC-32C of consecutive frames that arrive in chunks of any size.
+class PythonFrameSums:
+    """Computes the CRC-32C of consecutive frames that arrive in chunks of any size.
+
+    The native module has the same class, which releases the GIL for large chunks.
 
     Attributes:
-        values: checksums of the frames completed so far.
+        remaining: bytes left of the current frame; negative once bytes follow the last frame.
 
     Args:
         frame_sizes: size of each frame in bytes, all above 0.
     """
 
-    __slots__ = ("_crc", "_remaining", "_sizes", "_verified", "values")
-
     def __init__(self, frame_sizes: Iterable[int]) -> None:
-        self.values: list[int] = []
         self._sizes = iter(frame_sizes)
-        self._remaining = next(self._sizes, 0)  # negative once bytes follow the last frame
         self._crc = 0
-        self._verified = 0
+        self._packed = bytearray()
+        self.remaining = next(self._sizes, 0)
+
+    @property
+    def packed(self) -> bytes:
+        """The checksums of the frames completed so far, 4 little-endian bytes each."""
+        return bytes(self._packed)
+
+    def update(self, *chunks: memoryview) -> None:
+        """Add the next bytes of the payload."""
+        for chunk in chunks:
+            rest = chunk
+            while 0 < self.remaining <= len(rest):
+                self._packed += crc32c(rest[: self.remaining], self._crc).to_bytes(4, "little")
+                rest, self.remaining, self._crc = rest[self.remaining :], next(self._sizes, 0), 0
+            self.remaining, self._crc = self.remaining - len(rest), crc32c(rest, self._crc)
+
+    def copy(self, sources: Sequence[memoryview], targets: Sequence[memoryview], /) -> None:
+        """Copy the next bytes of the payload and add the copy; both sides have the same total."""
+        size, room = sum(map(len, sources)), sum(map(len, targets))
+        if size != room:
+            raise ValueError(f"cannot copy {size} bytes to {room}")
+        pending, target = iter(targets), _EMPTY
+        for source in sources:
+            rest = source
+            while rest:
+                target = target or next(pending)
+                size = min(len(rest), len(target), _COPY_BYTES)
+                if size:
+                    target[:size] = rest[:size]
+                    self.update(target[:size])
+                rest, target = rest[size:], target[size:]
+
+
+if TYPE_CHECKING or not native.ENABLED:  # noqa: SIM108  # mypy needs the statement
+    _Base = PythonFrameSums
+else:
+    _Base = native.extension.FrameSums
+
+
+class FrameSums(_Base):
+    """Computes and verifies the CRC-32C of consecutive frames; see `PythonFrameSums`."""
+
+    _verified = 0
 
     @property
     def complete(self) -> bool:
         """Whether all frames have arrived."""
-        return self._remaining <= 0
+        return self.remaining <= 0
 
     @property
-    def packed(self) -> bytes:
-        """`values` in wire form: 4 little-endian bytes each."""
-        return struct.pack(f"<{len(self.values)}I", *self.values)
-
-    def update(self, *chunks: memoryview) -> None:
-        """Add the next bytes of the payload."""
-        remaining, crc = self._remaining, self._crc
-        for chunk in chunks:
-            rest = chunk
-            while 0 < remaining <= len(rest):
-                self.values.append(crc32c(rest[:remaining], crc))
-                rest, remaining, crc = rest[remaining:], next(self._sizes, 0), 0
-            if rest:
-                remaining, crc = remaining - len(rest), crc32c(rest, crc)
-        self._remaining, self._crc = remaining, crc
+    def values(self) -> list[int]:
+        """The checksums of the frames completed so far."""
+        return _unpack(self.packed)
 
     def mismatches(self, expected: Sequence[int]) -> list[int]:
         """Return the indices of the completed frames whose checksum differs from `expected`."""
@@ -73,14 +105,26 @@ class FrameSums:
         Raises:
             ChecksumError: a checksum differs, or bytes followed the last frame.
         """
-        for index in range(self._verified, len(self.values)):
-            if self.values[index] != expected[index]:
-                raise _mismatch(index, expected, self.values[index])
-        self._verified = len(self.values)
-        if self._remaining < 0:
+        fresh = _unpack(self.packed[4 * self._verified :])
+        for index, actual in enumerate(fresh, self._verified):
+            if actual != expected[index]:
+                raise _mismatch(index, expected, actual)
+        self._verified += len(fresh)
+        if self.remaining < 0:
             raise ChecksumError(
-                f"payload is {-self._remaining} bytes longer than declared", field="payload"
+                f"payload is {-self.remaining} bytes longer than declared", field="payload"
             )
+
+
+def packed_checksums(runs: Sequence[memoryview], frame_sizes: Iterable[int]) -> bytes:
+    """Return `FrameSums.packed` for a whole payload."""
+    sums = FrameSums(frame_sizes)
+    sums.update(*runs)
+    return sums.packed
+
+
+def _unpack(packed: bytes) -> list[int]:
+    return list(struct.unpack(f"<{len(packed) // 4}I", packed))
 
 
 def _mismatch(index: int, expected: Sequence[int], actual: int) -> ChecksumError:

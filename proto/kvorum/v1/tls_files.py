@@ -47,6 +47,8 @@ class TlsMaterial:
     def context(self, *, server_side: bool = False, any_strength: bool = False) -> ssl.SSLContext:
         """Return a context for TLS 1.2 or later that verifies the other side.
 
+        native/src/tls.c makes the same settings, and a test compares the two.
+
         Args:
             server_side: whether the context accepts connections.
             any_strength: allow the short keys that gRPC accepts and `ssl` does not, for checks.
@@ -68,12 +70,26 @@ class TlsMaterial:
             context.set_ciphers("DEFAULT:@SECLEVEL=0")
         if self.ca is None:
             context.load_default_certs()
-        else:  # bundles may have non-ASCII comments
-            context.load_verify_locations(cadata=self.ca.decode("ascii", errors="ignore"))
-        if self.cert is not None and self.key is not None:
-            with _private_file(self.key + b"\n" + self.cert) as path:  # `ssl` only loads files
+        else:
+            context.load_verify_locations(cadata=self.ca_text)
+        with self.identity_file() as path:
+            if path is not None:
                 context.load_cert_chain(path, password=b"")  # never prompt on the terminal
         return context
+
+    @property
+    def ca_text(self) -> str | None:
+        """The CA bundle without the non-ASCII characters that its comments may have."""
+        return None if self.ca is None else self.ca.decode("ascii", errors="ignore")
+
+    @contextlib.contextmanager
+    def identity_file(self) -> Iterator[str | None]:
+        """Yield the path of a private file with the key and the chain, for OpenSSL to load."""
+        if self.cert is None or self.key is None:
+            yield None
+            return
+        with _private_file(self.key + b"\n" + self.cert) as path:
+            yield str(path)
 
     def defect(self) -> str | None:
         """Return why the files cannot be used together; None if they can."""

@@ -14,7 +14,8 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
 from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.channel import server_context
+from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
+from kvorum.v1.tls_files import TlsMaterial
 from tests.integration.support.values import OPAQUE
 
 SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)
@@ -117,15 +118,19 @@ def test_tls_needs_no_memory_file_strict_ca_or_openssl_3(monkeypatch, tls):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())
     monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", raising=False)
-    context = endpoints.tls_context(tls)
+    context = tls.current().context()
     assert context.check_hostname
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
-    server_context(tls.current())
+    tls_context(tls.current(), server_side=True)
+    PythonStream(socket.socket(), context, "localhost").close()
 
 
 @pytest.mark.slow
 def test_a_failed_bulk_handshake_is_logged_once(monkeypatch, tmp_path, tls, caplog):
-    monkeypatch.setattr(endpoints, "tls_context", lambda _: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    stranger = TlsMaterial(ca=trustme.CA().cert_pem.bytes())
+    monkeypatch.setattr(
+        endpoints, "open_stream", lambda sock, _, name: open_stream(sock, stranger, name)
+    )
     flags = {f"tls-{name}": str(tmp_path / name) for name in ("ca", "cert", "key")}
     settings = ClientSettings(transport="tcp")
     with (

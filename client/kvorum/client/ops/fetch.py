@@ -28,7 +28,7 @@ from kvorum.client.settings import Transport
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.get import BulkGet, ExclusiveWrite, GetItems, GetRequest
+from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
 from kvorum.client.transport.bulk.pool import CancelHandle, Transports
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
@@ -77,7 +77,6 @@ class GetContext(NamedTuple):
         positions: Sequence[int],
         blocks: Sequence[LocatedBlock],
         sink: BlockSink,
-        all_done: Callable[[int, int], None] | None = None,
     ) -> GetRequest:
         """Return the bulk request for `blocks`, which go to `positions`."""
         meta, hit, part, layers, frame_sizes = self
@@ -86,21 +85,11 @@ class GetContext(NamedTuple):
         for lease in hit.leases:
             if lease.node == conn.node:
                 incarnation = lease.incarnation
-        items = GetItems(blocks, part, layers or (0, 0))
+        items = get_items(blocks, part, layers or (0, 0))
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        whole = None if all_done is None else ExclusiveWrite(items, all_done)
         largest = max([block.size_bytes for block in blocks]) // meta.fingerprint.parts or 1
         return GetRequest(
-            items,
-            positions,
-            frame_sizes,
-            handle,
-            incarnation,
-            destination,
-            claim,
-            done,
-            whole,
-            largest,
+            items, positions, frame_sizes, handle, incarnation, destination, claim, done, largest
         )
 
     def grpc_request(self, blocks: Sequence[LocatedBlock], node: str) -> cache_pb2.GetRequest:

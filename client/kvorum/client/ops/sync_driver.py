@@ -316,9 +316,7 @@ class _SyncFetch:
         timeouts = Timeouts(call.deadline, self._stall_s)
         sink = BlockSink(call.destination, _always, with_decoding(call.destination, self._done))
         blocks = call.hit.blocks
-        request = self.get_context.bulk_request(
-            conn, timeouts, range(len(blocks)), blocks, sink, self._range_done
-        )
+        request = self.get_context.bulk_request(conn, timeouts, range(len(blocks)), blocks, sink)
         self.bulk_get = BulkGet(conn, request, timeouts, wait_s)
         self.bulk_get.after_send = call.after_send
         self.bulk_get.run()
@@ -326,10 +324,6 @@ class _SyncFetch:
     def _done(self, at: int, outcome: MissReason | bool) -> None:
         self._arrived += (outcome is True) - (self._outcomes[at] is True)
         self._outcomes[at] = outcome
-
-    def _range_done(self, begin: int, end: int) -> None:
-        self._arrived += end - begin
-        self._outcomes[begin:end] = [True] * (end - begin)
 
     def record_latency(self, node: NodeHealth) -> None:
         """Record the time to the first byte."""

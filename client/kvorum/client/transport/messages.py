@@ -11,10 +11,10 @@ from kvorum.client.buffers.sources import Source, checksums
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NodeLease
-from kvorum.client.transport.bulk.checksums import copy_with_checksums, packed_checksums
 from kvorum.client.transport.bulk.shm import ShmLocations, StagingArea
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
+from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.miss_reason import MissReason
@@ -237,11 +237,11 @@ class PutBatch:
 
     def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
         """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
-        items, at = [], begin
+        items, at, area = [], begin, stage.array.data
         for item, runs in zip(self.items, self.runs, strict=True):
-            end = at + item.size
-            sums = copy_with_checksums(stage.array[at:end], runs, item.frame_sizes)
-            items.append(with_checksums_at(item, sums, at))
+            end, sums = at + item.size, FrameSums(item.frame_sizes)
+            sums.copy(runs, (area[at:end],))
+            items.append(with_checksums_at(item, sums.packed, at))
             at = end
         return items
 

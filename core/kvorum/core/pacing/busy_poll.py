@@ -6,6 +6,7 @@ request-response loop, polling for up to 200 µs is cheaper for both sides.
 
 from __future__ import annotations
 
+import enum
 from typing import Final
 
 SPAN_S_DEFAULT: Final = 200e-6
@@ -21,6 +22,18 @@ _PREEMPTED_S: Final = 100e-6
 """A longer gap between two checks means that the thread was preempted."""
 
 
+class PollOutcome(enum.IntEnum):
+    """How the polling within one call of the native module ended."""
+
+    NOT_POLLED = 0
+    ARRIVED = 1
+    EXPIRED = 2
+    PREEMPTED = 3
+
+
+_ARRIVED: Final = int(PollOutcome.ARRIVED)  # an enum member lookup costs 0.3 µs
+
+
 class PollBudget:
     """Allows polls of up to `span_s` seconds (0 disables them) while a time budget lasts.
 
@@ -30,16 +43,16 @@ class PollBudget:
     seconds of one monotonic clock.
     """
 
-    __slots__ = ("_began_s", "_budget_s", "_checked_s", "_refilled_s", "_span_s")
+    __slots__ = ("_began_s", "_budget_s", "_checked_s", "_refilled_s", "span_s")
 
     def __init__(self, span_s: float) -> None:
-        self._span_s = span_s
+        self.span_s = span_s
         self._budget_s = _BUDGET_SPANS_MAX * span_s
         self._began_s = self._checked_s = self._refilled_s = 0.0
 
     def begin(self, now_s: float) -> bool:
         """Return whether to start a poll instead of sleeping."""
-        span_s = self._span_s
+        span_s = self.span_s
         if self._budget_s < span_s:
             self._budget_s += _WASTE_SHARE * (now_s - self._refilled_s)
             self._refilled_s = now_s
@@ -54,14 +67,23 @@ class PollBudget:
             self._budget_s, self._refilled_s = 0.0, now_s
             return False
         self._checked_s = now_s
-        if now_s - self._began_s < self._span_s:
+        if now_s - self._began_s < self.span_s:
             return True
-        self._budget_s -= self._span_s
+        self._budget_s -= self.span_s
         self._refilled_s = now_s
         return False
+
+    def record(self, outcome: int, now_s: float) -> None:
+        """Record the `PollOutcome` of a poll that ran without `should_continue`."""
+        if outcome == _ARRIVED:
+            self.record_arrival()
+        elif outcome:
+            is_expired = outcome == PollOutcome.EXPIRED
+            self._budget_s = self._budget_s - self.span_s if is_expired else 0.0
+            self._refilled_s = now_s
 
     def record_arrival(self) -> None:
         """Record that data arrived during a poll."""
         self._budget_s = min(
-            self._budget_s + _CREDIT_SPANS * self._span_s, _BUDGET_SPANS_MAX * self._span_s
+            self._budget_s + _CREDIT_SPANS * self.span_s, _BUDGET_SPANS_MAX * self.span_s
         )

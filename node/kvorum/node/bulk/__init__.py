@@ -1,7 +1,7 @@
 """The bulk plane: the binary protocol that carries payload; see `docs/reference/wire.md`.
 
-A request passes `server` (accept), `connection` (I/O and scheduling), `fast_path` or `handler`
-(dispatch), then `get`, `put`, `view` or `staging`, and its response leaves through `outbox`. The
+A request passes `server` (accept), `connection` (I/O and scheduling), `handler` (dispatch),
+then `get`, `put`, `view` or `staging`, and its response leaves through `outbox`. The
 control process supplies the `Sessions` and this node's `Role`.
 """
 

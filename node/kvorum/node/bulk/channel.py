@@ -8,23 +8,19 @@ from __future__ import annotations
 import array
 import asyncio
 import fcntl
-import functools
 import os
 import select
 import socket
-import ssl
 import termios
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from kvorum.node.arena import Arena
 from kvorum.v1 import bulk
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
-from kvorum.v1.bulk.tls_records import burst
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.v1.bulk.stream import Stream
 
-_NONE_IN_FLIGHT: Final = 0
 _POLL_HANGUP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
 _HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
@@ -33,192 +29,75 @@ _HEADER_BYTES: Final = bulk.HEADER_BYTES
 _NEW: Final = tuple.__new__  # twice as fast as calling the class
 
 
-class Channel(Protocol):
+class Channel:
     """The byte stream of one connection.
+
+    Arena bytes leave with `sendfile`, which costs 0.15 CPU seconds per GB over TCP and 0.07 over a
+    Unix socket, against 0.20 with `send`. `copies` disables it, and shared memory: through either,
+    a slow reader could see later contents of the arena. TLS always copies.
 
     Attributes:
         shares: whether shared-memory descriptors may be passed to the peer.
         zero_copy: whether acknowledged bytes may still refer to the arena; see `SendfilePins`.
     """
 
-    shares: bool
-    zero_copy: bool
+    def __init__(self, stream: Stream, arena: Arena, *, copies: bool = False) -> None:
+        self.shares = stream.socket.family == socket.AF_UNIX and not copies
+        self.zero_copy = not self.shares and not copies
+        self.receive = stream.receive
+        self.pending = stream.pending
+        self.close = stream.close
+        self._stream = stream
+        self._fd = stream.socket.fileno()
+        self._arena = arena
+        self._copies = copies
+        self._is_open = False
+        self._unsent = array.array("i", [0])
 
     def fileno(self) -> int:
         """Return the descriptor to watch."""
-        ...
+        return self._fd
 
     def handshake(self) -> bool:
-        """Continue the handshake; return whether it is complete.
+        """Continue the TLS handshake; return whether it is complete.
 
         Raises:
             BlockingIOError: the handshake needs to send.
             OSError: it failed.
         """
-        ...
-
-    def receive(self, views: Sequence[memoryview]) -> int:
-        """Fill the views in order; return the bytes received, 0 at end of stream."""
-        ...
-
-    def pending(self) -> bool:
-        """Return whether received bytes are buffered in user space."""
-        ...
+        if not self._is_open:
+            events = self._stream.handshake()
+            if events == select.POLLOUT:
+                raise BlockingIOError
+            self._is_open = not events
+        return self._is_open
 
     def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
         """Send data and descriptors; return the bytes sent. `more` sets `MSG_MORE`."""
-        ...
+        if files:
+            return socket.send_fds(self._stream.socket, [data], files)
+        return self._stream.send((data,), 0, None, 0.0, more)
 
     def send_arena(self, offset: int, size: int) -> int:
         """Send a range of the arena; return the bytes sent."""
-        ...
-
-    def in_flight(self) -> int:
-        """Return an upper bound on the sent bytes that the kernel still reads from the arena."""
-        ...
-
-    def finish(self) -> None:
-        """Shut down the sending side."""
-        ...
-
-    def close(self) -> None:
-        """Close the socket."""
-        ...
-
-
-class PlainChannel:
-    """A TCP or Unix socket that sends arena bytes with `sendfile`.
-
-    CPU seconds per GB for 16 MiB sends: 0.15 over TCP and 0.07 over a Unix socket, against 0.20
-    with `send`. `copies` disables shared memory and `sendfile`, through which a slow reader could
-    see later contents of the arena.
-    """
-
-    def __init__(self, connection: socket.socket, arena: Arena, *, copies: bool = False) -> None:
-        self.shares = connection.family == socket.AF_UNIX and not copies
-        self.zero_copy = not self.shares and not copies
-        self._socket = connection
-        self._fd = connection.fileno()
-        self._arena = arena
-        self._arena_fd = arena.file
-        self._copies = copies
-        self._unsent = array.array("i", [0])
-
-    def fileno(self) -> int:
-        """See `Channel`."""
-        return self._fd
-
-    def handshake(self) -> bool:
-        """See `Channel`."""
-        return True
-
-    def receive(self, views: Sequence[memoryview]) -> int:
-        """See `Channel`."""
-        if len(views) == 1:
-            return self._socket.recv_into(views[0])
-        return self._socket.recvmsg_into(views)[0]
-
-    def pending(self) -> bool:
-        """See `Channel`."""
-        return False
-
-    def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
-        """See `Channel`."""
-        flags = socket.MSG_MORE if more else 0
-        if files:
-            rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", files))
-            return self._socket.sendmsg([data], [rights], flags)
-        return self._socket.send(data, flags)
-
-    def send_arena(self, offset: int, size: int) -> int:
-        """See `Channel`."""
         if self._copies:
-            return self._socket.send(self._arena.view(offset, size))
-        return os.sendfile(self._fd, self._arena_fd, ARENA_HEAD_BYTES + offset, size)
+            return self._stream.send((self._arena.view(offset, size),))
+        return os.sendfile(self._fd, self._arena.file, ARENA_HEAD_BYTES + offset, size)
 
     def in_flight(self) -> int:
-        """See `Channel`.
+        """Return an upper bound on the sent bytes that the kernel still reads from the arena.
 
         The kernel refers to `sendfile` pages until the peer reads (Unix) or acknowledges (TCP)
         them. Over loopback TCP it does so until they are read, which the sender cannot observe.
         """
         if self._copies:
-            return _NONE_IN_FLIGHT
+            return 0
         fcntl.ioctl(self._fd, termios.TIOCOUTQ, self._unsent)
         return self._unsent[0]
 
     def finish(self) -> None:
-        """See `Channel`."""
-        self._socket.shutdown(socket.SHUT_WR)
-
-    def close(self) -> None:
-        """See `Channel`."""
-        self._socket.close()
-
-
-class TlsChannel:
-    """A TLS socket that encrypts from and decrypts into the arena."""
-
-    def __init__(self, connection: socket.socket, arena: Arena, context: ssl.SSLContext) -> None:
-        self.shares = self.zero_copy = False
-        self._socket = context.wrap_socket(
-            connection, server_side=True, do_handshake_on_connect=False, suppress_ragged_eofs=True
-        )
-        self._arena = arena
-        self._open = False
-
-    def fileno(self) -> int:
-        """See `Channel`."""
-        return self._socket.fileno()
-
-    def handshake(self) -> bool:
-        """See `Channel`."""
-        if not self._open:
-            try:
-                self._socket.do_handshake()
-            except ssl.SSLWantReadError:
-                return False
-            except ssl.SSLWantWriteError as error:
-                raise BlockingIOError from error
-            self._open = True
-        return True
-
-    def receive(self, views: Sequence[memoryview]) -> int:
-        """See `Channel`."""
-        return burst(self._socket.recv_into, views)
-
-    def pending(self) -> bool:
-        """See `Channel`."""
-        return self._open and self._socket.pending() > 0
-
-    def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
-        """See `Channel`."""
-        del files, more  # TLS passes no descriptors and does its own batching
-        return burst(self._socket.send, (data,))
-
-    def send_arena(self, offset: int, size: int) -> int:
-        """See `Channel`."""
-        return self.send(self._arena.view(offset, size), (), more=False)
-
-    def in_flight(self) -> int:
-        """See `Channel`."""
-        return _NONE_IN_FLIGHT  # TLS records are copies
-
-    def finish(self) -> None:
-        """See `Channel`."""
-        self._socket.shutdown(socket.SHUT_WR)
-
-    def close(self) -> None:
-        """See `Channel`."""
-        self._socket.close()
-
-
-@functools.lru_cache(maxsize=1)
-def server_context(material: TlsMaterial) -> ssl.SSLContext:
-    """Return a server context that requires client certificates; see `TlsMaterial.context`."""
-    context = material.context(server_side=True)
-    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 3 and later
-    return context
+        """Shut down the sending side."""
+        self._stream.socket.shutdown(socket.SHUT_WR)
 
 
 class SocketWatcher:
@@ -333,10 +212,6 @@ class Inbox:
         self._header = None
         bulk.check_body(header, body)
         return _NEW(Frame, (header, body))
-
-    def peek_frame(self) -> memoryview:
-        """Return the buffered bytes if they start with a header, else an empty view."""
-        return self._buffer[self._start : self._end if self._header is None else self._start]
 
     def peek(self) -> memoryview:
         """Return the bytes after the last frame; `skip` consumes them."""

@@ -30,7 +30,6 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.bulk.calls import CallReceiver, CallRelay, ConnectionCalls
 from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Frame, Inbox, SocketWatcher
 from kvorum.node.bulk.context import TURNS_PER_SAMPLE, ServerContext
-from kvorum.node.bulk.fast_path import FastPath
 from kvorum.node.bulk.get import Job, Step
 from kvorum.node.bulk.handler import RequestHandler, Response
 from kvorum.node.bulk.limits import RETRY_AFTER_S
@@ -45,7 +44,6 @@ from kvorum.node.bulk.put import (
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import fast_requests
 from kvorum.v1.bulk.calls import CALLS_FIELD
 
 _POLL_S_MIN: Final = 0.005
@@ -264,7 +262,6 @@ class Connection:
         self._handler = RequestHandler(
             context, forwarder, calls, self._may_begin, shares=channel.shares
         )
-        self._fast_path = FastPath(self._inbox, self._handler, self._outbox, context)
         wake = partial(context.loop.call_soon, self._writable)
         self._tasks = RequestScheduler(context.settings.requests_max, wake)
         self._receiver: PayloadReceiver | None = None
@@ -351,8 +348,7 @@ class Connection:
 
     def _arrived(self, count: int) -> None:
         self._inbox.advance(count)
-        if not self._fast_path.try_serve():
-            self._process_frames()
+        self._process_frames()
 
     def _receive_buffers(self, budget: int) -> list[memoryview]:
         """Return the buffers to receive into; none while buffered bytes remain unprocessed."""
@@ -495,11 +491,7 @@ class Connection:
             self._stop_timer(task.request_id)
             return
         results = receiver.results()
-        body = (
-            fast_requests.pack_result(results[0])
-            if len(results) == 1
-            else bulk.pack_results(results)
-        )
+        body = bulk.pack_results(results)
         self._outbox.send_now(
             reply(self._context.role, _PUT, task.request_id, body, count=len(results))
         )

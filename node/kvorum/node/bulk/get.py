@@ -26,7 +26,6 @@ from kvorum.node.engine.events import (
     PartSpan,
 )
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import fast_requests
 
 Step: TypeAlias = "OutgoingFrame | asyncio.Future[Any] | None"
 Job: TypeAlias = "Generator[Step, None, None]"
@@ -244,7 +243,7 @@ def get_one(
     if batch is None:
         return None
     grant_id, granted, parts = batch
-    body = fast_requests.pack_part(parts[0]) or bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
+    body = bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
     head = reply(context.role, _GET, request_id, body, count=1, payload_bytes=granted)
     context.counters.items_read += 1
     runs = ((parts[0].offset, granted),) if granted else ()

@@ -34,7 +34,6 @@ from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import fast_requests
 
 _Receiver: TypeAlias = "BatchPutReceiver | SinglePutReceiver | CallReceiver | DiscardReceiver"
 Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
@@ -270,13 +269,12 @@ class RequestHandler:
         return segment
 
     def _get(self, header: bulk.Header, body: memoryview) -> Response:
-        ns = self._ns(header)
+        ns, request = self._ns(header), bulk.parse_read(header, body)
         if header.count == 1 and self.may_begin():
-            one = fast_requests.read_one(body)
-            answer = None if one is None else get_one(self._context, ns, one, header.request_id)
+            answer = get_one(self._context, ns, request, header.request_id)
             if answer is not None:
                 return answer
-        return get(self._context, ns, bulk.parse_read(header, body), header.request_id)
+        return get(self._context, ns, request, header.request_id)
 
     def _report(self, header: bulk.Header, body: memoryview) -> Response:
         reading = bulk.parse_read(header, body)
@@ -286,13 +284,12 @@ class RequestHandler:
         views, context, number = self.views, self._context, header.request_id
         if views is None:
             raise _no_shared_memory("VIEW")
-        ns = self._ns(header)
+        ns, request = self._ns(header), bulk.parse_read(header, body)
         if header.count == 1 and self.may_begin():
-            one = fast_requests.read_one(body)
-            answer = None if one is None else view_one(context, views, ns, one, number)
+            answer = view_one(context, views, ns, request, number)
             if answer is not None:
                 return answer
-        return view(context, views, ns, bulk.parse_read(header, body), number)
+        return view(context, views, ns, request, number)
 
     def _release(self, header: bulk.Header, body: memoryview) -> Response:
         if self.views is None:
@@ -303,7 +300,7 @@ class RequestHandler:
 
     def _put(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        put = _parse_put(header, body)
+        put = bulk.parse_put(header, body)
         if header.flags & bulk.TRAILER:
             bulk.check_payload(header, put.size + _trailer_bytes(put))
             return SinglePutReceiver(self._context, ns, put, has_trailer=True)
@@ -324,7 +321,7 @@ class RequestHandler:
 
     def _commit(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
-        put = _parse_put(header, body)
+        put = bulk.parse_put(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
                 "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
@@ -376,11 +373,6 @@ def _states(
             found.blocks, shards, owned, strict=True
         )
     ]
-
-
-def _parse_put(header: bulk.Header, body: memoryview) -> bulk.PutArgs:
-    one = fast_requests.put_one(body) if header.count == 1 else None
-    return bulk.parse_put(header, body) if one is None else one
 
 
 def _trailer_bytes(put: bulk.PutArgs) -> int:

@@ -131,17 +131,17 @@ def reply(  # noqa: PLR0913  # the header's fields
     staleness_ms: int = 0,
 ) -> bytes:
     """Return the header and body of a response."""
-    return bulk.pack_frame(
+    return bulk.pack_plain(
         opcode,
+        flags | (bulk.REPLY | bulk.LAST if is_last else bulk.REPLY),
         request_id,
+        role.epoch,
+        role.incarnation,
+        handle,
+        count,
+        staleness_ms,  # in place of the deadline
+        payload_bytes,
         body,
-        flags=flags | (bulk.REPLY | bulk.LAST if is_last else bulk.REPLY),
-        epoch=role.epoch,
-        incarnation=role.incarnation,
-        handle=handle,
-        count=count,
-        payload_bytes=payload_bytes,
-        deadline_ms=staleness_ms,  # responses reuse the deadline field for staleness
     )
 
 

@@ -19,7 +19,7 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.calls import CallRelay
-from kvorum.node.bulk.channel import Channel, PlainChannel, TlsChannel, server_context
+from kvorum.node.bulk.channel import Channel
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import Promote, ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
@@ -33,6 +33,7 @@ from kvorum.node.data.settings import OneSidedAccess
 from kvorum.node.driver import Driver
 from kvorum.node.tls.checks import node_files
 from kvorum.v1.bulk import Opcode
+from kvorum.v1.bulk.stream import open_stream, tls_context
 from kvorum.v1.tls_files import TlsFiles
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ class BulkServer:
             if settings.tls:
                 names = (self._role.name, settings.host)
                 self._tls = node_files(settings.tls_cert, settings.tls_key, settings.tls_ca, names)
-                server_context(self._tls.loaded)  # fail now if they are unusable
+                tls_context(self._tls.loaded, server_side=True)  # fail now if they are unusable
             field = "bulk.host"
             address = self._listen_tcp() if settings.host else ""
             field = "bulk.unix_dir"
@@ -331,7 +332,7 @@ class BulkServer:
         connection.setblocking(False)
         try:
             self._set_up(context, connection)
-        except OSError as error:
+        except (OSError, ValueError) as error:
             _LOG.debug("connection lost during setup: %s", error)
             connection.close()
 
@@ -359,16 +360,17 @@ class BulkServer:
             _log_peer(connection)
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        channel: Channel
         if self._tls is not None and not is_unix:
-            channel = TlsChannel(connection, self._arena, server_context(self._tls.current()))
+            channel = Channel(
+                open_stream(connection, self._tls.current()), self._arena, copies=True
+            )
         elif is_unix:
             copies = not self._may_share_arena()
-            channel = PlainChannel(connection, self._arena, copies=copies)
+            channel = Channel(open_stream(connection), self._arena, copies=copies)
             context.counters.arena_shared += not copies
         else:
             copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_local(connection)
-            channel = PlainChannel(connection, self._arena, copies=copies)
+            channel = Channel(open_stream(connection), self._arena, copies=copies)
         context.counters.accepted += 1
         context.counters.connections += 1
         self._connections.add(

@@ -17,7 +17,6 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import PartSpan
 from kvorum.node.engine.memory.allocator import generation_index
 from kvorum.v1 import bulk, memfd
-from kvorum.v1.bulk import fast_requests
 from kvorum.v1.bulk.frame_sizes import equal_size
 
 _WORD: Final = 4
@@ -109,15 +108,6 @@ class LeaseBoard:
         if self.ledger:
             self.ledger[:] = memoryview(bytes(self.ledger.nbytes)).cast("I")
         os.close(self._fd)
-
-
-def pack_location(board: LeaseBoard, span: PartSpan) -> bytes:
-    """`pack_locations` for one block, whose location always fits."""
-    offset, _, sizes, checksums, _, codec = span
-    frame_bytes, frames = equal_size(sizes), len(sizes)
-    if not frame_bytes:
-        return b""
-    return fast_requests.pack_place(codec, frames, frame_bytes, *board.entry(offset), checksums)
 
 
 def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes:

@@ -11,9 +11,6 @@ import os
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-import numpy as np
-import numpy.typing as npt
-
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
@@ -24,7 +21,6 @@ from kvorum.node.bulk.put import BatchWrite, SinglePutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import fast_requests
 
 INLINE_BYTES: Final = 1 << 20
 """Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
@@ -32,7 +28,8 @@ INLINE_BYTES: Final = 1 << 20
 _PIECE_BYTES: Final = 256 << 10
 """Bytes checksummed right after copying, while they are still in the CPU cache."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
-_Copies: TypeAlias = "list[tuple[memoryview, memoryview]]"
+_Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
+"""Sources and their targets."""
 
 
 class StagingBuffer:
@@ -137,8 +134,7 @@ def commit_one(
     except BaseException:
         store.abort()
         raise
-    (result,) = store.results()
-    return reply(context.role, _COMMIT, request_id, fast_requests.pack_result(result), count=1)
+    return reply(context.role, _COMMIT, request_id, bulk.pack_results(store.results()), count=1)
 
 
 def commit(
@@ -161,10 +157,10 @@ def commit(
             while not write.evict_ahead(start):
                 yield None
             end, _ = write.open(start)
-            copies = [(sources[index], target) for index, target in write.views.items()]
+            copies = [sources[index] for index in write.views], list(write.views.values())
             sums = write.new_sums()
-            if sum([len(target) for _, target in copies]) <= INLINE_BYTES:
-                _copy(copies, sums)
+            if sum(map(len, copies[0])) <= INLINE_BYTES:
+                sums.copy(*copies)
             else:
                 yield from _copy_in_thread(context, staging, write, copies, sums)
             write.commit(sums.packed)
@@ -192,7 +188,7 @@ def _copy_in_thread(
 ) -> Job:
     """Copy in a thread, keeping both buffers alive even if the connection closes."""
     staging.retain()
-    task = context.loop.run_in_executor(context.copy_pool, _copy, copies, sums)
+    task = context.loop.run_in_executor(context.copy_pool, sums.copy, *copies)
     context.track(task)
     task.add_done_callback(lambda _: staging.release())
     try:
@@ -201,16 +197,3 @@ def _copy_in_thread(
         task.add_done_callback(lambda _: write.abort())
         raise
     task.result()
-
-
-def _copy(copies: _Copies, sums: FrameSums) -> None:
-    """Copy each source to its target and checksum the target."""
-    for source, target in copies:
-        for at in range(0, len(target), _PIECE_BYTES):
-            piece = target[at : at + _PIECE_BYTES]
-            np.copyto(_array(piece), _array(source[at : at + _PIECE_BYTES]))  # releases the GIL
-            sums.update(piece)
-
-
-def _array(view: memoryview) -> npt.NDArray[np.uint8]:
-    return np.frombuffer(view, dtype=np.uint8)

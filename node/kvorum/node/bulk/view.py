@@ -17,7 +17,6 @@ from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.v1 import bulk
-from kvorum.v1.bulk import fast_requests
 
 VIEW_ITEMS: Final = 256
 VIEW_BYTES: Final = 64 << 20
@@ -116,7 +115,7 @@ def view_one(
     lease = views.open(batch, request.view_ms or _LEASE_MS_DEFAULT)
     context.counters.items_read += 1
     parts = batch.parts
-    body = fast_requests.pack_part(parts[0], lease) or bulk.pack_parts(bulk.Parts(0, *lease, parts))
+    body = bulk.pack_parts(bulk.Parts(0, *lease, parts))
     return reply(context.role, _VIEW, request_id, body, count=1)
 
 

@@ -1,4 +1,4 @@
-"""Serialization of bulk-plane frames, shared by client and node. Does no I/O.
+"""Serialization of bulk-plane frames, shared by client and node. Only `stream` does I/O.
 
 A frame is a 64-byte header, a body that describes items, and their payload. Each body has a
 `pack_*` and a `parse_*` function, and `pack_frame` prepends the header. A receiver calls
@@ -9,13 +9,15 @@ input. Packers trust their caller and raise `struct.error` for values that do no
 little-endian. See docs/reference/wire.md and `tests/vectors/wire.json`.
 """
 
-from kvorum.v1.bulk.errors import pack_error, parse_error
-from kvorum.v1.bulk.fast_responses import (
+from kvorum.v1.bulk.compat import (
+    Same,
     answer_bytes,
-    parse_lookup_result_fast,
-    parse_parts_fast,
-    parse_results_fast,
+    parse_same,
+    usual_found,
+    usual_parts,
+    usual_results,
 )
+from kvorum.v1.bulk.errors import pack_error, parse_error
 from kvorum.v1.bulk.header import (
     CALLS,
     DESCRIBE,
@@ -47,7 +49,6 @@ from kvorum.v1.bulk.reads import (
     Part,
     Parts,
     ReadArgs,
-    UniformParts,
     pack_found,
     pack_lookup,
     pack_parts,
@@ -57,7 +58,6 @@ from kvorum.v1.bulk.reads import (
     parse_lookup,
     parse_parts,
     parse_read,
-    parse_uniform_parts,
     parse_verdicts,
 )
 from kvorum.v1.bulk.session import (
@@ -103,13 +103,8 @@ Found = LookupResult
 Opening = OpenArgs
 Places = Locations
 Reading = ReadArgs
-Same = UniformParts
 Storing = PutArgs
 Welcome = AuthResult
-parse_same = parse_uniform_parts
-usual_found = parse_lookup_result_fast
-usual_parts = parse_parts_fast
-usual_results = parse_results_fast
 
 __all__ = [
     "ARENA_HEAD_BYTES",
@@ -154,7 +149,6 @@ __all__ = [
     "Reading",
     "Same",
     "Storing",
-    "UniformParts",
     "ViewLease",
     "Welcome",
     "answer_bytes",
@@ -181,19 +175,15 @@ __all__ = [
     "parse_found",
     "parse_header",
     "parse_lookup",
-    "parse_lookup_result_fast",
     "parse_open",
     "parse_parts",
-    "parse_parts_fast",
     "parse_places",
     "parse_put",
     "parse_read",
     "parse_release",
     "parse_results",
-    "parse_results_fast",
     "parse_same",
     "parse_stage",
-    "parse_uniform_parts",
     "parse_verdicts",
     "parse_welcome",
     "places_bytes",

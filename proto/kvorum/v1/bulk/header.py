@@ -14,6 +14,7 @@ from kvorum.core.errors import (
     ProtocolVersionError,
     TooLargeError,
 )
+from kvorum.native import accelerated
 
 Octets: TypeAlias = "bytes | bytearray | memoryview"
 
@@ -25,8 +26,6 @@ PAYLOAD_BYTES_MAX: Final = limits.BATCH_ITEMS_MAX * limits.PART_BYTES_MAX
 _HEAD: Final = struct.Struct("<4sBBHQQQIIIIQI")  # all but the header's own checksum
 _WHOLE: Final = struct.Struct("<4sBBHQQQIIIIQII")
 _CRC: Final = struct.Struct("<I")
-_PACK_HEAD: Final = _HEAD.pack
-_PACK_CRC: Final = _CRC.pack
 
 
 class Opcode(enum.IntEnum):
@@ -124,9 +123,6 @@ class Header(NamedTuple):
     body_crc32c: int
 
 
-_NEW: Final = tuple.__new__  # `_make` without its length check
-
-
 def pack_frame(  # noqa: PLR0913  # the header's fields
     opcode: int,
     request_id: int,
@@ -155,7 +151,8 @@ def pack_frame(  # noqa: PLR0913  # the header's fields
     )
 
 
-def pack_plain(  # noqa: PLR0913, PLR0917  # keyword arguments cost 50 % more
+@accelerated()
+def pack_plain(  # noqa: PLR0913, PLR0917  # the header's fields
     opcode: int,
     flags: int,
     request_id: int,
@@ -168,7 +165,7 @@ def pack_plain(  # noqa: PLR0913, PLR0917  # keyword arguments cost 50 % more
     body: Octets,
 ) -> bytes:
     """Like `pack_frame`, with positional arguments for hot paths."""
-    head = _PACK_HEAD(
+    head = _HEAD.pack(
         MAGIC,
         VERSION,
         opcode,
@@ -183,9 +180,10 @@ def pack_plain(  # noqa: PLR0913, PLR0917  # keyword arguments cost 50 % more
         payload_bytes,
         crc32c(body),
     )
-    return b"".join((head, _PACK_CRC(crc32c(head)), body))
+    return b"".join((head, _CRC.pack(crc32c(head)), body))
 
 
+@accelerated(Header)
 def parse_header(data: Octets) -> Header:
     """Parse the first 64 bytes of `data`.
 
@@ -214,7 +212,7 @@ def parse_header(data: Octets) -> Header:
             f"{crc32c(data[: HEADER_BYTES - 4]):#010x}",
             field="header.crc32c",
         )
-    header = _NEW(Header, whole[2:-1])
+    header = Header(*whole[2:-1])
     if (
         header.body_bytes > limits.BULK_BODY_BYTES_MAX
         or header.count > limits.LOOKUP_BLOCKS_MAX
@@ -224,6 +222,7 @@ def parse_header(data: Octets) -> Header:
     return header
 
 
+@accelerated()
 def check_body(header: Header, body: Octets) -> None:
     """Check `body` against its header.
 

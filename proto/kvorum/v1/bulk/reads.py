@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_number, check_range
-from kvorum.v1.bulk.frame_sizes import CRC_BYTES, equal_size, pack_sizes, parse_shapes, repeated
+from kvorum.native import accelerated
+from kvorum.v1.bulk.frame_sizes import equal_size, pack_sizes, parse_shapes, repeated
 from kvorum.v1.bulk.header import (
     DESCRIBE,
     LOCATE,
@@ -27,10 +28,8 @@ _FOUND: Final = struct.Struct("<IIQ")
 _STATE: Final = struct.Struct("<BxHIQQ")
 _READ: Final = struct.Struct("<QII")
 _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sI4xQHHH2x")
-_READ_ONE: Final = struct.Struct(_READ.format + _ITEM.format.removeprefix("<"))
 _PARTS: Final = struct.Struct("<IIIIQ")
 _PART: Final = struct.Struct("<BBHIQQ")
-_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 class BlockState(NamedTuple):
@@ -131,48 +130,12 @@ class Parts(NamedTuple):
     parts: list[Part]
 
 
-class UniformParts(NamedTuple):
-    """A `Parts` frame in columns, for items that are all present and have the same layout.
-
-    Attributes:
-        codec: codec of all frames.
-        frames: layer frames per item.
-        frame_bytes: size of each frame.
-        groups: each item's group.
-        offsets: in VIEW, each item's offset in the arena.
-        checksums: CRC-32Cs of all frames, 4 little-endian bytes each.
-    """
-
-    first: int
-    slot: int
-    generation: int
-    lease_ms: int
-    lease_expires_unix_ms: int
-    codec: int
-    frames: int
-    frame_bytes: int
-    groups: tuple[int, ...]
-    offsets: tuple[int, ...]
-    checksums: bytes
-
-    def parts(self) -> Parts:
-        """Convert to the general form."""
-        sizes = repeated(self.frame_bytes, self.frames)
-        total, crc_bytes = self.frame_bytes * self.frames, CRC_BYTES * self.frames
-        parts = [
-            Part(0, self.codec, group, offset, total, sizes, self.checksums[at : at + crc_bytes])
-            for group, offset, at in zip(
-                self.groups, self.offsets, range(0, len(self.checksums), crc_bytes), strict=True
-            )
-        ]
-        return Parts(*self[:5], parts)
-
-
 def pack_lookup(keys: Sequence[bytes], lease_ms: int = 0) -> bytes:
     """Return the body of LOOKUP; `count` of the header is the number of keys."""
     return b"".join((_LOOKUP.pack(lease_ms, 0), *keys))
 
 
+@accelerated()
 def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
     """Return keys and `lease_ms` of a LOOKUP; keys beyond `header.count` are successors.
 
@@ -191,14 +154,14 @@ def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
     return tuple([data[at : at + size] for at in range(_LOOKUP.size, len(data), size)]), lease_ms
 
 
+@accelerated()
 def pack_found(found: LookupResult) -> bytes:
     """Pack a LOOKUP response; with states, the frame needs DESCRIBE and `count`."""
     head = _FOUND.pack(found.present, found.lease_ms, found.lease_expires_unix_ms)
-    if not found.states:
-        return head
     return b"".join([head, *[_STATE.pack(*state) for state in found.states]])
 
 
+@accelerated(LookupResult, BlockState)
 def parse_found(header: Header, body: Octets) -> LookupResult:
     """Parse a LOOKUP response.
 
@@ -210,25 +173,23 @@ def parse_found(header: Header, body: Octets) -> LookupResult:
     places = bytes(body[end:]) if count and header.flags & LOCATE else b""
     check_length(body, end + len(places))
     present, lease_ms, expires = _FOUND.unpack_from(body)
-    states = [_NEW(BlockState, state) for state in _STATE.iter_unpack(body[_FOUND.size : end])]
-    if present > (count or limits.LOOKUP_BLOCKS_MAX):
-        check_range(present, 0, count or limits.LOOKUP_BLOCKS_MAX, "present_blocks")
-    return _NEW(LookupResult, (present, lease_ms, expires, states, places))
+    states = [BlockState(*state) for state in _STATE.iter_unpack(body[_FOUND.size : end])]
+    check_range(present, 0, count or limits.LOOKUP_BLOCKS_MAX, "present_blocks")
+    return LookupResult(present, lease_ms, expires, states, places)
 
 
+@accelerated()
 def pack_read(
     items: Sequence[tuple[bytes, int, int, int, int, int]],
     lease_incarnation: int = 0,
     view_ms: int = 0,
 ) -> bytes:
     """Pack a GET, VIEW or REPORT; the header's `count` is the number of items."""
-    if len(items) == 1:
-        return _READ_ONE.pack(lease_incarnation, view_ms, 0, *items[0])
-    pack = _ITEM.pack
-    packed = [pack(*item) for item in items]
+    packed = [_ITEM.pack(*item) for item in items]
     return b"".join([_READ.pack(lease_incarnation, view_ms, 0), *packed])
 
 
+@accelerated(ReadArgs, GetItem)
 def parse_read(header: Header, body: Octets) -> ReadArgs:
     """Parse a GET, VIEW or REPORT.
 
@@ -241,7 +202,7 @@ def parse_read(header: Header, body: Octets) -> ReadArgs:
     check_length(body, _READ.size + count * _ITEM.size)
     lease_incarnation, view_ms, _ = _READ.unpack_from(body)
     check_range(view_ms, 0, LEASE_MS_MAX, "lease_ms")
-    items = [_NEW(GetItem, item) for item in _ITEM.iter_unpack(body[_READ.size :])]
+    items = [GetItem(*item) for item in _ITEM.iter_unpack(body[_READ.size :])]
     for _, part, _, slot, begin, end in items:
         if (
             part >= limits.PARTS_MAX
@@ -254,6 +215,7 @@ def parse_read(header: Header, body: Octets) -> ReadArgs:
     return ReadArgs(lease_incarnation, view_ms, items)
 
 
+@accelerated()
 def pack_parts(answer: Parts) -> bytes:
     """Pack one frame of a GET or VIEW response; `count` is the number of parts."""
     pieces = [_PARTS.pack(*answer[:-1])]
@@ -273,6 +235,7 @@ def pack_parts(answer: Parts) -> bytes:
     return b"".join(pieces + sizes + checksums)
 
 
+@accelerated(Parts, Part, repeated)
 def parse_parts(header: Header, body: Octets) -> Parts:
     """Parse one frame of a GET or VIEW response.
 
@@ -295,34 +258,13 @@ def parse_parts(header: Header, body: Octets) -> Parts:
             limit="exactly one of them",
         )
     shapes = parse_shapes(counts, [record[3] for record in records], body, start)
-    make = Part._make
     parts = [
-        make((miss, codec, group, offset, *shape))
+        Part(miss, codec, group, offset, *shape)
         for (miss, codec, _, _, group, offset), shape in zip(records, shapes, strict=True)
     ]
     if header.payload_bytes or not generation:
         check_payload(header, sum([part.size for part in parts]))
     return Parts(first, slot, generation, lease_ms, expires, parts)
-
-
-def parse_uniform_parts(header: Header, body: bytes) -> UniformParts | None:
-    """Parse a response frame whose items have the same layout; None for any other frame."""
-    count = header.count
-    start = _PARTS.size + count * _PART.size
-    if not 0 < count <= limits.BATCH_ITEMS_MAX or len(body) <= start:
-        return None
-    columns = list(zip(*_PART.iter_unpack(body[_PARTS.size : start]), strict=True))
-    miss, codec, frames, size = [column[0] for column in columns[:4]]
-    total = frames * size
-    alike = all(column.count(column[0]) == count for column in columns[:4])
-    if miss or not alike or not 0 < total <= limits.PART_BYTES_MAX:
-        return None
-    if frames > limits.PART_FRAMES_MAX or len(body) != start + CRC_BYTES * count * frames:
-        return None
-    head = _PARTS.unpack_from(body)
-    if (header.payload_bytes or not head[2]) and header.payload_bytes != count * total:
-        return None
-    return _NEW(UniformParts, (*head, codec, frames, size, *columns[4:], body[start:]))
 
 
 def pack_verdicts(dropped: Sequence[bool]) -> bytes:

@@ -19,8 +19,6 @@ PLACES_BYTES_MAX: Final = 8 << 10
 
 _HEAD: Final = struct.Struct("<BxHI")
 _PLACE: Final = struct.Struct("<IIQ")
-_ONE: Final = struct.Struct(_HEAD.format + _PLACE.format.removeprefix("<"))
-_NEW: Final = tuple.__new__  # `_make` without its length check
 
 
 class Locations(NamedTuple):
@@ -55,8 +53,6 @@ def pack_places(
         places: slot, generation and offset of each block.
         checksums: the frame checksums of each block.
     """
-    if len(places) == 1:
-        return _ONE.pack(*layout, *places[0]) + checksums[0]
     pack = _PLACE.pack
     return b"".join([_HEAD.pack(*layout), *[pack(*place) for place in places], *checksums])
 
@@ -75,9 +71,5 @@ def parse_places(data: Octets, count: int) -> Locations | None:
     if not is_sized or not 0 < frames * frame_bytes <= limits.PART_BYTES_MAX:
         return None
     end = _HEAD.size + count * _PLACE.size
-    if count == 1:
-        slot, generation, offset = _PLACE.unpack_from(data, _HEAD.size)
-        columns = (slot,), (generation,), (offset,)
-    else:
-        columns = tuple(zip(*_PLACE.iter_unpack(data[_HEAD.size : end]), strict=True))
-    return _NEW(Locations, (codec, frames, frame_bytes, *columns, bytes(data[end:])))
+    slots, generations, offsets = zip(*_PLACE.iter_unpack(data[_HEAD.size : end]), strict=True)
+    return Locations(codec, frames, frame_bytes, slots, generations, offsets, bytes(data[end:]))

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.validation import check_name, check_number, check_range
+from kvorum.native import accelerated
 from kvorum.v1.bulk.errors import bare, pack_error, parse_error_at
-from kvorum.v1.bulk.frame_sizes import equal_size, pack_sizes, parse_shapes
+from kvorum.v1.bulk.frame_sizes import equal_size, pack_sizes, parse_shapes, repeated
 from kvorum.v1.bulk.header import Header, Octets, check_length
 
 INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX // limits.BLOCK_TOKENS_MULTIPLE - 1
@@ -98,11 +99,7 @@ class PutResult(NamedTuple):
     replicas: int = 0
 
 
-# Three times as fast as calling the class.
-_NEW_ITEM: Final = partial(tuple.__new__, PutItem)
-_NEW_RESULT: Final = partial(tuple.__new__, PutResult)
-
-
+@accelerated()
 def pack_put(items: Sequence[PutItem], writer: str, condition: int = IF_ABSENT) -> bytes:
     """Return the body of PUT or COMMIT; `count` of the header is the number of items."""
     name = writer.encode()
@@ -120,6 +117,7 @@ def pack_put(items: Sequence[PutItem], writer: str, condition: int = IF_ABSENT) 
     return b"".join([head, *records, *sizes, *checksums, name])
 
 
+@accelerated(PutArgs, PutItem, repeated)
 def parse_put(header: Header, body: Octets) -> PutArgs:
     """Parse a PUT or COMMIT. The caller compares `size` with the payload.
 
@@ -140,7 +138,7 @@ def parse_put(header: Header, body: Octets) -> PutArgs:
     records = list(_ITEM.iter_unpack(body[_PUT.size : start]))
     shapes = parse_shapes([r[10] for r in records], [r[5] for r in records], body[:name_at], start)
     items = [
-        _NEW_ITEM((key, parent, index, slot, part, parts, sizes, crcs, if_group, codec, at, size))
+        PutItem(key, parent, index, slot, part, parts, sizes, crcs, if_group, codec, at, size)
         for (key, parent, if_group, at, index, _, codec, slot, part, parts, _), (
             size,
             sizes,
@@ -151,6 +149,7 @@ def parse_put(header: Header, body: Octets) -> PutArgs:
     return PutArgs(condition, writer, items, sum([shape[0] for shape in shapes]))
 
 
+@accelerated()
 def pack_results(results: Sequence[PutResult]) -> bytes:
     """Pack a PUT or COMMIT response; `count` is the number of results."""
     distinct = dict.fromkeys([result.zones for result in results])
@@ -172,6 +171,15 @@ def pack_results(results: Sequence[PutResult]) -> bytes:
     return b"".join([head, *records, *texts, *numbers])
 
 
+@lru_cache(maxsize=64)
+def _zone_names(data: bytes, count: int) -> tuple[str, ...]:
+    """Parse a list of zones that is all of `data`."""
+    names, end = _names(data, count, 0)
+    check_length(data, end)
+    return tuple(names)
+
+
+@accelerated(PutResult, _zone_names)
 def parse_results(header: Header, body: Octets) -> list[PutResult]:
     """Parse a PUT or COMMIT response.
 
@@ -196,7 +204,7 @@ def parse_results(header: Header, body: Octets) -> list[PutResult]:
     return [
         PutResult(outcome, _error(number, found), tier, group, held[bits])
         if outcome == REFUSED
-        else _NEW_RESULT((outcome, None, tier, group, held[bits], number))
+        else PutResult(outcome, None, tier, group, held[bits], number)
         for outcome, tier, bits, number, group in records
     ]
 

@@ -9,14 +9,13 @@ from typing import Any
 
 import pytest
 
-from kvorum.core.checksum import crc32c
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
     InvalidArgumentError,
     OverloadedError,
 )
-from kvorum.node.bulk import staging
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, item, map_file, refused, running, wanted
 
@@ -72,18 +71,22 @@ async def test_what_is_not_as_announced_is_refused_alone(size: int) -> None:
 async def test_scribbling_during_the_copy_never_stores_a_wrong_byte(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: scribble on the staging area between the copy of each piece and its check."""
+    """Method: scribble on the staging area in the middle of the copy."""
     async with running() as rig:
         client = await rig.client("unix")
         area = await rig.call(staged, client, 4 * MIB)
         area[:] = DATA[: 4 * MIB]
         one = item(DATA[: 4 * MIB])
 
-        def scribble(data: memoryview, initial: int = 0) -> int:
-            area[:] = bytes(4 * MIB)
-            return crc32c(data, initial)
+        copy = FrameSums.copy
 
-        monkeypatch.setattr("kvorum.core.checksum.crc32c", scribble)
+        def scribble(sums, sources, targets) -> None:
+            (source,), (target,) = sources, targets
+            copy(sums, [source[:MIB]], [target[:MIB]])
+            area[:] = bytes(4 * MIB)
+            copy(sums, [source[MIB:]], [target[MIB:]])
+
+        monkeypatch.setattr(FrameSums, "copy", scribble)
         results = await rig.call(committed, client, one)
         assert refused(results) == [ChecksumError]  # the first MiB was right, the others were not
         client.close()
@@ -130,13 +133,13 @@ async def test_a_client_that_dies_during_the_copy_leaves_nothing(
         client = await rig.client("unix")
         area = await rig.call(staged, client, 2 * MIB)
         area[:] = DATA[: 2 * MIB]
-        go_on, copies = threading.Event(), staging._copy
+        go_on, copies = threading.Event(), FrameSums.copy
 
         def slow(*work: object) -> None:
             go_on.wait(20)
             copies(*work)
 
-        monkeypatch.setattr(staging, "_copy", slow)
+        monkeypatch.setattr(FrameSums, "copy", slow)
         body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
         client.send(bulk.Opcode.COMMIT, body, count=1)
         await rig.until(lambda: rig.stand.open_grants == 1)
@@ -153,13 +156,13 @@ async def test_a_copy_that_takes_too_long_ends_at_its_deadline(
     async with running() as rig:
         client = await rig.client("unix")
         await rig.call(staged, client, 2 * MIB)
-        go_on, copies = threading.Event(), staging._copy
+        go_on, copies = threading.Event(), FrameSums.copy
 
         def slow(*work: object) -> None:
             go_on.wait(20)
             copies(*work)
 
-        monkeypatch.setattr(staging, "_copy", slow)
+        monkeypatch.setattr(FrameSums, "copy", slow)
         with pytest.raises(DeadlineError):
             await rig.call(committed, client, item(DATA[: 2 * MIB]), deadline_ms=10)
         go_on.set()
@@ -174,13 +177,13 @@ async def test_memory_counts_as_staged_until_nobody_copies_from_it_any_more(
     async with running(staging_bytes_max=4 * MIB) as rig:
         client, other = await rig.client("unix"), await rig.client("unix")
         await rig.call(staged, client, 3 * MIB)
-        go_on, copies = threading.Event(), staging._copy
+        go_on, copies = threading.Event(), FrameSums.copy
 
         def slow(*work: object) -> None:
             go_on.wait(20)
             copies(*work)
 
-        monkeypatch.setattr(staging, "_copy", slow)
+        monkeypatch.setattr(FrameSums, "copy", slow)
         client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
         await rig.until(lambda: rig.stand.open_grants == 1)
         client.close()

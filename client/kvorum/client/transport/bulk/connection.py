@@ -15,6 +15,7 @@ from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.client.transport.messages import LookupQuery
 from kvorum.core import limits
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -40,9 +41,7 @@ from kvorum.v1.bulk import (
     Header,
     LookupResult,
     Opcode,
-    UniformParts,
     ViewLease,
-    answer_bytes,
     check_body,
     pack_auth,
     pack_lookup,
@@ -53,8 +52,6 @@ from kvorum.v1.bulk import (
     parse_error,
     parse_found,
     parse_header,
-    parse_lookup_result_fast,
-    parse_parts_fast,
     parse_stage,
     parse_welcome,
 )
@@ -74,6 +71,8 @@ _LATE_S: Final = 0.01
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 _UNIX: Final = Transport.UNIX.value
 _LOOKUP: Final = int(Opcode.LOOKUP)
+_USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
+_PEEK: Final = LookupMode.PEEK
 _LOCATED: Final = DESCRIBE | LOCATE
 _ERROR_WAIT_S: Final = 0.01
 
@@ -89,8 +88,6 @@ class Connection:
     `InvalidArgumentError` for a protocol violation.
 
     Attributes:
-        buffer: holds the header and body of the latest frame.
-        received: bytes that the last fast-path read put into `buffer`.
         request_id: id of the last request.
         pending_releases: leases to release with the next request or `flush`.
         node_error: the last error that left the connection usable.
@@ -104,8 +101,7 @@ class Connection:
         self.node = stream.peer
         self.stream = stream
         self.endpoint = endpoint
-        self.buffer = memoryview(bytearray(BUFFER_BYTES))
-        self.received = self.incarnation = self.request_id = 0
+        self.incarnation = self.request_id = 0
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
@@ -115,8 +111,8 @@ class Connection:
         self._is_unix, self._transport_name = endpoint.is_unix, endpoint.transport.value
         self._map_digest = map_digest
         self._epoch = int.from_bytes(map_digest[:8], "little")
-        self._head = self.buffer[:HEADER_BYTES]
-        self._buffered = self.buffer[:0]
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._buffered = self._buffer[:0]
         self._late_ids: set[int] = set()
 
     @classmethod
@@ -172,100 +168,79 @@ class Connection:
 
     # Framing
 
+    def wait_for_response(self, wait_s: float) -> bool:
+        """Return whether the next frame begins within `wait_s`."""
+        if not self._buffered:
+            self._buffered = self._buffer[: self.stream.receive_within(self._buffer, wait_s)]
+        return bool(self._buffered)
+
+    def receive_frame(self, timeouts: Timeouts) -> tuple[Header, bytes]:
+        """Receive the header and body of the next frame, but not its payload.
+
+        Excess bytes stay buffered for `fill` or the next frame.
+        """
+        data, buffer = self._buffered, self._buffer
+        while (got := len(data)) < HEADER_BYTES:
+            buffer[:got] = data
+            data = buffer[: got + self.stream.receive_any(buffer[got:], timeouts)]
+        try:
+            header = parse_header(data)
+            end = HEADER_BYTES + header.body_bytes
+            body, self._buffered = bytes(data[HEADER_BYTES:end]), data[end:]
+            if got < end:
+                rest = memoryview(bytearray(end - got))
+                self.stream.receive((rest,), timeouts)
+                body += rest
+            check_body(header, body)
+        except KvorumError as error:
+            self.fail(error)
+        return header, body
+
     def receive_with_descriptors(self, timeouts: Timeouts) -> tuple[Header, bytes, list[int]]:
         """Receive a frame without its payload, and the file descriptors attached to it."""
-        if not self._is_unix:
+        if not self._is_unix or self._buffered:
             return (*self.receive_frame(timeouts), [])
-        buffer = self._head
-        descriptors = self.stream.receive_with_descriptors(buffer, timeouts, _DESCRIPTORS_MAX)
+        got, descriptors = self.stream.receive_with_descriptors(
+            self._buffer, timeouts, _DESCRIPTORS_MAX
+        )
+        self._buffered = self._buffer[:got]
         try:
-            header = self.parse_head(buffer)
+            header, body = self.receive_frame(timeouts)
             if descriptors and not header.flags & FDS:
                 self.fail(
                     ChecksumError(
                         f"{self.node} sent descriptors without the FDS flag", field="header.flags"
                     )
                 )
-            return header, self.receive_body(header, timeouts), descriptors
         except BaseException:
             _close_all(descriptors)
             raise
+        return header, body, descriptors
 
-    @property
-    def buffered(self) -> int:
-        """Number of bytes received beyond the end of the last frame."""
-        return len(self._buffered)
-
-    def unread(self) -> None:
-        """Push the last read into `buffer` back, so that the next frame starts with it."""
-        self._buffered = self.buffer[: self.received]
-
-    def receive_frame(self, timeouts: Timeouts, body_hint: int = 0) -> tuple[Header, bytes]:
-        """Receive the header and body of the next frame, but not its payload.
-
-        With `body_hint`, the expected body size, both take one system call. Excess bytes stay
-        buffered for `fill` or the next frame.
-        """
-        if body_hint or self._buffered:
-            return self._receive_buffered(timeouts, body_hint)
-        buffer = self._head
-        self.stream.receive(buffer, timeouts)
-        header = self.parse_head(buffer)
-        return header, self.receive_body(header, timeouts)
-
-    def _receive_buffered(self, timeouts: Timeouts, body_hint: int) -> tuple[Header, bytes]:
-        buffer, got = self.buffer, len(self._buffered)
-        if got:
-            buffer[:got] = bytes(self._buffered)
-            self._buffered = buffer[:0]
-        want = max(got, min(HEADER_BYTES + body_hint, BUFFER_BYTES))
-        while got < HEADER_BYTES:
-            got += self.stream.receive_any(buffer[got:want], timeouts)
-        header = self.parse_head(self._head)
-        end = HEADER_BYTES + header.body_bytes
-        if end > BUFFER_BYTES:
-            large = memoryview(bytearray(end))
-            large[:got], buffer = buffer[:got], large
-        if got < end:
-            self.stream.receive(buffer[got:end], timeouts)
-            got = end
-        body = bytes(buffer[HEADER_BYTES:end])
-        self.parse_body(check_body, header, body)
-        self._buffered = buffer[end:got]
-        return header, body
-
-    def fill(self, pieces: Sequence[memoryview], timeouts: Timeouts) -> None:
-        """Receive payload into `pieces`, starting with any buffered bytes."""
-        while self._buffered and pieces:
-            first = pieces[0]
+    def fill(
+        self, pieces: Sequence[memoryview], timeouts: Timeouts, sums: FrameSums | None = None
+    ) -> None:
+        """Receive payload into `pieces`, starting with any buffered bytes, and add it to `sums`."""
+        rest = list(pieces)
+        while self._buffered and rest:
+            first = rest.pop(0)
             count = min(len(first), len(self._buffered))
-            first[:count] = self._buffered[:count]
-            self._buffered = self._buffered[count:]
-            pieces = [first[count:], *pieces[1:]] if count < len(first) else pieces[1:]
-        if pieces:
-            self.stream.scatter(pieces, timeouts)
+            first[:count], self._buffered = self._buffered[:count], self._buffered[count:]
+            if sums is not None:
+                sums.update(first[:count])
+            if count < len(first):
+                rest.insert(0, first[count:])
+        self.stream.receive(rest, timeouts, sums)
 
-    def receive_body(self, header: Header, timeouts: Timeouts) -> bytes:
-        """Receive and verify the body that follows `header`."""
-        size = header.body_bytes
-        buffer = self.buffer[:size] if size <= BUFFER_BYTES else memoryview(bytearray(size))
-        if size:
-            self.stream.receive(buffer, timeouts)
-        body = bytes(buffer)
-        self.parse_body(check_body, header, body)
-        return body
+    def check_consumed(self) -> None:
+        """Check that no bytes were received beyond the end of a response."""
+        if self._buffered:
+            self.fail(ChecksumError(f"{self.node} sent extra bytes after the response"))
 
     def parse_body(self, parse: Callable[[Header, bytes], T], header: Header, body: bytes) -> T:
         """Parse a body; a malformed one closes the connection."""
         try:
             return parse(header, body)
-        except KvorumError as error:
-            self.fail(error)
-
-    def parse_head(self, buffer: memoryview) -> Header:
-        """Parse a header; a malformed one closes the connection."""
-        try:
-            return parse_header(buffer)
         except KvorumError as error:
             self.fail(error)
 
@@ -278,7 +253,7 @@ class Connection:
 
     def send(  # noqa: PLR0913  # header fields
         self,
-        opcode: Opcode,
+        opcode: int,
         body: bytes,
         timeouts: Timeouts,
         *,
@@ -290,10 +265,7 @@ class Connection:
     ) -> int:
         """Send a request and return its id."""
         frame = self.frame(opcode, flags, handle, count, body, timeouts.deadline, payload_bytes)
-        if payload:
-            self.stream.send((frame, *payload), timeouts)
-        else:
-            self.stream.send_short(frame)
+        self.stream.send((frame, *payload), timeouts)
         return self.request_id
 
     def frame(  # noqa: PLR0913, PLR0917  # header fields; positional for speed
@@ -326,16 +298,14 @@ class Connection:
         )
         return releases + frame if releases else frame
 
-    def receive(
-        self, request: int, opcode: Opcode, timeouts: Timeouts, body_hint: int = 0
-    ) -> tuple[Header, bytes]:
+    def receive(self, request: int, opcode: int, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive and validate the next response frame of `request`, without its payload."""
-        return self.check(*self.next_frame(timeouts, body_hint), request, opcode)
+        return self.check(*self.next_frame(timeouts), request, opcode)
 
-    def next_frame(self, timeouts: Timeouts, body_hint: int = 0) -> tuple[Header, bytes]:
+    def next_frame(self, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive the next frame, skipping late responses."""
         while True:
-            header, body = self.receive_frame(timeouts, body_hint)
+            header, body = self.receive_frame(timeouts)
             if header.request_id not in self._late_ids:
                 return header, body
             self._late_ids.discard(header.request_id)
@@ -382,39 +352,6 @@ class Connection:
         self.request_id += 1
         body, count = pack_release(leases), len(leases)
         return pack_plain(_RELEASE, 0, self.request_id, self._epoch, 0, 0, count, 0, 0, body)
-
-    def request_parts(  # noqa: PLR0913, PLR0917  # header fields; positional for speed
-        self,
-        opcode: int,
-        handle: int,
-        count: int,
-        frames: int,
-        body: bytes,
-        deadline: float,
-        wait_s: float,
-        watched: Timeouts | None = None,
-        after_send: Callable[[], None] | None = None,
-    ) -> UniformParts | None:
-        """Send a GET or VIEW of `count` items and wait up to `wait_s` for the response to start.
-
-        Fast path: if one frame describes all items and they are uniform, return it without its
-        payload; `unread` undoes that. Otherwise return None and leave the response unread. `frames`
-        is the expected number of layer frames per item. With `watched`, the wait continues under
-        those limits. `after_send` runs while the node processes the request.
-        """
-        frame = self.frame(opcode, 0, handle, count, body, deadline)
-        # Read at most one response frame, so that no payload lands in the buffer.
-        items = min(count, limits.BULK_REPLY_ITEMS_MAX)
-        into = self.buffer[: answer_bytes(items, frames)]
-        got = self.received = self.stream.request(frame, into, wait_s, after_send)
-        if not got and watched is not None:
-            got = self.received = self.stream.receive_any(into, watched)
-        if not got:
-            self.fail(DeadlineError(f"no response from {self.node} within {wait_s:g} s"))
-        same = parse_parts_fast(into, got, opcode, self.request_id, self.incarnation, count)
-        if same is None:
-            self.unread()
-        return same
 
     def check(self, header: Header, body: bytes, request: int, opcode: int) -> tuple[Header, bytes]:
         """Validate a frame as a response to `request`; raise the error that it carries, if any."""
@@ -473,14 +410,14 @@ class Connection:
         """Discard late responses that have arrived; return whether the connection is idle."""
         timeouts = Timeouts(time.monotonic() + _LATE_S, _LATE_S)
         try:
-            while self._late_ids and self.open and self.stream.wait(0):
+            while self._late_ids and self.open and (self._buffered or self.stream.wait(0)):
                 header, _ = self.receive_frame(timeouts)
                 if header.request_id not in self._late_ids:
                     return False
                 self._late_ids.remove(header.request_id)
         except KvorumError:
             return False
-        return self.stream.idle()
+        return not self._buffered and self.stream.idle()
 
     # Operations
 
@@ -492,52 +429,30 @@ class Connection:
             handle = self.handles[namespace, fingerprint_digest] = header.handle
         return handle
 
-    def send_plain_lookup(
-        self,
-        handle: int,
-        keys: Sequence[bytes],
-        lease_ms: int,
-        deadline: float,
-        *,
-        locate: bool = True,
-    ) -> None:
-        """Send a lookup without a mode; `receive_lookup` must follow."""
-        flags, body = self._describe_flags() if locate else DESCRIBE, pack_lookup(keys, lease_ms)
-        self.stream.send_short(self.frame(_LOOKUP, flags, handle, len(keys), body, deadline))
-
-    def send_lookup(self, handle: int, query: LookupQuery, deadline: float) -> int | None:
-        """Send a lookup of any mode.
+    def send_lookup(self, handle: int, query: LookupQuery, timeouts: Timeouts) -> int | None:
+        """Send a lookup; `receive_lookup` must follow unless no response does.
 
         A node without modes serves it as a plain lookup, and gets no quiet request.
 
         Returns:
             The number of blocks that the response describes; None if no response follows.
         """
-        keys, mode = query.keys, query.mode
+        _, keys, lease_ms, _, mode, successors, quiet, is_partial = query
         if not mode or not self.supports_modes:
-            if query.quiet:
+            if quiet:
                 return None
-            self.send_plain_lookup(
-                handle, keys, query.lease_ms, deadline, locate=not query.is_partial
-            )
-            return len(keys)
-        is_peek = mode is LookupMode.PEEK
-        if is_peek:
-            flags = DESCRIBE if query.is_partial else self._describe_flags()
+            mode, successors = _USE, ()
+        describes = mode <= _PEEK
+        if describes:
+            flags = DESCRIBE if is_partial else self._describe_flags()
         else:
-            flags = QUIET if query.quiet else 0
-        body = pack_lookup(keys + query.successors, query.lease_ms)
-        self.send(
-            Opcode.LOOKUP,
-            body,
-            Timeouts(deadline, limits.CALL_S_MAX),
-            handle=handle,
-            count=len(keys),
-            flags=flags | mode << MODE_SHIFT,
-        )
-        if query.quiet:
+            flags = QUIET if quiet else 0
+        body, flags = pack_lookup(keys + successors, lease_ms), flags | mode << MODE_SHIFT
+        frame = self.frame(_LOOKUP, flags, handle, len(keys), body, timeouts.deadline)
+        self.stream.send((frame,), timeouts)
+        if quiet:
             return None
-        return len(keys) if is_peek else 0
+        return len(keys) if describes else 0
 
     def _describe_flags(self) -> int:
         shared = self.shared
@@ -551,18 +466,12 @@ class Connection:
 
         The connection stays usable after a timeout: the late response is discarded.
         """
-        got = self.received = self.stream.receive_response(self.buffer, wait_s)
-        if not got:
+        if not self.wait_for_response(wait_s):
             self.mark_late()
             return None
-        found = parse_lookup_result_fast(self.buffer, got, self.request_id, self.incarnation, count)
-        if found is not None:
-            return found
-        self.unread()
-        header, response = self.receive(self.request_id, Opcode.LOOKUP, timeouts)
+        header, response = self.receive(self.request_id, _LOOKUP, timeouts)
         self.check_single_frame(header)
-        if self.buffered:
-            self.fail(ChecksumError(f"{self.node} sent extra bytes after the response"))
+        self.check_consumed()
         found = self.parse_body(parse_found, header, response)
         if len(found.states) != count:
             self.fail(
@@ -610,7 +519,7 @@ class Connection:
 
     def _read_node_error(self) -> KvorumError | None:
         try:
-            if not self.stream.wait(0):
+            if not self._buffered and not self.stream.wait(0):
                 return None
             header, body = self.receive_frame(
                 Timeouts(time.monotonic() + _ERROR_WAIT_S, _ERROR_WAIT_S)

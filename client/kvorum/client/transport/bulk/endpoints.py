@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import ssl
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,6 +14,7 @@ from kvorum.client.settings import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
 from kvorum.v1 import bulk_pb2
+from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # compared, never bound
@@ -115,8 +116,8 @@ def resolved(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     return found
 
 
-def connect(endpoint: Endpoint, timeout_s: float, node: str) -> socket.socket:
-    """Return a socket connected to `endpoint`.
+def connect(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
+    """Return a stream connected to `endpoint`.
 
     Raises:
         UnavailableError: the connection or the TLS handshake failed or timed out.
@@ -124,7 +125,7 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> socket.socket:
     timeout_s = max(timeout_s, _WAIT_S_MIN)
     try:
         if endpoint.is_unix:
-            return _connect_unix(endpoint.address, timeout_s)
+            return open_stream(_connect_unix(endpoint.address, timeout_s))
         return _connect_tcp(endpoint, timeout_s)
     except (OSError, ValueError) as error:
         raise UnavailableError(
@@ -145,20 +146,21 @@ def _connect_unix(path: str, timeout_s: float) -> socket.socket:
     return sock
 
 
-def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
+def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> Stream:
     host, port = split_address(endpoint.address)
-    sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
-    try:
+    with contextlib.ExitStack() as on_error:
+        sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
+        on_error.callback(sock.close)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if endpoint.tls is None:
-            return sock
-        name = endpoint.tls.server_name or host
-        return tls_context(endpoint.tls).wrap_socket(sock, server_hostname=name)
-    except BaseException:
-        sock.close()
-        raise
-
-
-def tls_context(tls: Tls) -> ssl.SSLContext:
-    """Build an `ssl` context; raises OSError or ValueError for invalid certificates."""
-    return tls.current().context()
+            stream = open_stream(sock)
+        else:
+            stream = open_stream(sock, endpoint.tls.current(), endpoint.tls.server_name or host)
+        on_error.callback(stream.close)
+        deadline = time.monotonic() + timeout_s
+        while events := stream.handshake():
+            left_s = deadline - time.monotonic()
+            if left_s <= 0 or not wait_ready(stream.socket, events, left_s):
+                raise TimeoutError("TLS handshake timed out")
+        on_error.pop_all()
+    return stream

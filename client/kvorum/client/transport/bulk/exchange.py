@@ -16,7 +16,7 @@ from kvorum.client.errors import bulk_write_error, parse_miss_reason
 from kvorum.client.results import NodeLease
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.pool import BulkTransport, CancelHandle
-from kvorum.client.transport.bulk.put import put, put_single, put_staged
+from kvorum.client.transport.bulk.put import put, put_staged
 from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.messages import (
@@ -132,19 +132,14 @@ def lookup(
     conn = None if pool is None else pool.acquire(deadline, bulk.stall_s)
     if pool is None or conn is None:
         return None
-    meta = query.meta
+    meta, timeouts = query.meta, Timeouts(deadline, bulk.stall_s)
     try:  # `run_on_connection`, inlined because every lookup passes here
         handle = conn.handles.get((meta.namespace, meta.fingerprint_digest))
         if handle is None:
-            timeouts = Timeouts(deadline, bulk.stall_s)
             handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        count = conn.send_lookup(handle, query, deadline)
+        count = conn.send_lookup(handle, query, timeouts)
         after_send()
-        found = (
-            _NO_RESPONSE
-            if count is None
-            else conn.receive_lookup(count, Timeouts(deadline, bulk.stall_s), wait_s)
-        )
+        found = _NO_RESPONSE if count is None else conn.receive_lookup(count, timeouts, wait_s)
         if found is None:
             raise conn.timeout_error(wait_s)  # noqa: TRY301  # handled like any other error
         return _NEW(RawLookupResponse, (found, conn.incarnation, conn.transport_name, conn.shared))
@@ -174,9 +169,9 @@ def lookup_all(
     sent: list[tuple[Member, Connection, int]] = []
 
     def send(member: Member, query: LookupQuery, conn: Connection, until: float) -> None:
-        meta = query.meta
-        handle = conn.handle(meta.namespace, meta.fingerprint_digest, Timeouts(until, wait_s))
-        count = conn.send_lookup(handle, query, until)
+        meta, timeouts = query.meta, Timeouts(until, wait_s)
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+        count = conn.send_lookup(handle, query, timeouts)
         if count is None:
             results[member.name] = RawLookupResponse(
                 _NO_RESPONSE, conn.incarnation, conn.transport_name
@@ -280,10 +275,7 @@ class BulkPut:
                 for chunk in _split_requests(source, indices, context.first_block, bytes_max):
                     yield context.batch(chain, source, chunk, handle, self._count_sent)
 
-            if len(indices) > 1:
-                return put(conn, batches, timeouts)
-            batch = context.batch(chain, source, indices, handle, self._count_sent)
-            return put_single(conn, batch, timeouts)
+            return put(conn, batches, timeouts)
 
         return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
 

@@ -6,14 +6,12 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Final
 
-from kvorum.client.transport.bulk.checksums import chunks
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.shm import StagingArea
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.messages import PutBatch, with_checksums_at
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
-    ChecksumError,
     DeadlineError,
     InternalError,
     KvorumError,
@@ -27,7 +25,6 @@ from kvorum.v1.bulk import (
     PutResult,
     pack_put,
     parse_results,
-    parse_results_fast,
 )
 
 BATCH_BYTES: Final = 4 << 20
@@ -42,34 +39,8 @@ STAGE_BYTES: Final = 16 << 20
 TRAILER_BYTES_MIN: Final = 512 << 10
 """Below this size, checksumming first is cheaper than the two extra system calls."""
 
-_TRAILER_CHUNK_BYTES: Final = 1 << 20
-"""Bytes sent before they are checksummed, small enough to stay in the CPU cache."""
-
 _PUT: Final = int(Opcode.PUT)
 _COMMIT: Final = int(Opcode.COMMIT)
-_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
-
-
-def put_single(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult]:
-    """Fast path of `put` for a single batch, without the pipeline's bookkeeping."""
-    stage = _stage(conn, timeouts)
-    size, count = batch.size, len(batch.items)
-    if stage is None or size > stage.array.nbytes:
-        opcode = _PUT
-        _send(conn, batch, size, timeouts)
-    else:
-        opcode = _COMMIT
-        _commit(conn, batch, stage, 0, timeouts)
-    buffer = conn.buffer
-    got = conn.received = conn.stream.receive_any(buffer, timeouts)
-    request_id, incarnation = conn.request_id, conn.incarnation
-    results = parse_results_fast(buffer, got, opcode, request_id, incarnation, count)
-    if results is None:
-        conn.unread()
-        results = _PutPipeline(conn, None, timeouts, {request_id: (Opcode(opcode), count)}).finish()
-        if conn.buffered:
-            conn.fail(ChecksumError(f"{conn.node} sent extra bytes after the response"))
-    return results
 
 
 def put_staged(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult] | None:
@@ -77,7 +48,7 @@ def put_staged(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[Pu
     stage = _stage(conn, timeouts)
     if stage is None or batch.size > stage.array.nbytes:
         return None
-    return put_single(conn, batch, timeouts)
+    return put(conn, lambda _: (batch,), timeouts)
 
 
 def put(
@@ -92,7 +63,7 @@ def put(
     first rejected batch.
     """
     stage = _stage(conn, timeouts)
-    pipeline = _PutPipeline(conn, stage, timeouts, {})
+    pipeline = _PutPipeline(conn, stage, timeouts)
     for batch in batches(BATCH_BYTES if stage is None else min(BATCH_BYTES, stage.array.nbytes)):
         pipeline.put(batch)
     return pipeline.finish()
@@ -101,18 +72,12 @@ def put(
 class _PutPipeline:
     """Batches in flight on one connection; their responses may arrive in any order."""
 
-    def __init__(
-        self,
-        conn: Connection,
-        stage: StagingArea | None,
-        timeouts: Timeouts,
-        pending: dict[int, tuple[Opcode, int]],
-    ) -> None:
+    def __init__(self, conn: Connection, stage: StagingArea | None, timeouts: Timeouts) -> None:
         self._results: dict[int, list[PutResult]] = {}
         self._conn = conn
         self._stage = stage
         self._timeouts = timeouts
-        self._pending = pending
+        self._pending: dict[int, tuple[int, int]] = {}  # opcode and item count by request id
         self._stage_offset = 0  # start of the free part of the staging area
 
     def put(self, batch: PutBatch) -> None:
@@ -122,7 +87,7 @@ class _PutPipeline:
         size, count, stage = batch.size, len(batch.items), self._stage
         if stage is None or size > stage.array.nbytes:
             request = _send(self._conn, batch, size, self._timeouts)
-            self._pending[request] = (Opcode.PUT, count)
+            self._pending[request] = (_PUT, count)
             return
         if self._stage_offset + size > stage.array.nbytes:
             while self._pending:  # the area is reusable once all its batches are acknowledged
@@ -130,12 +95,13 @@ class _PutPipeline:
             self._stage_offset = 0
         request = _commit(self._conn, batch, stage, self._stage_offset, self._timeouts)
         self._stage_offset += size
-        self._pending[request] = (Opcode.COMMIT, count)
+        self._pending[request] = (_COMMIT, count)
 
     def finish(self) -> list[PutResult]:
         """Wait for all responses and return the results in item order."""
         while self._pending:
             self._receive()
+        self._conn.check_consumed()
         return [result for at in sorted(self._results) for result in self._results[at]]
 
     def _receive(self) -> None:
@@ -144,6 +110,7 @@ class _PutPipeline:
         if error is not None:
             while self._pending:
                 self._receive_one()
+            self._conn.check_consumed()
             self._conn.node_error = error
             raise error
 
@@ -152,7 +119,7 @@ class _PutPipeline:
         conn = self._conn
         header, response = conn.next_frame(self._timeouts)
         request_id = header.request_id
-        opcode, count = self._pending.pop(request_id, (Opcode.PUT, 0))
+        opcode, count = self._pending.pop(request_id, (_PUT, 0))
         try:
             conn.check(header, response, request_id if count else 0, opcode)
         except KvorumError as error:
@@ -199,9 +166,7 @@ def _send_with_trailer(conn: Connection, batch: PutBatch, timeouts: Timeouts) ->
     # Send the header alone: the node allocates while the kernel copies the first bytes.
     send((conn.frame(_PUT, TRAILER, batch.handle, 1, body, timeouts.deadline, size),), timeouts)
     sums = FrameSums(item.frame_sizes)
-    for chunk in chunks(runs, _TRAILER_CHUNK_BYTES):
-        send(chunk, timeouts)
-        sums.update(*chunk)
+    send(runs, timeouts, sums)
     send((sums.packed,), timeouts)
 
 

@@ -16,7 +16,6 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.transport.bulk.checksums import corrupt_frames, paired
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, InternalError
 from kvorum.v1 import memfd
@@ -25,7 +24,6 @@ from kvorum.v1.bulk import (
     AuthResult,
     Locations,
     Parts,
-    UniformParts,
     ViewLease,
     parse_places,
 )
@@ -54,30 +52,21 @@ class SharedMemory:
         self.lookups_since_read = 0
         mapped = _map(arena, ARENA_HEAD_BYTES + welcome.arena_bytes)
         self.arena: Array = np.frombuffer(mapped, dtype=np.uint8, offset=ARENA_HEAD_BYTES)
+        self.capacity = welcome.arena_bytes
         self._bytes = self.arena.data
         slots = _map(board, welcome.board_slots * _SLOT_BYTES)
         self._board = memoryview(slots).cast("B").cast("I")
 
-    def pieces(self, offsets: Sequence[int], size: int) -> list[memoryview]:
-        """Return the `size` bytes at each offset, merging adjacent ranges."""
-        begins = [offsets[0]]
-        ends: list[int] = []
-        end = offsets[0] + size
-        for offset in offsets[1:]:
-            if offset != end:
-                ends.append(end)
-                begins.append(offset)
-            end = offset + size
-        ends.append(end)
-        return [self._bytes[at:end] for at, end in zip(begins, ends, strict=True)]
+    def read(
+        self, ranges: Iterable[tuple[int, int]], targets: Sequence[memoryview], sums: FrameSums
+    ) -> None:
+        """Copy ranges of the arena, as (offset, size), to `targets` and add them to `sums`."""
+        arena = self._bytes
+        sums.copy([arena[offset : offset + size] for offset, size in ranges], targets)
 
-    def contains(self, parts: Parts | UniformParts) -> bool:
+    def contains(self, parts: Parts) -> bool:
         """Return whether the parts and their lease slot are within bounds."""
-        size = self.arena.nbytes
-        if isinstance(parts, UniformParts):
-            if max(parts.offsets) + parts.frames * parts.frame_bytes > size:
-                return False
-        elif any(part.offset + part.size > size for part in parts.parts):
+        if max([part.offset + part.size for part in parts.parts]) > self.capacity:
             return False
         return not parts.generation or parts.slot < len(self._board)
 
@@ -85,10 +74,6 @@ class SharedMemory:
         """Return whether the locations and their lease slots are within bounds."""
         end = max(places.offsets) + places.frames * places.frame_bytes
         return end <= self.arena.nbytes and max(places.slots) < len(self._board)
-
-    def lease_valid(self, slot: int, generation: int) -> bool:
-        """Return whether one lease is still valid."""
-        return self._board[slot] == generation
 
     def valid(self, leases: Iterable[tuple[int, int]]) -> bool:
         """Return whether all leases are still valid."""
@@ -165,12 +150,8 @@ class ShmLocations:
         except ChecksumError:
             return 0
         sums = FrameSums((frame_bytes,) * (frames * count))
-        for source, target in paired(self.shared.pieces(offsets, size), runs):
-            target[:] = source
-            sums.update(target)
-        return (
-            0 if corrupt_frames(sums, checksums) or not self._leases_valid(places) else size * count
-        )
+        self.shared.read([(offset, size) for offset in offsets], runs, sums)
+        return size * count if sums.packed == checksums and self._leases_valid(places) else 0
 
     def view_blocks(self, sizes: tuple[int, ...] | None, *, verify: bool) -> list[Array] | None:
         """Return each block without copying; None to fall back to a request."""
@@ -183,7 +164,7 @@ class ShmLocations:
         if verify:
             sums = FrameSums((frame_bytes,) * (frames * len(offsets)))
             sums.update(*[array.data for array in arrays])
-            if corrupt_frames(sums, checksums) or not self._leases_valid(places):
+            if sums.packed != checksums or not self._leases_valid(places):
                 return None
         return arrays
 

@@ -19,9 +19,11 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
+from kvorum.client.transport.messages import LookupQuery
 from kvorum.core.checksum import crc32c
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.stream import open_stream
 
 NODE: Final = "peer-a-0"
 INCARNATION: Final = 7
@@ -38,13 +40,20 @@ def timeouts(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Timeouts:
     return Timeouts(time.monotonic() + end_s, stall_s)
 
 
+def send_lookup(conn: Connection, keys: Sequence[bytes], lease_ms: int = 0) -> None:
+    """Send a plain lookup with handle 1."""
+    conn.send_lookup(1, LookupQuery(None, tuple(keys), lease_ms), timeouts())
+
+
 class Peer:
     """The other end of a channel."""
 
     def __init__(self) -> None:
         self.socket, theirs = socket.socketpair()
         self.socket.settimeout(TIMEOUT_S)
-        self.conn = Connection(SocketStream(theirs, NODE), Endpoint(Transport.TCP, "x:1"), DIGEST)
+        self.conn = Connection(
+            SocketStream(open_stream(theirs), NODE), Endpoint(Transport.TCP, "x:1"), DIGEST
+        )
         self.conn.incarnation = INCARNATION
 
     def take(self) -> Asked:

@@ -30,7 +30,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.v1 import bulk, memfd
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, timeouts
+from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, send_lookup, timeouts
 
 KEYS = (bytes(64), bytes([1]) * 64)
 FOUND = bulk.LookupResult(
@@ -47,7 +47,7 @@ def told(peer: Peer, found: bulk.LookupResult = FOUND) -> None:
 def view_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.LookupResult | None:
     """Ask which of two blocks are present, and wait so long for the answer."""
     wait = timeouts()
-    conn.send_plain_lookup(1, KEYS, lease_ms, wait.deadline)
+    send_lookup(conn, KEYS, lease_ms)
     return conn.receive_lookup(len(KEYS), wait, wait_s)
 
 

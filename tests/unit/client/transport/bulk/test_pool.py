@@ -20,7 +20,7 @@ from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.core import limits
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, timeouts
+from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, send_lookup, timeouts
 from tests.unit.client.transport.bulk.test_connection import welcome
 
 TOKEN = b"t" * 32
@@ -188,7 +188,7 @@ def test_closing_ends_what_is_under_way(pool: ConnectionPool) -> None:
 @pytest.mark.parametrize("behind", [b"", b"unasked"])
 def test_a_late_answer_costs_no_channel(pool: ConnectionPool, door: Doorman, behind: bytes) -> None:
     first = taken(pool)
-    first.send_plain_lookup(1, [bytes(limits.KEY_BYTES)], 0, time.monotonic() + 5.0)
+    send_lookup(first, [bytes(limits.KEY_BYTES)], 0)
     assert first.receive_lookup(1, timeouts(), 0.01) is None
     pool.release(first)
     (peer,) = door.peers

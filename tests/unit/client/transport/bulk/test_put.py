@@ -10,7 +10,7 @@ import struct
 
 import pytest
 
-from kvorum.client.transport.bulk.put import put, put_single
+from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.bulk.shm import StagingArea
 from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
@@ -47,7 +47,7 @@ def test_one_offer_goes_with_its_bytes_and_their_checksums() -> None:
         peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
 
     with playing(script) as conn:
-        assert put_single(conn, batch(*data), timeouts()) == [STORED, STORED]
+        assert put(conn, lambda _: [batch(*data)], timeouts()) == [STORED, STORED]
         assert conn.open
     header, body, payload = got[0]
     assert payload == b"".join(data)
@@ -63,7 +63,7 @@ def test_a_refusal_is_told_item_by_item() -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED, refused]), count=2)
 
     with playing(script) as conn:
-        results = put_single(conn, batch(b"a", b"b"), timeouts())
+        results = put(conn, lambda _: [batch(b"a", b"b")], timeouts())
         assert conn.open
     assert [result.outcome for result in results] == [1, bulk.REFUSED]
     assert isinstance(results[1].error, OverloadedError)
@@ -76,10 +76,10 @@ def test_an_error_of_the_node_leaves_the_channel_as_good_as_before() -> None:
 
     with playing(script) as conn:
         with pytest.raises(OverloadedError) as caught:
-            put_single(conn, batch(b"a"), timeouts())
+            put(conn, lambda _: [batch(b"a")], timeouts())
         assert caught.value is conn.node_error
         assert conn.open
-        assert put_single(conn, batch(b"a"), timeouts()) == [STORED]
+        assert put(conn, lambda _: [batch(b"a")], timeouts()) == [STORED]
 
 
 @pytest.mark.parametrize("count", [0, 2])
@@ -89,7 +89,7 @@ def test_another_number_of_results_ends_the_channel(count: int) -> None:
 
     with playing(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
-            put_single(conn, batch(b"a"), timeouts())
+            put(conn, lambda _: [batch(b"a")], timeouts())
         assert not conn.open
 
 
@@ -107,13 +107,10 @@ def test_more_than_an_answer_ends_the_channel() -> None:
         peer.socket.sendall(frame + frame)
 
     with playing(script) as conn, pytest.raises(ChecksumError, match="extra bytes"):
-        put_single(conn, batch(b"a"), timeouts())
+        put(conn, lambda _: [batch(b"a")], timeouts())
 
 
-@pytest.mark.parametrize("once", [True, False])
-def test_staged_bytes_are_where_the_items_say(
-    monkeypatch: pytest.MonkeyPatch, *, once: bool
-) -> None:
+def test_staged_bytes_are_where_the_items_say(monkeypatch: pytest.MonkeyPatch) -> None:
     data, got = (os.urandom(700_001), os.urandom(9)), []
     stage = area(1 << 20)
     monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
@@ -124,10 +121,7 @@ def test_staged_bytes_are_where_the_items_say(
         peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
 
     with playing(script) as conn:
-        if once:
-            results = put_single(conn, batch(*data), timeouts())
-        else:
-            results = put(conn, lambda _: [batch(*data)], timeouts())
+        results = put(conn, lambda _: [batch(*data)], timeouts())
     assert results == [STORED, STORED]
     header, body, payload = got[0]
     assert (header.opcode, payload) == (bulk.Opcode.COMMIT, b"")
@@ -150,7 +144,7 @@ def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
 
     with playing(script) as conn:
         monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
-        assert put_single(conn, batch(bytes(5_000)), timeouts()) == [STORED]
+        assert put(conn, lambda _: [batch(bytes(5_000))], timeouts()) == [STORED]
     assert got[0][0].opcode == bulk.Opcode.PUT
     assert got[0][2] == bytes(5_000)
 
@@ -171,7 +165,7 @@ def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
 
     with playing(script) as conn:
         conn.supports_trailers = is_taken
-        assert put_single(conn, large, timeouts()) == [STORED]
+        assert put(conn, lambda _: [large], timeouts()) == [STORED]
     header, body, payload = got[0]
     told = header.flags, bulk.parse_put(header, body).items[0].frame_crc32c, payload[len(data) :]
     assert payload[: len(data)] == data

@@ -19,7 +19,7 @@ from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import Peer, playing, timeouts
+from tests.unit.client.transport.bulk.peer import Peer, playing, send_lookup, timeouts
 
 SIZE = 300_000
 OFFSETS = (4_096, 512_000, 812_000)
@@ -145,7 +145,7 @@ def test_places_are_asked_for_while_somebody_reads() -> None:
 
         def look() -> int:
             wait = timeouts()
-            conn.send_plain_lookup(1, [bytes(64)], 0, wait.deadline)
+            send_lookup(conn, [bytes(64)], 0)
             conn.receive_lookup(1, wait, 20.0)
             return flags[-1]
 

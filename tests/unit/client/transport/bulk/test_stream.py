@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import socket
 import ssl
@@ -15,17 +17,19 @@ import trustme
 from kvorum.client import Tls
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
-from kvorum.client.transport.bulk.stream import PIECES_MAX, SocketStream, skip_bytes
+from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.core.errors import DeadlineError, UnavailableError
+from kvorum.v1.bulk.stream import open_stream
 from tests.unit.client.transport.bulk.peer import timeouts
 
 MIB = 1 << 20
+PIECES_MAX = 1_024  # Linux's IOV_MAX
 
 
 @contextmanager
 def plain() -> Iterator[tuple[SocketStream, socket.socket]]:
     ours, theirs = socket.socketpair()
-    stream = SocketStream(ours, "n")
+    stream = SocketStream(open_stream(ours), "n")
     theirs.settimeout(20)
     try:
         yield stream, theirs
@@ -48,6 +52,7 @@ def encrypted() -> Iterator[tuple[SocketStream, socket.socket]]:
         def accept() -> None:
             connection, _ = listener.accept()
             connection.settimeout(20)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             accepted.append(context.wrap_socket(connection, server_side=True))
 
         thread = threading.Thread(target=accept)
@@ -97,7 +102,7 @@ def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
     with kind() as (stream, far):
         writer = threading.Thread(target=far.sendall, args=(whole,))
         writer.start()
-        stream.scatter([memoryview(room) for room in rooms], timeouts())
+        stream.receive([memoryview(room) for room in rooms], timeouts())
         writer.join()
     assert b"".join(rooms) == whole
 
@@ -106,13 +111,13 @@ def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
 def test_silence_ends_in_time(kind: Kind) -> None:
     with kind() as (stream, _):
         with pytest.raises(DeadlineError, match="no progress"):
-            stream.receive(memoryview(bytearray(10)), timeouts(stall_s=0.03))
+            stream.receive([memoryview(bytearray(10))], timeouts(stall_s=0.03))
         assert not stream.open
 
 
 def test_a_time_that_is_over_is_not_waited_for() -> None:
     with plain() as (stream, _), pytest.raises(DeadlineError, match="deadline exceeded"):
-        stream.receive(memoryview(bytearray(10)), timeouts(end_s=-1.0))
+        stream.receive([memoryview(bytearray(10))], timeouts(end_s=-1.0))
 
 
 def test_a_peer_that_takes_nothing_ends_a_send() -> None:
@@ -126,11 +131,11 @@ def test_a_closed_connection_is_unavailable(half: int) -> None:
         far.sendall(bytes(half))
         far.close()
         with pytest.raises(UnavailableError):
-            stream.receive(memoryview(bytearray(10)), timeouts())
+            stream.receive([memoryview(bytearray(10))], timeouts())
         assert not stream.open
 
 
-def test_who_was_answered_a_moment_ago_does_not_look_whether_the_stream_is_idle(
+def test_the_idle_check_is_skipped_right_after_a_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Goal: the look, a system call, is spared just after an answer, and no longer."""
@@ -138,7 +143,7 @@ def test_who_was_answered_a_moment_ago_does_not_look_whether_the_stream_is_idle(
     monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: now[0])
     with plain() as (stream, far):
         far.sendall(b"answer")
-        assert stream.request(b"question", memoryview(bytearray(6)), 5.0) == 6
+        assert stream.receive_within(memoryview(bytearray(6)), 5.0) == 6
         far.sendall(b"x")
         assert stream.idle()
         now[0] += 1.0
@@ -152,53 +157,55 @@ def test_a_stream_with_something_to_read_is_not_idle() -> None:
         assert not stream.idle()
 
 
-@pytest.mark.parametrize(
-    ("count", "left"), [(0, b"abcdef"), (1, b"bcdef"), (2, b"cdef"), (5, b"f"), (6, b"")]
-)
-def test_what_is_left_of_pieces(count: int, left: bytes) -> None:
-    assert b"".join(skip_bytes([b"ab", b"", b"cde", b"f"], count)) == left
-
-
 @pytest.mark.parametrize("wait_s", [1.0, 0.04, 20.0])
 @BOTH
-def test_who_asks_takes_what_comes_next(kind: Kind, wait_s: float) -> None:
+def test_a_wait_returns_the_available_bytes(kind: Kind, wait_s: float) -> None:
     with kind() as (stream, peer):
         peer.sendall(b"answer")
         into = bytearray(10)
-        got = stream.request(b"question", memoryview(into), wait_s)
+        got = stream.receive_within(memoryview(into), wait_s)
         assert (got, bytes(into[:got])) == (6, b"answer")
-        assert peer.recv(10) == b"question"
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.01, 0.06])
 @BOTH
-def test_who_asks_in_vain_may_go_on(kind: Kind, wait_s: float) -> None:
-    """Below and above the wait that the kernel itself bounds, and with a bound left from before."""
+def test_a_wait_that_times_out_leaves_the_stream_open(kind: Kind, wait_s: float) -> None:
     with kind() as (stream, peer):
         into = memoryview(bytearray(4))
-        assert stream.request(b"?", into, wait_s) == 0
-        assert stream.request(b"?", into, wait_s) == 0
+        assert stream.receive_within(into, wait_s) == 0
+        assert stream.receive_within(into, wait_s) == 0
         assert stream.open
         peer.sendall(b"late")
-        stream.receive(into, timeouts())
+        stream.receive([into], timeouts())
         assert bytes(into) == b"late"
 
 
-def test_an_answer_may_come_after_the_kernels_bound_and_before_the_callers() -> None:
+def test_a_response_may_take_many_slices() -> None:
     with plain() as (stream, peer):
-        stream._set_timeout(socket.SO_RCVTIMEO, 0.06)
-        timer = threading.Timer(0.3, peer.sendall, (b"late",))
+        timer = threading.Timer(0.1, peer.sendall, (b"late",))
         timer.start()
-        assert stream.request(b"?", memoryview(bytearray(4)), 20.0) == 4
+        assert stream.receive_within(memoryview(bytearray(4)), 20.0) == 4
         timer.join()
 
 
+def test_time_in_which_the_thread_did_not_run_is_not_a_stall(monkeypatch) -> None:
+    """Method: the clock jumps by a minute at every reading, as if each wait ended in a pause."""
+    clock = itertools.count(0.0, 60.0)
+    monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: next(clock))
+    with plain() as (stream, peer):
+        timer = threading.Timer(0.05, peer.sendall, (b"late",))
+        timer.start()
+        stream.receive([memoryview(bytearray(4))], Timeouts(math.inf, 30.0))
+        timer.join()
+        assert stream.open
+
+
 @BOTH
-def test_who_asks_a_peer_that_is_gone_is_told(kind: Kind) -> None:
+def test_a_wait_for_a_closed_peer_fails(kind: Kind) -> None:
     with kind() as (stream, peer):
         peer.close()
         with pytest.raises(UnavailableError):
-            stream.request(b"?", memoryview(bytearray(4)), 5.0)
+            stream.receive_within(memoryview(bytearray(4)), 5.0)
         assert not stream.open
 
 
@@ -206,14 +213,16 @@ def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with encrypted() as (stream, theirs):
-        monkeypatch.setattr(socket.socket, "shutdown", lambda *_: stream.send_short(b"a secret"))
+        monkeypatch.setattr(
+            socket.socket, "shutdown", lambda *_: stream.send([b"a secret"], timeouts())
+        )
         stream.abort()
         assert theirs.recv(100) == b"a secret"
 
 
 def test_the_rest_of_a_send_that_was_given_up_never_arrives() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        stream = SocketStream(socket.create_connection(listener.getsockname()), "n")
+        stream = SocketStream(open_stream(socket.create_connection(listener.getsockname())), "n")
         theirs, _ = listener.accept()
     with pytest.raises(DeadlineError):
         stream.send([bytes(64 * MIB)], timeouts(0.1))

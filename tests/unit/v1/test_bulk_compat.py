@@ -1,8 +1,4 @@
-"""Goal: the quick way to take an answer apart never says anything else than the exact one.
-
-Method: whatever frame is built, and however it is harmed, `usual_*` returns None or what the
-parsers of header, body and records return; and what is as usual is taken.
-"""
+"""The one-step parsers of release 0.1.0 return what the general parsers do, or None."""
 
 from __future__ import annotations
 
@@ -70,21 +66,19 @@ def taken(results: Sequence[bulk.PutResult]) -> bytes:
     return frame(bulk.Opcode.PUT, bulk.pack_results(results), len(results))
 
 
-def parse_lookup_result_fast(data: bytes, count: int) -> bulk.LookupResult | None:
+def usual_found(data: bytes, count: int) -> bulk.LookupResult | None:
     room = memoryview(bytearray(data) + bytes(50))
-    return bulk.parse_lookup_result_fast(room, len(data), NUMBER, BORN, count)
+    return bulk.usual_found(room, len(data), NUMBER, BORN, count)
 
 
-def parse_parts_fast(
-    data: bytes, count: int, opcode: int = bulk.Opcode.GET
-) -> bulk.UniformParts | None:
+def usual_parts(data: bytes, count: int, opcode: int = bulk.Opcode.GET) -> bulk.Same | None:
     room = memoryview(bytearray(data) + bytes(50))
-    return bulk.parse_parts_fast(room, len(data), opcode, NUMBER, BORN, count)
+    return bulk.usual_parts(room, len(data), opcode, NUMBER, BORN, count)
 
 
-def parse_results_fast(data: bytes, count: int) -> list[bulk.PutResult] | None:
+def usual_results(data: bytes, count: int) -> list[bulk.PutResult] | None:
     room = memoryview(bytearray(data) + bytes(50))
-    return bulk.parse_results_fast(room, len(data), bulk.Opcode.PUT, NUMBER, BORN, count)
+    return bulk.usual_results(room, len(data), bulk.Opcode.PUT, NUMBER, BORN, count)
 
 
 STATES = st.builds(
@@ -96,14 +90,14 @@ STATES = st.builds(
 def test_what_a_lookup_was_answered_is_taken(states: list[bulk.BlockState]) -> None:
     data = found(states, len(states))
     header, body = exact(data, bulk.Opcode.LOOKUP)
-    assert parse_lookup_result_fast(data, len(states)) == bulk.parse_found(header, body)
+    assert usual_found(data, len(states)) == bulk.parse_found(header, body)
 
 
 @pytest.mark.parametrize("frames", [1, 3])
 @pytest.mark.parametrize("count", [1, 4])
 def test_places_are_taken(count: int, frames: int) -> None:
     data = placed(count, frames)
-    usual = parse_lookup_result_fast(data, count)
+    usual = usual_found(data, count)
     assert usual == bulk.parse_found(*exact(data, bulk.Opcode.LOOKUP))
     assert usual is not None
     places = bulk.parse_places(usual.places, count)
@@ -123,9 +117,9 @@ def test_no_bytes_make_the_parser_of_places_fail(data: bytes, count: int) -> Non
 def test_items_that_are_alike_are_taken(count: int, frames: int) -> None:
     for data in (alike(count, frames), alike(count, frames, generation=4, slot=2, lease_ms=8)):
         header, body = exact(data, bulk.Opcode.GET)
-        same = bulk.parse_uniform_parts(header, body)
+        same = bulk.parse_same(header, body)
         assert same is not None
-        assert parse_parts_fast(data, count) == same
+        assert usual_parts(data, count) == same
         assert len(data) == bulk.answer_bytes(count, frames)
 
 
@@ -139,27 +133,27 @@ RESULTS = st.builds(
 def test_what_a_store_was_answered_is_taken(results: list[bulk.PutResult]) -> None:
     data = taken(results)
     header, body = exact(data, bulk.Opcode.PUT)
-    assert parse_results_fast(data, len(results)) == bulk.parse_results(header, body)
+    assert usual_results(data, len(results)) == bulk.parse_results(header, body)
 
 
 def test_what_is_no_usual_answer_is_left_to_the_parsers() -> None:
     missing, encoded = bulk.Part(2), bulk.Part(0, 1, 1, 0, 5, (2, 3), bytes(8))
     other = bulk.Part(0, 0, 2, 0, 7, (7,), bytes(4))
     plain = bulk.Part(0, 0, 1, 0, 5, (5,), bytes(4))
-    assert parse_parts_fast(alike(1, 1, first=1), 1) is None
-    assert parse_parts_fast(alike(1, 1, flags=bulk.REPLY), 1) is None
-    assert parse_parts_fast(alike(1, 1), 2) is None
-    assert parse_parts_fast(alike(1, 1), 1, bulk.Opcode.VIEW) is None
+    assert usual_parts(alike(1, 1, first=1), 1) is None
+    assert usual_parts(alike(1, 1, flags=bulk.REPLY), 1) is None
+    assert usual_parts(alike(1, 1), 2) is None
+    assert usual_parts(alike(1, 1), 1, bulk.Opcode.VIEW) is None
     for parts in ([missing], [encoded], [plain, missing], [plain, other]):
-        assert parse_parts_fast(alike(len(parts), 1, parts=parts), len(parts)) is None
+        assert usual_parts(alike(len(parts), 1, parts=parts), len(parts)) is None
     refused = bulk.PutResult(bulk.REFUSED, OverloadedError("gone"))
-    assert parse_results_fast(taken([bulk.PutResult(1), refused]), 2) is None
+    assert usual_results(taken([bulk.PutResult(1), refused]), 2) is None
     undescribed = frame(bulk.Opcode.LOOKUP, bulk.pack_found(bulk.LookupResult(1, 0, 0, [])), 0)
-    assert parse_lookup_result_fast(undescribed, 1) is None
+    assert usual_found(undescribed, 1) is None
     error = frame(bulk.Opcode.ERROR, bulk.pack_error(OverloadedError("gone")), 0)
-    assert parse_lookup_result_fast(error, 1) is None
-    assert parse_parts_fast(error, 1) is None
-    assert parse_results_fast(error, 1) is None
+    assert usual_found(error, 1) is None
+    assert usual_parts(error, 1) is None
+    assert usual_results(error, 1) is None
 
 
 HEADER = struct.Struct("<4sBBHQQQIIIIQII")
@@ -192,27 +186,27 @@ def test_a_header_that_says_something_else_is_left_to_the_parsers(
         fields[field] = value
         HEADER.pack_into(harmed, 0, *fields)
         harmed[60:64] = struct.pack("<I", crc32c(harmed[:60]))
-        assert parse_lookup_result_fast(bytes(harmed), 2) is None
-        assert parse_parts_fast(bytes(harmed), 2) is None
-        assert parse_results_fast(bytes(harmed), 2) is None
+        assert usual_found(bytes(harmed), 2) is None
+        assert usual_parts(bytes(harmed), 2) is None
+        assert usual_results(bytes(harmed), 2) is None
 
 
 def test_more_frames_than_a_part_may_have_are_left_to_the_parsers() -> None:
     most = limits.PART_FRAMES_MAX
-    assert parse_parts_fast(alike(1, most), 1) is not None
-    assert parse_parts_fast(alike(1, most + 1), 1) is None
+    assert usual_parts(alike(1, most), 1) is not None
+    assert usual_parts(alike(1, most + 1), 1) is None
 
 
 def test_more_present_blocks_than_described_are_left_to_the_parsers() -> None:
-    assert parse_lookup_result_fast(found([bulk.BlockState(0, 0, 1, 10, 3)] * 2, 3), 2) is None
+    assert usual_found(found([bulk.BlockState(0, 0, 1, 10, 3)] * 2, 3), 2) is None
 
 
 def same_or_none(data: bytes) -> None:
     """Whatever is taken is what the parsers take."""
     for usual, opcode, parse in (
-        (parse_lookup_result_fast(data, 2), bulk.Opcode.LOOKUP, bulk.parse_found),
-        (parse_parts_fast(data, 2), bulk.Opcode.GET, bulk.parse_uniform_parts),
-        (parse_results_fast(data, 2), bulk.Opcode.PUT, bulk.parse_results),
+        (usual_found(data, 2), bulk.Opcode.LOOKUP, bulk.parse_found),
+        (usual_parts(data, 2), bulk.Opcode.GET, bulk.parse_same),
+        (usual_results(data, 2), bulk.Opcode.PUT, bulk.parse_results),
     ):
         if usual is not None:
             assert usual == parse(*exact(data, opcode))
@@ -233,9 +227,9 @@ def test_a_bit_that_is_flipped_on_the_way_is_found(data: bytes, draw: st.DataObj
     bit = draw.draw(st.integers(0, 8 * len(data) - 1))
     harmed = bytearray(data)
     harmed[bit // 8] ^= 1 << bit % 8
-    assert parse_lookup_result_fast(bytes(harmed), 2) is None
-    assert parse_parts_fast(bytes(harmed), 2) is None
-    assert parse_results_fast(bytes(harmed), 2) is None
+    assert usual_found(bytes(harmed), 2) is None
+    assert usual_parts(bytes(harmed), 2) is None
+    assert usual_results(bytes(harmed), 2) is None
 
 
 @given(FRAMES, st.data())

@@ -1,0 +1,61 @@
+from collections.abc import Callable, Iterable, Sequence
+from socket import socket as Socket  # noqa: N812  # `Stream` has a property of that name
+from typing import Any
+
+CRC_INSTRUCTIONS: str
+TLS_LIBRARY: str
+
+# See `kvorum.native.accelerated`.
+class Accelerated:
+    def __init__(
+        self, name: str, fallback: Callable[..., object], context: tuple[object, ...], /
+    ) -> None: ...
+    def __call__(self, *args: object) -> Any: ...  # noqa: ANN401  # that of the fallback
+    @property
+    def context(self) -> tuple[object, ...]: ...
+
+# See `kvorum.core.checksum.PythonFrameSums`.
+class FrameSums:
+    def __init__(self, frame_sizes: Iterable[int]) -> None: ...
+    @property
+    def packed(self) -> bytes: ...
+    @property
+    def remaining(self) -> int: ...
+    def update(self, *chunks: memoryview) -> None: ...
+    def copy(self, sources: Sequence[memoryview], targets: Sequence[memoryview], /) -> None: ...
+
+# `ca` is PEM text, or None for the system's; the file at `identity_path` has a key and its chain.
+class TlsContext:
+    def __init__(self, ca: str | None, identity_path: str | None, *, server_side: bool) -> None: ...
+
+# See `kvorum.v1.bulk.stream.Stream`.
+class Stream:
+    def __init__(
+        self, sock: Socket, context: TlsContext | None = None, server_name: str | None = None
+    ) -> None: ...
+    @property
+    def socket(self) -> Socket: ...
+    @property
+    def poll_outcome(self) -> int: ...
+    def handshake(self) -> int: ...
+    def send(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        skip: int = 0,
+        sums: object = None,
+        wait_s: float = 0.0,
+        more: bool = False,
+        /,
+    ) -> int: ...
+    def receive(
+        self,
+        views: Sequence[memoryview],
+        skip: int = 0,
+        sums: object = None,
+        wait_s: float = 0.0,
+        fill: bool = False,
+        poll_s: float = 0.0,
+        /,
+    ) -> int: ...
+    def pending(self) -> bool: ...
+    def close(self) -> None: ...

@@ -1,0 +1,179 @@
+/* CRC-32C with the CRC instructions of x86-64 and arm64, and with VPCLMULQDQ where it exists.
+ *
+ * Polynomials are bit-reflected, as in the instructions: bit 31 is the coefficient of x^0.
+ */
+#include "crc32c.h"
+
+#include <string.h>
+
+#if defined(__x86_64__)
+#include <immintrin.h>
+#define CRC_TARGET __attribute__((target("sse4.2")))
+#define FOLD_TARGET __attribute__((target("sse4.2,avx512f,vpclmulqdq")))
+#define step8(crc, word) ((uint32_t)_mm_crc32_u64(crc, word))
+#define step1(crc, byte) _mm_crc32_u8(crc, byte)
+#elif defined(__aarch64__) && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
+#include <arm_acle.h>
+#ifdef __linux__
+#include <sys/auxv.h>
+#endif
+#ifdef __clang__
+#define CRC_TARGET __attribute__((target("crc")))
+#else
+#define CRC_TARGET __attribute__((target("+crc")))
+#endif
+#define step8(crc, word) __crc32cd(crc, word)
+#define step1(crc, byte) __crc32cb(crc, byte)
+#else
+#error "the native module needs x86-64 or little-endian arm64"
+#endif
+
+#define POLYNOMIAL 0x82F63B78u
+#define ONE 0x80000000u
+#define LANE_BYTES 1024
+/* Bytes copied before they are checksummed, small enough to stay in the L1 cache. */
+#define COPY_BYTES (6 * LANE_BYTES)
+
+/* Multiplies by x^(8 * LANE_BYTES), one table per byte of the factor. */
+static uint32_t lane_shift[4][256];
+
+static uint32_t times_x(uint32_t value, unsigned power) {
+    while (power--)
+        value = (value >> 1) ^ (value & 1 ? POLYNOMIAL : 0);
+    return value;
+}
+
+static uint32_t multiply(uint32_t a, uint32_t b) {
+    uint32_t product = 0;
+    for (; a; a <<= 1, b = times_x(b, 1))
+        product ^= a & ONE ? b : 0;
+    return product;
+}
+
+static inline uint32_t skip_lane(uint32_t crc) {
+    return lane_shift[0][crc & 255] ^ lane_shift[1][crc >> 8 & 255] ^
+           lane_shift[2][crc >> 16 & 255] ^ lane_shift[3][crc >> 24];
+}
+
+static inline uint64_t word_at(const uint8_t *data) {
+    uint64_t word;
+    memcpy(&word, data, sizeof word);
+    return word;
+}
+
+/* Three independent lanes hide the instruction's latency of three cycles. */
+CRC_TARGET static uint32_t sum_lanes(uint32_t crc, const uint8_t *data, size_t size) {
+    for (; size >= 3 * LANE_BYTES; data += 3 * LANE_BYTES, size -= 3 * LANE_BYTES) {
+        uint32_t second = 0, third = 0;
+        for (size_t at = 0; at < LANE_BYTES; at += 8) {
+            crc = step8(crc, word_at(data + at));
+            second = step8(second, word_at(data + LANE_BYTES + at));
+            third = step8(third, word_at(data + 2 * LANE_BYTES + at));
+        }
+        crc = skip_lane(skip_lane(crc) ^ second) ^ third;
+    }
+    for (; size >= 8; data += 8, size -= 8)
+        crc = step8(crc, word_at(data));
+    for (; size; data++, size--)
+        crc = step1(crc, *data);
+    return crc;
+}
+
+#if defined(FOLD_TARGET) && !defined(KVORUM_NO_FOLD)
+#define FOLD_BYTES 256
+#define FOLD_BYTES_MIN 1024
+
+static int can_fold;
+static uint32_t fold_low, fold_high;
+
+/* Reduces `size` bytes, a multiple of FOLD_BYTES, to FOLD_BYTES that have the same remainder:
+ * each step multiplies the accumulators by x^(8 * FOLD_BYTES) and adds the next bytes. Stores the
+ * bytes to `target` on the way, unless it is NULL. */
+FOLD_TARGET static inline __attribute__((always_inline)) uint32_t
+fold(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
+    const __m512i factor = _mm512_broadcast_i32x4(_mm_set_epi64x(fold_high, fold_low));
+    __m512i sums[4];
+    for (int i = 0; i < 4; i++) {
+        sums[i] = _mm512_loadu_si512(data + 64 * i);
+        if (target)
+            _mm512_storeu_si512(target + 64 * i, sums[i]);
+    }
+    sums[0] = _mm512_xor_si512(sums[0], _mm512_maskz_set1_epi32(1, (int)crc));
+    for (size_t at = FOLD_BYTES; at < size; at += FOLD_BYTES) {
+        __m512i next[4];
+        for (int i = 0; i < 4; i++)
+            next[i] = _mm512_loadu_si512(data + at + 64 * i);
+        for (int i = 0; i < 4; i++) {
+            if (target)
+                _mm512_storeu_si512(target + at + 64 * i, next[i]);
+            sums[i] = _mm512_ternarylogic_epi64(_mm512_clmulepi64_epi128(sums[i], factor, 0x00),
+                                                _mm512_clmulepi64_epi128(sums[i], factor, 0x11),
+                                                next[i], 0x96 /* a ^ b ^ c */);
+        }
+    }
+    uint8_t folded[FOLD_BYTES];
+    for (int i = 0; i < 4; i++)
+        _mm512_storeu_si512(folded + 64 * i, sums[i]);
+    return sum_lanes(0, folded, FOLD_BYTES);
+}
+
+FOLD_TARGET static uint32_t sum_folded(uint32_t crc, const uint8_t *data, size_t size) {
+    return fold(crc, NULL, data, size);
+}
+
+FOLD_TARGET __attribute__((nonnull)) static uint32_t
+copy_folded(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
+    return fold(crc, target, data, size);
+}
+
+static size_t foldable(size_t size) {
+    return can_fold && size >= FOLD_BYTES_MIN ? size - size % FOLD_BYTES : 0;
+}
+#endif
+
+uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
+    size_t done = 0;
+    crc = ~crc;
+#ifdef FOLD_BYTES
+    if ((done = foldable(size)))
+        crc = sum_folded(crc, data, done);
+#endif
+    return ~sum_lanes(crc, (const uint8_t *)data + done, size - done);
+}
+
+uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size) {
+    size_t done = 0;
+    crc = ~crc;
+#ifdef FOLD_BYTES
+    if ((done = foldable(size)))
+        crc = copy_folded(crc, target, source, done);
+#endif
+    for (; done < size; done += COPY_BYTES) {
+        size_t piece = size - done < COPY_BYTES ? size - done : COPY_BYTES;
+        memmove((uint8_t *)target + done, (const uint8_t *)source + done, piece);
+        crc = sum_lanes(crc, (uint8_t *)target + done, piece);
+    }
+    return ~crc;
+}
+
+const char *crc32c_init(void) {
+    uint32_t lane = times_x(ONE, 8 * LANE_BYTES);
+    for (unsigned byte = 0; byte < 4; byte++)
+        for (uint32_t value = 0; value < 256; value++)
+            lane_shift[byte][value] = multiply(value << 8 * byte, lane);
+#if defined(__x86_64__)
+#ifdef FOLD_BYTES
+    /* A 64 x 32 bit carry-less product of reflected values has an extra factor of x^33. */
+    fold_low = times_x(ONE, 8 * FOLD_BYTES + 64 - 33);
+    fold_high = times_x(ONE, 8 * FOLD_BYTES - 33);
+    can_fold = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("vpclmulqdq");
+    if (can_fold)
+        return "VPCLMULQDQ";
+#endif
+    return __builtin_cpu_supports("sse4.2") ? "SSE4.2" : NULL;
+#elif defined(__linux__)
+    return getauxval(AT_HWCAP) & HWCAP_CRC32 ? "ARMv8 CRC32" : NULL;
+#else
+    return "ARMv8 CRC32";
+#endif
+}

@@ -1,0 +1,234 @@
+"""Scatter/gather I/O on a socket, plain or TLS, for both ends of a bulk connection.
+
+`open_stream` returns the native implementation if there is one. It moves many TLS records per
+system call and holds the GIL only at the start and end of a call.
+"""
+
+from __future__ import annotations
+
+import functools
+import select
+import socket
+import ssl
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
+
+from kvorum import native
+from kvorum.core.checksum import FrameSums
+from kvorum.v1.tls_files import TlsMaterial
+
+_WAIT_S_MAX: Final = 3600.0
+
+
+class Stream(Protocol):
+    """A non-blocking socket, for one thread at a time.
+
+    A transfer takes buffers of which the first `skip` bytes are already done, and adds the bytes
+    that it moves to `sums`. It returns their number after at most `wait_s`, and raises
+    `BlockingIOError` if there are none. Any other `OSError` means that the connection is broken.
+    """
+
+    @property
+    def socket(self) -> socket.socket:
+        """The socket, for options and descriptors."""
+
+    @property
+    def poll_outcome(self) -> int:
+        """The `PollOutcome` of the last `receive`."""
+
+    def handshake(self) -> int:
+        """Continue the TLS handshake; return the `poll` events that it waits for, or 0 if done."""
+
+    def send(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        skip: int = 0,
+        sums: FrameSums | None = None,
+        wait_s: float = 0.0,
+        more: bool = False,
+        /,
+    ) -> int:
+        """Send `pieces`. `more` announces that further bytes follow at once.
+
+        The next call must continue with exactly the unsent bytes, which may be encrypted already.
+        """
+
+    def receive(
+        self,
+        views: Sequence[memoryview],
+        skip: int = 0,
+        sums: FrameSums | None = None,
+        wait_s: float = 0.0,
+        fill: bool = False,
+        poll_s: float = 0.0,
+        /,
+    ) -> int:
+        """Receive into `views`; return 0 at the end of the stream.
+
+        Only with `fill` does it wait again once it has bytes. It may busy-poll for up to `poll_s`
+        before it sleeps.
+        """
+
+    def pending(self) -> bool:
+        """Return whether `receive` may succeed although the socket is not readable."""
+
+    def close(self) -> None:
+        """Close the socket."""
+
+
+def open_stream(
+    sock: socket.socket, tls: TlsMaterial | None = None, server_name: str | None = None
+) -> Stream:
+    """Take over a connected socket. A TLS client names the server that it expects.
+
+    Raises:
+        OSError, ValueError: the certificates or the name are invalid.
+    """
+    context = None if tls is None else tls_context(tls, server_side=server_name is None)
+    if not native.ENABLED or isinstance(context, ssl.SSLContext):
+        return PythonStream(sock, context, server_name)  # type: ignore[arg-type]  # ssl's, or None
+    name = None if server_name is None else server_name.encode("idna").decode()
+    return native.extension.Stream(sock, context, name)
+
+
+@functools.lru_cache(maxsize=8)
+def tls_context(
+    tls: TlsMaterial, *, server_side: bool
+) -> ssl.SSLContext | native.extension.TlsContext:
+    """Return the context of `open_stream`; raises as that does."""
+    if not native.ENABLED:
+        return tls.context(server_side=server_side)
+    with tls.identity_file() as path:
+        return native.extension.TlsContext(tls.ca_text, path, server_side=server_side)
+
+
+class PythonStream:
+    """The `Stream` without the native module. It does not busy-poll."""
+
+    poll_outcome = 0
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        context: ssl.SSLContext | None = None,
+        server_name: str | None = None,
+    ) -> None:
+        sock.setblocking(False)
+        self.socket = sock
+        self._tls: ssl.SSLSocket | None = None
+        self._error: OSError | None = None
+        if context is not None:
+            context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 3 and later
+            self.socket = self._tls = context.wrap_socket(
+                sock, server_name is None, False, server_hostname=server_name
+            )
+
+    def handshake(self) -> int:
+        """See `Stream`."""
+        try:
+            if self._tls is not None:
+                self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return select.POLLIN
+        except ssl.SSLWantWriteError:
+            return select.POLLOUT
+        return 0
+
+    def send(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        skip: int = 0,
+        sums: FrameSums | None = None,
+        wait_s: float = 0.0,
+        more: bool = False,  # noqa: ARG002  # only saves packets
+        /,
+    ) -> int:
+        """See `Stream`."""
+        deadline, done = time.monotonic() + wait_s, 0
+        for view in _remaining(pieces, skip):
+            rest = view
+            while rest:
+                try:
+                    count = self.socket.send(rest)
+                except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+                    if self._wait(select.POLLOUT, deadline):
+                        continue
+                    return _nonzero(done)
+                if sums is not None:
+                    sums.update(rest[:count])
+                rest, done = rest[count:], done + count
+                if wait_s > 0 and time.monotonic() >= deadline:
+                    return done
+        return done
+
+    def receive(
+        self,
+        views: Sequence[memoryview],
+        skip: int = 0,
+        sums: FrameSums | None = None,
+        wait_s: float = 0.0,
+        fill: bool = False,
+        poll_s: float = 0.0,  # noqa: ARG002  # see the class
+        /,
+    ) -> int:
+        """See `Stream`."""
+        deadline, done = time.monotonic() + wait_s, 0
+        for view in _remaining(views, skip):
+            rest = view
+            while rest:
+                count = self._receive_once(rest, has_bytes=done > 0)
+                if count is None:
+                    if (fill or not done) and self._wait(select.POLLIN, deadline):
+                        continue
+                    return _nonzero(done)
+                if sums is not None:
+                    sums.update(rest[:count])
+                rest, done = rest[count:], done + count
+                if not count or (wait_s > 0 and time.monotonic() >= deadline):
+                    return done
+        return done
+
+    def _receive_once(self, view: memoryview, *, has_bytes: bool) -> int | None:
+        """Return None if it would block. With `has_bytes`, an error is left for the next call."""
+        if self._error is None:
+            try:
+                return self.socket.recv_into(view)
+            except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                return None
+            except OSError as error:
+                self._error = error.with_traceback(None)
+        if has_bytes:
+            return 0
+        raise OSError(self._error.errno, str(self._error))
+
+    def _wait(self, events: int, deadline: float) -> bool:
+        left_s = deadline - time.monotonic()
+        return left_s > 0 and wait_ready(self.socket, events, left_s)
+
+    def pending(self) -> bool:
+        """See `Stream`."""
+        return self._error is not None or (self._tls is not None and self._tls.pending() > 0)
+
+    def close(self) -> None:
+        """See `Stream`."""
+        self.socket.close()
+
+
+def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:
+    """Return whether one of the `poll` events occurs within `wait_s`, at 1 ms resolution."""
+    poll = select.poll()
+    poll.register(sock, events)
+    return bool(poll.poll(1000 * min(max(wait_s, 0.0), _WAIT_S_MAX)))
+
+
+def _remaining(pieces: Sequence[bytes | memoryview], skip: int) -> Iterator[memoryview]:
+    for piece in pieces:
+        yield memoryview(piece)[skip:]
+        skip = max(skip - len(piece), 0)
+
+
+def _nonzero(count: int) -> int:
+    if not count:
+        raise BlockingIOError
+    return count
