@@ -267,7 +267,7 @@ class FetchAttempt:
 
     def _record_counts(self, bulk_get: BulkGet) -> None:
         health = self._transports.rpc.health.of(self.member.name)
-        self.bytes_by_transport[bulk_get.transport] += bulk_get.payload_bytes
+        self.bytes_by_transport.update(bulk_get.bytes_by_transport)
         self.corrupt += bulk_get.corrupt
         self.reported += len(bulk_get.corrupt_items)
         if bulk_get.begun:

@@ -347,7 +347,7 @@ class _SyncFetch:
             kept = next(at for at, outcome in enumerate(outcomes) if outcome is not True)
             missed = outcomes[kept]
             reason = missed if isinstance(missed, MissReason) else MissReason.NODE_DOWN
-        by_transport = {} if bulk_get is None else {bulk_get.transport: size}
+        by_transport = {} if bulk_get is None else bulk_get.bytes_by_transport
         by_zone, tried = {member.zone: size}, frozenset((member.name,))
         return FetchOutcome(kept, reason, by_zone, [], received, by_transport, tried)
 

@@ -11,6 +11,7 @@ from typing import Final, NoReturn, TypeVar
 
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
+from kvorum.client.transport.bulk.one_sided import RemoteArena
 from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.client.transport.messages import LookupQuery
@@ -106,6 +107,7 @@ class Connection:
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
         self.shared: SharedMemory | None = None
+        self.remote: RemoteArena | None = None
         self.stage: StagingArea | None = None
         self.handles: dict[tuple[str, bytes], int] = {}
         self._is_unix, self._transport_name = endpoint.is_unix, endpoint.transport.value

@@ -7,15 +7,16 @@ writer's checksum. Runs in the caller's thread or a transfer thread.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
 from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.core.checksum import FrameSums, packed_checksums
@@ -29,9 +30,31 @@ _VIEW: Final = int(Opcode.VIEW)
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 VIEW_MS: Final = 5_000
-"""Lease requested while blocks are copied out of shared memory."""
+"""Lease requested while blocks are copied out of the arena."""
 _VIEW_BYTES_MAX: Final = 16 << 20
 _ARENA_SHARES: Final = 16
+
+
+class ArenaReader(Protocol):
+    """Direct access to a node's arena: `SharedMemory`, or `OneSidedReader` for a plug-in."""
+
+    capacity: int
+    board_slots: int
+
+    def read(
+        self, ranges: Iterable[tuple[int, int]], targets: Sequence[memoryview], sums: FrameSums
+    ) -> None:
+        """Copy ranges of the arena, as (offset, size), to `targets` and add them to `sums`."""
+
+    def valid(self, leases: Iterable[tuple[int, int]]) -> bool:
+        """Return whether the (slot, generation) leases held during all reads so far."""
+
+
+def contains(arena: ArenaReader, parts: Parts) -> bool:
+    """Return whether the parts and their lease slot are within bounds."""
+    if max([part.offset + part.size for part in parts.parts]) > arena.capacity:
+        return False
+    return not parts.generation or parts.slot < arena.board_slots
 
 
 def read_responses(
@@ -75,11 +98,11 @@ def read_responses(
 
 
 def view_responses(
-    conn: Connection, request: int, count: int, timeouts: Timeouts
+    conn: Connection, arena: ArenaReader, request: int, count: int, timeouts: Timeouts
 ) -> Iterator[Parts]:
-    """Yield the response frames of a VIEW, checking that they point into shared memory."""
+    """Yield the response frames of a VIEW, checking that they point into the arena."""
     for parts in read_responses(conn, request, _VIEW, count, timeouts):
-        if conn.shared is None or not conn.shared.contains(parts):
+        if not contains(arena, parts):
             conn.fail(ChecksumError("VIEW response points outside shared memory", field="parts"))
         yield parts
 
@@ -134,7 +157,8 @@ class BulkGet:
         self.begun = self.complete = False
         self.first_byte_s = 0.0
         self.after_send: Callable[[], None] | None = None
-        self.transport = conn.transport_name
+        self._transport = conn.transport_name
+        self._one_sided_bytes: dict[str, int] = {}
         self._started_at = _now()
         self._conn = conn
         self._request = request
@@ -146,13 +170,24 @@ class BulkGet:
         """When the last bytes were sent or received."""
         return max(self._started_at, self._conn.stream.progress_at)
 
+    @property
+    def bytes_by_transport(self) -> dict[str, int]:
+        """`payload_bytes` by the name of the transport that carried them."""
+        if not self._one_sided_bytes:
+            return {self._transport: self.payload_bytes}
+        rest = self.payload_bytes - sum(self._one_sided_bytes.values())
+        return self._one_sided_bytes | ({self._transport: rest} if rest else {})
+
     def run(self) -> None:
         """Send the request and read the response. After an error, items already done stay valid."""
-        shared = self._conn.shared
-        if shared is None:
-            self._get()
+        conn = self._conn
+        if conn.shared is not None:
+            conn.shared.lookups_since_read = 0
+            self._view_in_batches(conn.shared)
+        elif conn.remote and (link := conn.remote.link) and link.incarnation == conn.incarnation:
+            self._read_one_sided(conn.remote, link)
         else:
-            self._view_in_batches(shared)
+            self._get()
         self.complete = True
         if self.corrupt_items:
             self._report()
@@ -181,33 +216,60 @@ class BulkGet:
             conn.fill(self._targets(present, kept), self._timeouts, sums)
             self._finish(present, kept, sums)
 
-    def _view_in_batches(self, shared: SharedMemory) -> None:
+    def _read_one_sided(self, remote: RemoteArena, link: Link) -> None:
+        """Read through a plug-in, and then GET the items that it did not deliver intact."""
+        request, conn = self._request, self._conn
+        left = dict(zip(request.positions, request.items, strict=True))
+
+        def done(position: int, outcome: MissReason | bool) -> None:
+            if outcome not in (MissReason.TIMEOUT, MissReason.CHECKSUM):
+                del left[position]
+                request.done(position, outcome)
+
+        self._request = request._replace(done=done)
+        try:
+            self._view_in_batches(
+                OneSidedReader(remote, link, conn.stream, self._timeouts.deadline)
+            )
+        except KvorumError as error:
+            if error is not conn.node_error:  # a node may refuse a view and still serve a GET
+                raise
+        finally:
+            if self.payload_bytes:
+                self._one_sided_bytes = {remote.name: self.payload_bytes}
+            was_corrupt, self.corrupt, self.corrupt_items = bool(self.corrupt_items), 0, []
+        if left:
+            self._request = request._replace(items=list(left.values()), positions=list(left))
+            self._get()
+        if was_corrupt and not self.corrupt_items:
+            remote.disconnect(link, "it read wrong bytes")
+
+    def _view_in_batches(self, arena: ArenaReader) -> None:
         """Stay below the node's limit on open views: each request releases the previous one."""
         request = self._request
-        batch_bytes = min(_VIEW_BYTES_MAX, shared.capacity // _ARENA_SHARES)
+        batch_bytes = min(_VIEW_BYTES_MAX, arena.capacity // _ARENA_SHARES)
         step = max(1, batch_bytes // request.item_bytes_max)
         for begin in range(0, len(request.items), step):
             batch = slice(begin, begin + step)
             self._request = request._replace(
                 items=request.items[batch], positions=request.positions[batch]
             )
-            self._view(shared)
+            self._view(arena)
             self._first_wait_s = self._timeouts.stall_s
 
-    def _view(self, shared: SharedMemory) -> None:
-        shared.lookups_since_read = 0
+    def _view(self, arena: ArenaReader) -> None:
         conn, count, leases = self._conn, len(self._request.items), list[ViewLease]()
         request_id = self._send_request(_VIEW, VIEW_MS)
         try:
-            for parts in view_responses(conn, request_id, count, self._timeouts):
+            for parts in view_responses(conn, arena, request_id, count, self._timeouts):
                 if parts.generation:
                     leases.append(ViewLease(parts.slot, parts.generation))
-                self._copy(parts, shared)
+                self._copy(parts, arena)
         finally:  # sent with the next request, or by a timer
             conn.pending_releases.extend(leases)
 
-    def _copy(self, parts: Parts, shared: SharedMemory) -> None:
-        """Copy items out of shared memory; valid only if the lease holds afterwards."""
+    def _copy(self, parts: Parts, arena: ArenaReader) -> None:
+        """Copy items out of the arena; valid only if the lease holds afterwards."""
         _, kept = self._accept_all(parts)
         if not kept:
             return
@@ -215,8 +277,8 @@ class BulkGet:
             raise DeadlineError(f"transfer with {self._conn.node} was aborted")
         sums = FrameSums([size for part in kept.values() for size in part.frame_sizes])
         ranges = [(part.offset, part.size) for part in kept.values()]
-        shared.read(ranges, self._targets(kept, kept), sums)
-        if parts.generation and shared.valid(((parts.slot, parts.generation),)):
+        arena.read(ranges, self._targets(kept, kept), sums)
+        if parts.generation and arena.valid(((parts.slot, parts.generation),)):
             self._finish(kept, kept, sums)
             return
         for index in kept:
@@ -349,7 +411,7 @@ def view_blocks(
     request_id = conn.send(_VIEW, body, timeouts, handle=handle, count=len(items))
     response, arrays = ViewResponse(shared, until, [], []), dict[int, Array]()
     try:
-        for parts in view_responses(conn, request_id, len(items), timeouts):
+        for parts in view_responses(conn, shared, request_id, len(items), timeouts):
             _add_frame(response, arrays, parts, request, items)
     except KvorumError:
         conn.pending_releases += response.leases  # release the leases granted before the error

@@ -23,6 +23,7 @@ from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.settings import ClientSettings, Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints, resolved
+from kvorum.client.transport.bulk.one_sided import RemoteArena
 from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.rpc import (
@@ -66,6 +67,7 @@ class ConnectionPool:
     Attributes:
         hello_at: when to open or renew the session next.
         ready: whether a connection has succeeded in this session.
+        remote: the arena through a one-sided transport, if the settings name one.
     """
 
     def __init__(
@@ -97,6 +99,12 @@ class ConnectionPool:
         self._closed = False
         self._warned = False
         self.ready = False
+        self.remote: RemoteArena | None = None
+
+    @property
+    def is_mapped(self) -> bool:
+        """Whether the node's arena is in shared memory."""
+        return self._shared is not None
 
     @property
     def token(self) -> bytes:
@@ -209,6 +217,8 @@ class ConnectionPool:
             conn.discard()
         for conn in used:
             conn.abort()
+        if self.remote is not None:
+            self.remote.close()
 
     def forget(self) -> None:
         """Drop the session and request a new one."""
@@ -255,6 +265,7 @@ class ConnectionPool:
             except KvorumError as error:
                 self._log_failure(error)
                 continue  # try the next endpoint; gRPC is the fallback
+            conn.remote = self.remote
             with self._lock:
                 self._shared = conn.shared or self._shared
                 if not self._closed:
@@ -526,6 +537,11 @@ class BulkTransport:
                 self._pools[key] = ConnectionPool(
                     member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
                 )
+                if self.enabled and (name := self._settings.one_sided_transport):
+                    # Half of `stall_s` leaves time for a GET before the node counts as stalled.
+                    self._pools[key].remote = RemoteArena(
+                        name, member.name, self.stall_s / 2, self.executor.submit
+                    )
         self._members = members
         if meta.map_digest != self._map_digest:
             self._map_digest = meta.map_digest
@@ -584,7 +600,9 @@ class BulkTransport:
 
     async def _hello(self, pool: ConnectionPool, member: Member) -> None:
         request = bulk_pb2.BulkServiceHelloRequest(
-            context=request_context(self._map_digest), session=pool.token
+            context=request_context(self._map_digest),
+            session=pool.token,
+            one_sided_transport="" if pool.remote is None else pool.remote.name,
         )
         sent_at = time.monotonic()
         response = await self._rpc.unary_untracked(
@@ -608,6 +626,8 @@ class BulkTransport:
         if await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s)):
             pool.hello_backoff.reset()
             pool.hello_at = sent_at + max(ttl_s * _RENEW_AT, _RETRY_S)
+            if pool.remote is not None and not pool.is_mapped:
+                pool.remote.update(response, loopback=member.is_loopback)
         else:
             self._retry_hello_later(pool)
 

@@ -23,7 +23,6 @@ from kvorum.v1.bulk import (
     ARENA_HEAD_BYTES,
     AuthResult,
     Locations,
-    Parts,
     ViewLease,
     parse_places,
 )
@@ -53,6 +52,7 @@ class SharedMemory:
         mapped = _map(arena, ARENA_HEAD_BYTES + welcome.arena_bytes)
         self.arena: Array = np.frombuffer(mapped, dtype=np.uint8, offset=ARENA_HEAD_BYTES)
         self.capacity = welcome.arena_bytes
+        self.board_slots = welcome.board_slots
         self._bytes = self.arena.data
         slots = _map(board, welcome.board_slots * _SLOT_BYTES)
         self._board = memoryview(slots).cast("B").cast("I")
@@ -63,12 +63,6 @@ class SharedMemory:
         """Copy ranges of the arena, as (offset, size), to `targets` and add them to `sums`."""
         arena = self._bytes
         sums.copy([arena[offset : offset + size] for offset, size in ranges], targets)
-
-    def contains(self, parts: Parts) -> bool:
-        """Return whether the parts and their lease slot are within bounds."""
-        if max([part.offset + part.size for part in parts.parts]) > self.capacity:
-            return False
-        return not parts.generation or parts.slot < len(self._board)
 
     def contains_places(self, places: Locations) -> bool:
         """Return whether the locations and their lease slots are within bounds."""

@@ -15,6 +15,7 @@ import pytest
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
+from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.messages import PutBatch
@@ -269,9 +270,9 @@ def test_a_lease_holds_while_its_slot_has_its_generation() -> None:
     os.pwrite(board, struct.pack("<I", 10), 8)
     assert not shared.valid(leases)
     inside = bulk.Parts(0, 3, 1, 0, 0, [bulk.Part(0, offset=4_000, size=96)])
-    assert shared.contains(inside)
-    assert not shared.contains(inside._replace(slot=4))
-    assert not shared.contains(inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
+    assert contains(shared, inside)
+    assert not contains(shared, inside._replace(slot=4))
+    assert not contains(shared, inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
 
 
 def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
