@@ -5,6 +5,7 @@ static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "kvorum.native._native",
     .m_size = -1,
+    .m_methods = plane_functions,
 };
 
 PyMODINIT_FUNC PyInit__native(void) {

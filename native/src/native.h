@@ -75,4 +75,7 @@ typedef struct {
 extern const FrameCodec frame_codecs[];
 extern PyTypeObject AcceleratedType;
 
+/* planes.c */
+extern PyMethodDef plane_functions[];
+
 #endif

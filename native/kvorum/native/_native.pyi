@@ -1,6 +1,8 @@
 from collections.abc import Callable, Iterable, Sequence
 from socket import socket as Socket  # noqa: N812  # `Stream` has a property of that name
-from typing import Any
+from typing import Any, TypeAlias
+
+import numpy.typing as npt
 
 CRC_INSTRUCTIONS: str
 TLS_LIBRARY: str
@@ -59,3 +61,23 @@ class Stream:
     ) -> int: ...
     def pending(self) -> bool: ...
     def close(self) -> None: ...
+
+# See native/src/planes.c. A shape is (heads, tokens, dim); buffers are contiguous and disjoint.
+_Shape: TypeAlias = tuple[int, ...]
+_Data: TypeAlias = memoryview | npt.NDArray[Any]
+
+def split_words(
+    shape: _Shape, offsets: _Data, words: _Data, low: _Data, high: _Data, /
+) -> None: ...
+def merge_words(
+    shape: _Shape, offsets: _Data, low: _Data, high: _Data, words: _Data, /
+) -> None: ...
+def split_exponents(
+    shape: _Shape, sums: _Data, words: _Data, low: _Data, exponents: _Data, /
+) -> None: ...
+def pair_exponents(
+    shape: _Shape, offsets: _Data, exponents: _Data, far: _Data, pairs: _Data, /
+) -> None: ...
+def merge_pairs(
+    shape: _Shape, offsets: _Data, low: _Data, pairs: _Data, words: _Data, /
+) -> None: ...

@@ -6,6 +6,8 @@ words of one channel, half the tokens apart, form one symbol. That halves the sy
 costs fewer bits per exponent, because both share the channel's spread.
 
 Sections: low bytes; offset origins; channel offset codes and pairs; outliers.
+
+The native module, if present, does the passes over all words (native/src/planes.c).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from kvorum import native
 from kvorum.core.codecs import outliers
 from kvorum.core.codecs.channel_offsets import Octets, Words
 from kvorum.core.codecs.frame import FrameShape, malformed
@@ -50,6 +53,7 @@ class Arrays:
     def __init__(self, shape: FrameShape) -> None:
         group, count, heads, dim = frames_per_group(shape), shape.elements, shape.heads, shape.dim
         self.count = count
+        self.shape = 2 * heads, shape.tokens, dim
         self.channels = 2 * heads * dim
         self.symbols = np.zeros((group, self.channels + count // 2), dtype=np.uint8)
         self.codes = self.symbols[:, : self.channels].reshape(group, 2, heads, 1, dim)
@@ -70,8 +74,10 @@ class Arrays:
         self.upper = np.zeros((group, count), dtype=np.uint16)
         self.lower = np.zeros((group, count), dtype=np.int16)
         self.lower_rows = list(self.lower)
-        # Single-frame array.
+        # Single-frame arrays.
         self.low = np.zeros(count, dtype=np.uint8)
+        self.far = np.zeros(count, dtype=np.bool_)
+        self.sums = np.zeros((2, heads, dim), dtype=np.uint16)
 
 
 class _Offsets(NamedTuple):
@@ -92,26 +98,18 @@ def encode(words: Words, arrays: Arrays) -> list[Piece] | None:
 
     The result refers to `arrays`.
     """
-    exponents, spare = arrays.exponents[0], arrays.upper[0]
-    np.right_shift(words, np.uint16(7), out=spare.reshape(words.shape))
-    np.copyto(exponents, spare, casting="unsafe")
-    chosen = _choose(exponents.reshape(words.shape))
+    _split(words, arrays)
+    chosen = _choose(arrays.exponents[0].reshape(words.shape), arrays.sums)
     is_coded = chosen.codes is not None
     arrays.codes[0, :, :, 0] = _ZERO_CODE if chosen.codes is None else chosen.codes
     arrays.origins[0, :, 0, 0, 0] = chosen.origins
-    _expand(1, arrays)
-    rows = arrays.rows[0]
-    np.subtract(rows, arrays.row_offsets[0], out=rows)
-    where = np.flatnonzero(np.greater(exponents, _NEAR_MAX))
-    if where.size > exponents.size // _FAR_SHARE:
+    _pair(arrays)
+    where = np.flatnonzero(arrays.far)
+    if where.size > arrays.count // _FAR_SHARE:
         return None
-    first, second, pairs = arrays.first[0], arrays.second[0], arrays.pairs[0]
-    np.bitwise_and(first, _NEAR_MAX, out=first)
-    np.multiply(second, np.uint8(16), out=pairs)
-    np.bitwise_or(pairs, first, out=pairs)
     symbols = arrays.symbols[0, 0 if is_coded else arrays.channels :]
     return [
-        _pack_low(words, arrays),
+        arrays.low.data,
         _ORIGINS.pack(*chosen.origins, is_coded),
         pack_plane(symbols.data),
         outliers.pack(words, where),
@@ -127,31 +125,80 @@ def decode(bodies: list[Sections], out: Words, arrays: Arrays) -> None:
     frames = len(bodies)
     for index, sections in enumerate(bodies):
         _open(sections, index, arrays)
+    flat = out.reshape(frames, -1)
+    _merge([sections[0] for sections in bodies], flat, arrays)
+    outliers.put([sections[3] for sections in bodies], flat)
+
+
+def _split(words: Words, arrays: Arrays) -> None:
+    """Fill the low bytes (sign and mantissa), the exponents and each channel's sum of them."""
+    low, exponents, spare = arrays.low, arrays.exponents[0], arrays.upper[0]
+    if native.ENABLED:
+        native.extension.split_exponents(arrays.shape, arrays.sums, words, low, exponents)
+        return
+    np.copyto(low.reshape(words.shape), words, casting="unsafe")
+    np.bitwise_and(low, np.uint8(0x7F), out=low)
+    np.right_shift(words, np.uint16(8), out=spare.reshape(words.shape))
+    signs = exponents  # as scratch memory
+    np.copyto(signs, spare, casting="unsafe")
+    np.bitwise_and(signs, np.uint8(0x80), out=signs)
+    np.bitwise_or(low, signs, out=low)
+    np.right_shift(words, np.uint16(7), out=spare.reshape(words.shape))
+    np.copyto(exponents, spare, casting="unsafe")
+    np.add.reduce(exponents.reshape(words.shape), axis=2, dtype=np.uint16, out=arrays.sums)
+
+
+def _pair(arrays: Arrays) -> None:
+    """Subtract the offsets from the exponents, mark the outliers and fill the pairs."""
+    exponents, pairs, offsets = arrays.exponents[0], arrays.pairs[0], _offsets(1, arrays)
+    if native.ENABLED:
+        native.extension.pair_exponents(arrays.shape, offsets, exponents, arrays.far, pairs)
+        return
+    arrays.offsets[:1] = offsets
+    rows, first = arrays.rows[0], arrays.first[0]
+    np.subtract(rows, arrays.row_offsets[0], out=rows)
+    np.greater(exponents, _NEAR_MAX, out=arrays.far)
+    np.bitwise_and(first, _NEAR_MAX, out=first)
+    np.multiply(arrays.second[0], np.uint8(16), out=pairs)
+    np.bitwise_or(pairs, first, out=pairs)
+
+
+def _merge(lows: Sections, out: Words, arrays: Arrays) -> None:
+    """Fill `out`, [frames, words], from each frame's low bytes and the group's pairs."""
+    frames = len(lows)
+    offsets = _offsets(frames, arrays)
+    if native.ENABLED and out.flags.c_contiguous:  # the upper halves of fp32 are not
+        for index, low in enumerate(lows):
+            native.extension.merge_pairs(
+                arrays.shape, offsets[index], low, arrays.pairs[index], out[index]
+            )
+        return
+    for row, low in zip(arrays.lower_rows, lows, strict=False):
+        np.copyto(row, np.frombuffer(low, dtype=np.int8))
     pairs, rows = arrays.pairs[:frames], arrays.rows[:frames]
     np.bitwise_and(pairs, _NEAR_MAX, out=arrays.first[:frames])
     # NumPy divides bytes faster than it shifts them.
     np.floor_divide(pairs, np.uint8(16), out=arrays.second[:frames])
-    _expand(frames, arrays)
+    arrays.offsets[:frames] = offsets
     np.add(rows, arrays.row_offsets[:frames], out=rows)
     upper, lower = arrays.upper[:frames], arrays.lower[:frames]
     np.multiply(arrays.exponents[:frames], np.uint16(1 << 7), out=upper)
     # Sign extension puts the low byte's sign at the top of the word; mask its other copies.
     np.bitwise_and(lower, _SIGN_AND_MANTISSA, out=lower)
-    flat = out.reshape(frames, -1)
-    np.bitwise_or(upper, lower.view(np.uint16), out=flat)
-    outliers.put([sections[3] for sections in bodies], flat)
+    np.bitwise_or(upper, lower.view(np.uint16), out=out)
 
 
-def _choose(exponents: Octets) -> _Offsets:
+def _choose(exponents: Octets, sums: Words) -> _Offsets:
     """Choose offsets by the mean exponent of each channel, or of all if the tokens are few."""
     tokens = exponents.shape[2]
     if tokens < _CODED_TOKENS_MIN:
-        means = exponents.mean(axis=(1, 2, 3))
+        means = sums.sum(axis=(1, 2)) / (exponents.size // 2)
         keys, values = (math.floor(mean + _UP) - _BELOW & 0xFF for mean in means)
         return _Offsets((keys, values), None)
     sample = exponents[:, :, :: -(-tokens // _MEAN_TOKENS_MAX)]
     count = sample.shape[2]
-    sums = np.add.reduce(sample, axis=2, dtype=np.uint16)
+    if count < tokens:
+        sums = np.add.reduce(sample, axis=2, dtype=np.uint16)
     offsets = ((sums.astype(np.uint32) + int(_UP * count)) // count).astype(np.uint8)
     least = offsets.min(axis=(1, 2))
     keys, values = (int(low) - _BELOW & 0xFF for low in least)
@@ -159,7 +206,7 @@ def _choose(exponents: Octets) -> _Offsets:
 
 
 def _open(sections: Sections, index: int, arrays: Arrays) -> None:
-    """Put low bytes, symbols and origins of one frame into the arrays of the group."""
+    """Validate one frame, and put its symbols and origins into the arrays of the group."""
     low, origins, symbols, _ = sections
     if low.nbytes != arrays.count:
         raise malformed(f"invalid size of the low bytes: {low.nbytes}", f"{arrays.count}")
@@ -168,7 +215,6 @@ def _open(sections: Sections, index: int, arrays: Arrays) -> None:
     coded = origins[2]
     if coded > 1:
         raise malformed(f"invalid origins flag {coded}", "0 or 1")
-    np.copyto(arrays.lower_rows[index], np.frombuffer(low, dtype=np.int8))
     arrays.origin_views[index][:] = origins[:2]
     target = arrays.symbol_views[index]
     if not coded:
@@ -177,19 +223,6 @@ def _open(sections: Sections, index: int, arrays: Arrays) -> None:
     target[:] = open_plane(symbols, len(target))
 
 
-def _expand(frames: int, arrays: Arrays) -> None:
-    """Spread the offsets of all channels over the rows that are added at once."""
-    above = np.subtract(np.uint8(_ZERO_CODE), arrays.codes[:frames])
-    np.add(above, arrays.origins[:frames], out=arrays.offsets[:frames])
-
-
-def _pack_low(words: Words, arrays: Arrays) -> memoryview:
-    """Return sign and mantissa of all words, a byte each."""
-    low, signs, spare = arrays.low, arrays.exponents[0], arrays.upper[0]
-    np.copyto(low.reshape(words.shape), words, casting="unsafe")
-    np.bitwise_and(low, np.uint8(0x7F), out=low)
-    np.right_shift(words, np.uint16(8), out=spare.reshape(words.shape))
-    np.copyto(signs, spare, casting="unsafe")
-    np.bitwise_and(signs, np.uint8(0x80), out=signs)
-    np.bitwise_or(low, signs, out=low)
-    return low.data
+def _offsets(frames: int, arrays: Arrays) -> Octets:
+    """Return the offsets of all channels, [frames, 2, heads, 1, dim]."""
+    return np.subtract(np.uint8(_ZERO_CODE), arrays.codes[:frames]) + arrays.origins[:frames]
