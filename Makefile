@@ -66,7 +66,7 @@ chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an ho
 	@$(BIN)/python -m tests.chaos $(ARGS)
 
 fuzz: $(VENV)/dev.stamp ## Compare the C module with Python under ASan and UBSan, 10 million frames; ARGS="--frames 100000"
-	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/unit/native tests/unit/v1 tests/unit/node/bulk
+	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/native tests/unit/v1 tests/unit/node/bulk
 	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
 
 docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards and the Helm schema

@@ -16,8 +16,8 @@
 #endif
 
 #define RECORD_BYTES (16 << 10)
-#define BURST_BYTES (256 << 10)
-/* Room for the overhead of a burst's records. */
+#define BURST_BYTES (208 << 10)
+/* With room for one more record. Below the data process's mmap threshold, so `malloc` is cheap. */
 #define BUFFER_BYTES (BURST_BYTES + 2 * RECORD_BYTES)
 /* The TLS 1.2 ciphers that Python's `ssl` enables. */
 #define CIPHERS                                                                                    \

@@ -56,6 +56,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "resp_connections_max": (1, 65_536),
     "staging_max": (0, 1 << 40),
     "poll_s": (0.0, SPAN_S_MAX),
+    "io_threads": (0, 64),
     "cold_max": (0, 1 << 60),
     "payload_max": (0, 1 << 60),
     "concurrent_calls_max": (1, 65_536),
@@ -162,6 +163,8 @@ class NodeConfig:
             the arena directly and without TLS; empty for none. See docs/guides/transports.md.
         staging_max: shared memory outside the arena in which local clients stage stores; 0 disables
             staging.
+        io_threads: most threads that encrypt, copy and checksum large transfers while several
+            connections are busy. One fewer than the node's CPUs are used at most; 0 disables them.
         poll_s: how long the bulk plane busy-polls for the next request before it sleeps, when
             polling is effective; 0 disables polling.
         cold_dir: directory of the cold tier, which keeps evicted blocks on disk; empty disables it.
@@ -235,6 +238,7 @@ class NodeConfig:
     share_arena_across_tenants: bool = False
     one_sided_transport: str = ""
     staging_max: int = 64 * _MIB
+    io_threads: int = 4
     poll_s: float = SPAN_S_DEFAULT
     cold_dir: str = ""
     cold_max: int = 0

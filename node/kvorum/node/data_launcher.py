@@ -143,6 +143,7 @@ def data_settings(
         share_arena_across_tenants=config.share_arena_across_tenants,
         one_sided_transport=config.one_sided_transport,
         poll_s=config.poll_s,
+        io_threads=config.io_threads,
         compact_raw=config.compact_raw,
         state_dir=str(config.state_folder),
         cold_dir=config.cold_dir,

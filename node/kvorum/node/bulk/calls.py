@@ -23,7 +23,7 @@ from kvorum.core.errors import (
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import DiscardReceiver
+from kvorum.node.bulk.put import DiscardReceiver, Targets
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.node.forwarded_put import AREA
@@ -127,10 +127,10 @@ class CallReceiver:
         self._target = target
         self._end = end
 
-    def targets(self, size: int) -> list[memoryview]:
+    def targets(self, size: int) -> Targets:
         """See `PayloadReceiver`."""
         begin = len(self._target) - self.left
-        return [self._target[begin : begin + size]]
+        return [self._target[begin : begin + size]], None
 
     def arrived(self, count: int) -> None:
         """See `PayloadReceiver`."""

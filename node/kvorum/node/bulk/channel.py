@@ -14,7 +14,8 @@ import socket
 import termios
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from itertools import starmap
+from typing import Final
 
 from kvorum.node.arena import Arena
 from kvorum.v1 import bulk
@@ -26,7 +27,9 @@ _HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
 _HEADER_BYTES: Final = bulk.HEADER_BYTES
-_NEW: Final = tuple.__new__  # twice as fast as calling the class
+
+Run = tuple[int, int]
+"""Offset and size of bytes in the arena."""
 
 
 class Channel:
@@ -72,16 +75,24 @@ class Channel:
             self._is_open = not events
         return self._is_open
 
-    def send(self, data: bytes | memoryview, files: Sequence[int], *, more: bool) -> int:
-        """Send data and descriptors; return the bytes sent. `more` sets `MSG_MORE`."""
-        if files:
-            return socket.send_fds(self._stream.socket, [data], files)
-        return self._stream.send((data,), 0, None, 0.0, more)
+    def send(
+        self,
+        head: bytes | memoryview,
+        runs: Sequence[Run] = (),
+        files: Sequence[int] = (),
+        wait_s: float = 0.0,
+    ) -> int:
+        """Send the first bytes of `head` and the arena ranges after it; return their number.
 
-    def send_arena(self, offset: int, size: int) -> int:
-        """Send a range of the arena; return the bytes sent."""
-        if self._copies:
-            return self._stream.send((self._arena.view(offset, size),))
+        `files` are attached to the first byte. `wait_s` is as in `Stream`.
+        """
+        if files:
+            return socket.send_fds(self._stream.socket, [head], files)
+        if runs and self._copies:
+            return self._stream.send([head, *starmap(self._arena.view, runs)], 0, None, wait_s)
+        if head:
+            return self._stream.send((head,), 0, None, wait_s, bool(runs))
+        offset, size = runs[0]
         return os.sendfile(self._fd, self._arena.file, ARENA_HEAD_BYTES + offset, size)
 
     def in_flight(self) -> int:
@@ -152,18 +163,25 @@ class SocketWatcher:
             else:
                 self._loop.remove_writer(self._fd)
 
+    def pause(self) -> None:
+        """Disable both callbacks until `resume`; neither may be changed meanwhile."""
+        if self.reads:
+            self._loop.remove_reader(self._fd)
+        if self.writes:
+            self._loop.remove_writer(self._fd)
+
+    def resume(self) -> None:
+        """Undo `pause`."""
+        if self.reads:
+            self._loop.add_reader(self._fd, self._on_readable)
+        if self.writes:
+            self._loop.add_writer(self._fd, self._on_writable)
+
     def end(self) -> None:
         """Unregister permanently, because the descriptor may be reused."""
         self.read(on=False)
         self.write(on=False)
         self._ended = True
-
-
-class Frame(NamedTuple):
-    """A frame without its payload; `body` is valid until the inbox is used again."""
-
-    header: bulk.Header
-    body: memoryview
 
 
 class Inbox:
@@ -195,8 +213,11 @@ class Inbox:
         """Account for `count` bytes received into `free_space`."""
         self._end += count
 
-    def next(self) -> Frame | None:
-        """Return the next complete frame, or None; raise `KvorumError` if it is malformed."""
+    def next(self) -> tuple[bulk.Header, memoryview] | None:
+        """Return the next header and body, or None; raise `KvorumError` if they are malformed.
+
+        The body is valid until the inbox is used again.
+        """
         start, header = self._start, self._header
         if header is None:
             if self._end - start < _HEADER_BYTES:
@@ -211,7 +232,7 @@ class Inbox:
         self._start = end
         self._header = None
         bulk.check_body(header, body)
-        return _NEW(Frame, (header, body))
+        return header, body
 
     def peek(self) -> memoryview:
         """Return the bytes after the last frame; `skip` consumes them."""

@@ -10,17 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from concurrent.futures import Future, wait
 from functools import partial
 from time import perf_counter, thread_time_ns
 from typing import Final
 
 from kvorum.core.errors import (
-    DeadlineError,
     InternalError,
-    InvalidArgumentError,
     KvorumError,
     OverloadedError,
     UnauthenticatedError,
@@ -28,20 +25,15 @@ from kvorum.core.errors import (
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.bulk.calls import CallReceiver, CallRelay, ConnectionCalls
-from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Frame, Inbox, SocketWatcher
+from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Inbox, SocketWatcher
 from kvorum.node.bulk.context import TURNS_PER_SAMPLE, ServerContext
-from kvorum.node.bulk.get import Job, Step
+from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.handler import RequestHandler, Response
-from kvorum.node.bulk.limits import RETRY_AFTER_S
+from kvorum.node.bulk.io_threads import TRANSFER_BYTES_MAX, TRANSFER_S
 from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
-from kvorum.node.bulk.put import (
-    BatchPutReceiver,
-    DiscardReceiver,
-    PayloadReceiver,
-    SinglePutReceiver,
-    fill,
-)
+from kvorum.node.bulk.put import DiscardReceiver, PayloadReceiver, PutReceiver, fill
 from kvorum.node.bulk.role import error_frame, reply
+from kvorum.node.bulk.scheduler import Request, RequestScheduler
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CALLS_FIELD
@@ -56,7 +48,6 @@ _CANCEL: Final = int(bulk.Opcode.CANCEL)  # an enum member lookup costs 0.3 µs
 FRAMES_PER_TURN: Final = 64
 WAITING_BYTES_MAX: Final = 1 << 20
 CLOSE_GRACE_S: Final = 1.0
-PUT_RECEIVERS: Final = (BatchPutReceiver, SinglePutReceiver)
 
 
 class AckPoller:
@@ -92,153 +83,6 @@ class AckPoller:
         self._then()
 
 
-@dataclass(slots=True)
-class Request:
-    """A request in progress.
-
-    Attributes:
-        deadline_s: deadline on the loop's clock.
-        job: the generator that serves it; None while its payload is being received.
-        waits_for: the future on which it is blocked.
-        error: set when it is cancelled.
-    """
-
-    request_id: int
-    deadline_s: float
-    job: Job | None
-    waits_for: asyncio.Future[object] | None = None
-    error: KvorumError | None = None
-
-    def check(self, now_s: float) -> None:
-        """Raise `DeadlineError` if the request was cancelled or timed out."""
-        if self.error is not None:
-            raise self.error
-        if now_s >= self.deadline_s:
-            raise DeadlineError("request deadline exceeded", field="header.deadline_ms")
-
-
-@dataclass(slots=True)
-class RequestScheduler:
-    """Runs up to `limit` requests of one connection round-robin.
-
-    `wake` is called when a blocked request becomes runnable.
-    """
-
-    limit: int
-    wake: Callable[[], object]
-    _tasks: dict[int, Request] = field(default_factory=dict)
-    _runnable: deque[Request] = field(default_factory=deque)
-
-    def __len__(self) -> int:
-        return len(self._tasks)
-
-    def __contains__(self, request_id: int) -> bool:
-        return request_id in self._tasks
-
-    @property
-    def ready(self) -> bool:
-        """Whether a request is runnable."""
-        return bool(self._runnable)
-
-    def add(self, task: Request) -> None:
-        """Add a request.
-
-        Raises:
-            OverloadedError: too many are in progress.
-            InvalidArgumentError: its id is in use.
-        """
-        if task.request_id in self._tasks:
-            raise InvalidArgumentError(
-                f"request id {task.request_id} is already in use",
-                field="header.request_id",
-                limit="unique among the requests in progress",
-            )
-        if len(self._tasks) >= self.limit:
-            raise OverloadedError(
-                f"too many requests in progress: {len(self._tasks)}",
-                field="bulk.requests_max",
-                limit=f"{self.limit} per connection",
-                retry_after_s=RETRY_AFTER_S,
-            )
-        self._tasks[task.request_id] = task
-        if task.job is not None:
-            self._runnable.append(task)
-
-    def remove(self, task: Request) -> None:
-        """Remove a request whose payload is complete."""
-        self._tasks.pop(task.request_id, None)
-
-    def cancel(self, request_id: int) -> None:
-        """Fail a request at its next step; unknown ids are ignored."""
-        task = self._tasks.get(request_id)
-        if task is not None and task.error is None:
-            task.error = DeadlineError("request cancelled by the client", field="cancel")
-            self._wake(task)
-
-    def expire(self, now_s: float) -> None:
-        """Wake blocked requests whose deadline has passed, so that they fail."""
-        for task in self._tasks.values():
-            if task.waits_for is not None and now_s >= task.deadline_s:
-                self._wake(task)
-
-    def step(self, now_s: float) -> tuple[int, OutgoingFrame | KvorumError | None]:
-        """Run one step of the next request; return its id and a frame, an error or None."""
-        task = self._runnable.popleft()
-        try:
-            task.check(now_s)
-            made = None if task.job is None else next(task.job)
-        except StopIteration:
-            self._end(task)
-            return task.request_id, None
-        except KvorumError as error:
-            self._end(task)
-            return task.request_id, error
-        except BaseException:
-            self._end(task)
-            raise
-        return task.request_id, self._after(task, made)
-
-    def resume(self, task: Request, made: Step) -> OutgoingFrame | None:
-        """Add a request whose first step already ran; return the frame to send, if any."""
-        self.add(task)
-        self._runnable.pop()
-        return self._after(task, made)
-
-    def _after(self, task: Request, made: Step) -> OutgoingFrame | None:
-        if isinstance(made, asyncio.Future):
-            self._wait(task, made)
-            return None
-        if made is not None and made.is_last:
-            self._end(task)
-        else:
-            self._runnable.append(task)
-        return made
-
-    def close(self) -> None:
-        """Close all jobs, which releases their resources."""
-        for task in self._tasks.values():
-            if task.job is not None:
-                task.job.close()
-        self._tasks.clear()
-        self._runnable.clear()
-
-    def _end(self, task: Request) -> None:
-        if task.job is not None:
-            task.job.close()
-        del self._tasks[task.request_id]
-
-    def _wait(self, task: Request, future: asyncio.Future[object]) -> None:
-        task.waits_for = future
-        future.add_done_callback(lambda _: self._wake(task))
-
-    def _wake(self, task: Request) -> None:
-        if task.waits_for is not None:
-            task.waits_for = None
-            if self._tasks.get(task.request_id) is task:
-                self._runnable.append(task)
-                self.wake()
-
-
 class Connection:
     """The state machine of one connection; `on_close` is called once when it ends."""
 
@@ -266,12 +110,14 @@ class Connection:
         self._tasks = RequestScheduler(context.settings.requests_max, wake)
         self._receiver: PayloadReceiver | None = None
         self._put_request: Request | None = None
+        self._threads, self._fd = context.io_threads, channel.fileno()
+        self._transfer: Future[int] | None = None  # while set, only its thread uses the channel
         self._timers: dict[int, tuple[Histogram, float]] = {}  # of the requests in `_tasks`
         self._begun_s = self._progress_s = self._time()
         self._close_at_s: float | None = None  # close deadline, set after a fatal error
         self._ack_poller = AckPoller(context.loop, self._reap, self._writable)
-        self._closed = self._is_open = False
-        self._watch = SocketWatcher(self._loop, channel.fileno(), self._readable, self._writable)
+        self._closed = self._is_open = self._is_slow = False
+        self._watch = SocketWatcher(self._loop, self._fd, self._readable, self._writable)
         self._watch.read(on=True)
 
     # Receiving
@@ -294,13 +140,13 @@ class Connection:
             context.counters.cpu_us += (thread_time_ns() - began_ns) * TURNS_PER_SAMPLE // 1000
 
     def _guarded(self, work: Callable[[], object]) -> None:
-        if self._closed:
+        if self._closed or self._transfer is not None:
             return
         try:
             if self._handler.handles:  # only a client with an open namespace can write
                 self._watch.check_peer()
             work()
-            if not self._is_idle():
+            if self._transfer is None and not self._is_idle():
                 self._send()
             if self._outbox.needs_reap:
                 self._outbox.reap()
@@ -318,45 +164,48 @@ class Connection:
     def _receive(self) -> None:
         channel = self._channel
         self._is_open = self._is_open or channel.handshake()
-        if not self._is_open:
-            return
         budget = STEP_BYTES + BUFFER_BYTES  # 1 MiB of payload plus its frame
-        while budget > 0 and self._watch.reads:
-            views = self._receive_buffers(budget)
-            if not views:
-                break  # yield; the loop calls again while the socket is readable
+        while self._is_open and budget > 0 and self._watch.reads:
             try:
-                count = channel.receive(views)
+                count = self._receive_some(budget)
             except BlockingIOError:
                 return
             if not count:
-                self.close()
-                return
+                break  # yield; the loop calls again while the socket is readable
             budget -= count
-            self._progress_s = self._time()
-            self._context.counters.bytes_in += count
-            if self._close_at_s is not None:
-                continue
-            if self._receiver is not None:
-                self._payload(self._receiver, count)
-            else:
-                self._arrived(count)
             if self._receiver is None and not channel.pending():
                 return  # probably drained; saves a system call
-        if channel.pending():
+        if self._watch.reads and self._transfer is None and channel.pending():
             self._loop.call_soon(self._readable)
 
-    def _arrived(self, count: int) -> None:
-        self._inbox.advance(count)
-        self._process_frames()
+    def _receive_some(self, budget: int) -> int:
+        """Receive and process up to `budget` bytes; return their number, or 0 to yield."""
+        receiver, receive = self._receiver, self._channel.receive
+        if receiver is None:
+            space = self._inbox.free_space() if self._close_at_s is None else self._context.scratch
+            return self._received(receive((space,)))
+        if not self._inbox.is_empty:
+            return 0
+        # While a thread receives, nothing can be sent.
+        in_thread = not self._outbox.frames and self._wants_thread(receiver.left)
+        views, sums = receiver.targets(TRANSFER_BYTES_MAX if in_thread else budget)
+        if views and in_thread:
+            self._start_transfer(partial(receive, views, 0, sums, TRANSFER_S, True), self._received)
+        elif views:
+            return self._received(receive(views, 0, sums))
+        return 0
 
-    def _receive_buffers(self, budget: int) -> list[memoryview]:
-        """Return the buffers to receive into; none while buffered bytes remain unprocessed."""
-        if self._close_at_s is not None:
-            return [self._context.scratch]
-        if self._receiver is None:
-            return [self._inbox.free_space()]
-        return self._receiver.targets(budget) if self._inbox.is_empty else []
+    def _received(self, count: int) -> int:
+        if not count:
+            raise ConnectionResetError("peer closed the connection")
+        self._progress_s = self._time()
+        self._context.counters.bytes_in += count
+        if self._receiver is not None:
+            self._payload(self._receiver, count)
+        elif self._close_at_s is None:
+            self._inbox.advance(count)
+            self._process_frames()
+        return count
 
     def _process_frames(self) -> None:
         """Process at most `FRAMES_PER_TURN` complete frames."""
@@ -372,7 +221,7 @@ class Connection:
                 if arrived is None:
                     inbox.skip(0)
                     return
-                self._handle(arrived)
+                self._handle(*arrived)
             receiver = self._receiver
             if receiver is not None:
                 inbox.skip(fill(receiver, inbox.peek()))
@@ -386,8 +235,7 @@ class Connection:
                 return
         self._loop.call_soon(self._resume)
 
-    def _handle(self, arrived: Frame) -> None:
-        header, body = arrived
+    def _handle(self, header: bulk.Header, body: memoryview) -> None:
         started_s = perf_counter()
         self._context.counters.frames_in += 1
         if self._outbox.has_unacked or self._outbox.has_pins:
@@ -435,7 +283,7 @@ class Connection:
             self._outbox.send_now(answer)
         elif isinstance(answer, OutgoingFrame):
             self._outbox.push(answer)
-        elif isinstance(answer, PUT_RECEIVERS):
+        elif isinstance(answer, PutReceiver):
             task = self._task(header, None)
             self._tasks.add(task)
             self._receiver, self._put_request = answer, task
@@ -473,7 +321,7 @@ class Connection:
             self._finish_payload(receiver)
         elif (
             self._put_request is not None
-            and isinstance(receiver, PUT_RECEIVERS)
+            and isinstance(receiver, PutReceiver)
             and not receiver.failure
         ):
             try:
@@ -483,7 +331,7 @@ class Connection:
 
     def _finish_payload(self, receiver: PayloadReceiver) -> None:
         task, self._put_request, self._receiver = self._put_request, None, None
-        if task is None or not isinstance(receiver, PUT_RECEIVERS):
+        if task is None or not isinstance(receiver, PutReceiver):
             return
         self._tasks.remove(task)
         if receiver.failure is not None:
@@ -512,11 +360,17 @@ class Connection:
         sent = self._context.counters.bytes_out
         try:
             while budget > 0 and (self._outbox.frames or self._may_step()):
-                if self._outbox.frames:
-                    budget = self._outbox.send(budget)
-                else:
+                if not self._outbox.frames:
                     budget -= STEP_BYTES // 4
                     self._step()
+                elif self._wants_thread(self._outbox.front_bytes):
+                    front = self._outbox.front(TRANSFER_BYTES_MAX)
+                    self._start_transfer(
+                        partial(self._channel.send, *front, TRANSFER_S), self._sent
+                    )
+                    return
+                else:
+                    budget = self._outbox.send(budget)
         except BlockingIOError:
             blocked = True
         if self._context.counters.bytes_out != sent:
@@ -530,6 +384,10 @@ class Connection:
         elif not self._watch.reads and self._outbox.waiting_bytes <= WAITING_BYTES_MAX:
             self._watch.read(on=True)
             self._loop.call_soon(self._resume)
+
+    def _sent(self, count: int) -> None:
+        self._outbox.advance(count)
+        self._progress_s = self._time()
 
     def _is_idle(self) -> bool:
         """Whether `_send` has nothing to do, which is the common case."""
@@ -571,6 +429,35 @@ class Connection:
             self._context.counters.overloaded += isinstance(error, OverloadedError)
         self._outbox.push(OutgoingFrame(error_frame(self._context.role, request_id, error)))
 
+    # I/O threads
+
+    def _wants_thread(self, size: int) -> bool:
+        """After a thread waited without progress, the loop tries next and awaits the socket."""
+        was_slow, self._is_slow = self._is_slow, False
+        return not was_slow and self._threads.should_use(self._fd, size)
+
+    def _start_transfer(self, transfer: Callable[[], int], then: Callable[[int], object]) -> None:
+        """Suspend the connection while a thread runs `transfer`; `then` receives its result."""
+
+        def finish() -> None:
+            self._transfer = None
+            self._watch.resume()
+            self._turn(resume)
+
+        def resume() -> None:
+            try:
+                count = future.result()
+            except BlockingIOError:
+                self._is_slow = True
+            else:
+                then(count)
+            self._process_frames()  # the callbacks that were due meanwhile did nothing
+            if self._channel.pending():
+                self._loop.call_soon(self._readable)
+
+        self._watch.pause()
+        self._transfer = future = self._threads.start(transfer, finish)
+
     # Timeouts and closing
 
     def check(self, now_s: float, now_ms: int) -> None:
@@ -585,7 +472,7 @@ class Connection:
             return
         if self._handler.views is not None:
             self._handler.views.expire(now_ms)
-        if now_ms >= self._handler.session.expires_ms:
+        if now_ms >= self._handler.session.expires_ms and self._transfer is None:
             self._fail(UnauthenticatedError("session expired", field="session"))
             return
         self._tasks.expire(now_s)
@@ -602,7 +489,7 @@ class Connection:
 
     def _fail(self, error: KvorumError) -> None:
         """Send a fatal error, then close the connection."""
-        if self._closed or self._close_at_s is not None:
+        if self._closed or self._close_at_s is not None or self._transfer is not None:
             self.close()
             return
         self._close_at_s = self._time() + CLOSE_GRACE_S
@@ -630,6 +517,8 @@ class Connection:
             return
         self._watch.end()
         self._closed = True
+        if self._transfer is not None:
+            wait([self._transfer])  # its thread still uses the socket and the arena
         self._release()
         self._outbox.close()
         self._channel.close()

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.node.arena import Arena
+from kvorum.node.bulk.io_threads import IoThreads, usable_cpus
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
 from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
 from kvorum.node.bulk.role import Role
@@ -104,6 +105,7 @@ class ServerContext:
     background: set[asyncio.Future[Any]] = field(default_factory=set)
     one_sided: bool = False
     pins: SendfilePins = field(init=False)
+    io_threads: IoThreads = field(init=False)
     tenants: TenantConnections = field(init=False)
     poller: BusyPoller = field(init=False)
     _readers: dict[int, str] = field(init=False, default_factory=dict)
@@ -112,6 +114,8 @@ class ServerContext:
         limit = min(PINNED_BYTES_MAX, self.arena.capacity // 8)
         self.pins = SendfilePins(self._uncharge, limit, self._end)
         self.tenants = TenantConnections(self.settings.connections_max)
+        threads = min(self.settings.io_threads, usable_cpus() - 1)
+        self.io_threads = IoThreads(self.loop, threads, self.counters)
         self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 
     def end_turn(self) -> None:

@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
+from kvorum.node.bulk.channel import Run
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.outbox import STEP_BYTES, OutgoingFrame, Run
+from kvorum.node.bulk.outbox import STEP_BYTES, OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import (
     BeginReadBatch,

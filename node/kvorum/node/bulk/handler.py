@@ -23,11 +23,11 @@ from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, DiscardReceiver, SinglePutReceiver
+from kvorum.node.bulk.put import BatchWrite, DiscardReceiver, PutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import pack_locations, read_only
-from kvorum.node.bulk.staging import StagingBuffer, commit, commit_one
+from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, forward_commit
 from kvorum.node.bulk.view import ViewLeases, view, view_one
 from kvorum.node.cluster.block_routing import block_shards
@@ -35,7 +35,7 @@ from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 
-_Receiver: TypeAlias = "BatchPutReceiver | SinglePutReceiver | CallReceiver | DiscardReceiver"
+_Receiver: TypeAlias = "PutReceiver | CallReceiver | DiscardReceiver"
 Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
 """A response, a job that produces one, a receiver for the payload, or None for no response."""
 
@@ -301,13 +301,10 @@ class RequestHandler:
     def _put(self, header: bulk.Header, body: memoryview) -> Response:
         ns = self._ns(header)
         put = bulk.parse_put(header, body)
-        if header.flags & bulk.TRAILER:
-            bulk.check_payload(header, put.size + _trailer_bytes(put))
-            return SinglePutReceiver(self._context, ns, put, has_trailer=True)
-        bulk.check_payload(header, put.size)
-        if header.count == 1:
-            return SinglePutReceiver(self._context, ns, put)
-        return BatchPutReceiver(BatchWrite(self._context, ns, put), put.size, self._context.scratch)
+        trailer_bytes = _trailer_bytes(put) if header.flags & bulk.TRAILER else 0
+        bulk.check_payload(header, put.size + trailer_bytes)
+        write = BatchWrite(self._context, ns, put)
+        return PutReceiver(write, header.payload_bytes, self._context.scratch, trailer_bytes)
 
     def _stage(self, header: bulk.Header, body: memoryview) -> Response:
         size = bulk.parse_stage(body)
@@ -330,10 +327,6 @@ class RequestHandler:
         context.counters.shared_bytes_in += put.size
         if self._forwarder is not None and self._is_strong(ns):
             return forward_commit(context, self._forwarder, self._staging, ns, put, header)
-        if header.count == 1 and self.may_begin():
-            answer = commit_one(context, self._staging, ns, put, number)
-            if answer is not None:
-                return answer
         return commit(context, self._staging, BatchWrite(context, ns, put), number)
 
     def _is_strong(self, ns: NamespaceHandle) -> bool:

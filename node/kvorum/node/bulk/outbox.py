@@ -9,16 +9,13 @@ from dataclasses import dataclass, field, fields
 from typing import Final
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.bulk.channel import Channel
+from kvorum.node.bulk.channel import Channel, Run
 
 PINNED_BYTES_MAX: Final = 64 << 20
 STEP_BYTES: Final = 1 << 20
 UNACKED_BYTES_MAX: Final = 32 << 20
 READ_BYTES_PER_S_MIN: Final = 256 << 10
 """Minimum read rate; a client that trickles would otherwise hold memory indefinitely."""
-
-Run = tuple[int, int]
-"""Offset and size of bytes in the arena."""
 
 
 class SendfilePins:
@@ -61,7 +58,8 @@ class Counters:
         arena_shared: local connections that were allowed to map the arena.
         refused: connections rejected at the connection limit.
         cut_off: connections dropped for a stall or an authentication timeout.
-        cpu_us: estimated CPU time of serving connections, which excludes busy polling.
+        cpu_us: estimated CPU time of serving connections, in all threads, without busy polling.
+        thread_transfers: calls that I/O threads made.
         shared_bytes_in: payload stored through shared memory.
         shared_bytes_out: payload viewed in shared memory, or located there by a lookup.
         call_bytes_in: the part of `bytes_in` that CALL frames make up.
@@ -86,6 +84,7 @@ class Counters:
     bytes_in: int = 0
     bytes_out: int = 0
     cpu_us: int = 0
+    thread_transfers: int = 0
     shared_bytes_in: int = 0
     shared_bytes_out: int = 0
     call_bytes_in: int = 0
@@ -169,7 +168,7 @@ class Outbox:
         self._pinned_old = 0
         self._read_up_to = self._pinned_read = 0
         self.needs_reap = False
-        self._seen = (False, 0)
+        self._seen: tuple[bool, int] | None = None
         self._seen_s = 0.0
         self._front: object = None
         self._front_s = 0.0
@@ -188,7 +187,7 @@ class Outbox:
         """Send a frame without payload, immediately if the queue is empty; may raise `OSError`."""
         if not self.frames:
             try:
-                count = self._channel.send(head, (), more=False)
+                count = self._channel.send(head)
             except BlockingIOError:
                 count = 0
             self._sent += count
@@ -200,39 +199,51 @@ class Outbox:
         self.push(OutgoingFrame(head))
 
     def send(self, budget: int) -> int:
-        """Send about `budget` bytes and return the unused budget.
-
-        Headers of payload frames are not charged, so that 1 MiB takes one turn.
+        """Send from the first frame, about `budget` bytes at most, and return the unused budget.
 
         Raises:
             BlockingIOError: the socket buffer is full.
             OSError: the connection failed.
         """
-        while self.frames and budget > 0:
-            frame = self.frames[0]
-            wanted = len(frame.head)
-            if wanted:
-                count = self._channel.send(frame.head, frame.files, more=bool(frame.runs))
-                self._close_files(frame)
-                frame.head = frame.head[count:]
-                self.waiting_bytes -= count
-                budget -= 0 if frame.runs else count
-            else:
-                offset, size = frame.runs[0]
-                wanted = min(size, budget)
-                count = self._channel.send_arena(offset, wanted)
-                if count == size:
-                    frame.runs.popleft()
-                else:
-                    frame.runs[0] = (offset + count, size - count)
-                budget -= count
-            self._sent += count
-            self._counters.bytes_out += count
-            if not frame.head and not frame.runs:
-                self._end(self.frames.popleft())
-            elif count < wanted:
-                raise BlockingIOError
-        return budget
+        return budget - self.advance(self._channel.send(*self.front(budget)))
+
+    @property
+    def front_bytes(self) -> int:
+        """Unsent bytes of the first frame."""
+        frame = self.frames[0]
+        return len(frame.head) + sum([size for _, size in frame.runs])
+
+    def front(self, budget: int) -> tuple[memoryview, list[Run], Sequence[int]]:
+        """Return the arguments of `Channel.send` for the first frame and `budget` arena bytes."""
+        frame, runs = self.frames[0], []
+        for offset, size in frame.runs:
+            runs.append((offset, min(size, budget)))
+            budget -= size
+            if budget <= 0:
+                break
+        return frame.head, runs, frame.files
+
+    def advance(self, count: int) -> int:
+        """Account for `count` bytes sent from `front`, and return their cost.
+
+        The header of a payload frame is free, so that 1 MiB takes one turn.
+        """
+        frame = self.frames[0]
+        of_head = min(count, len(frame.head))
+        cost, left = count - of_head if frame.runs else count, count - of_head
+        self._close_files(frame)
+        frame.head = frame.head[of_head:]
+        self.waiting_bytes -= of_head
+        while left > 0:
+            offset, size = frame.runs.popleft()
+            if size > left:
+                frame.runs.appendleft((offset + left, size - left))
+            left -= size
+        self._sent += count
+        self._counters.bytes_out += count
+        if not frame.head and not frame.runs:
+            self._end(self.frames.popleft())
+        return cost
 
     def is_congested(self, is_tight: Callable[[], bool]) -> bool:
         """Return whether new reads must wait: too much is undelivered, or grants are scarce."""

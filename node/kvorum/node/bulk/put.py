@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
@@ -46,9 +46,6 @@ _WRITE_FIELDS: Final = len(WriteItem._fields)
 _NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
 _NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
 _TIER_EVENTUAL: Final = 1
-_FIRST: Final = (0,)
-VIEWS_MAX: Final = 1_024
-"""Buffers per system call: Linux's `IOV_MAX`."""
 _CRC: Final = struct.Struct("<I")
 
 
@@ -109,17 +106,20 @@ class BatchWrite:
             chain.from_iterable([self.items[index].frame_sizes for index in self.views])
         )
 
-    def commit(self, checksums: bytes) -> None:
+    def commit(self, checksums: bytes, trailer: bytes = b"") -> None:
         """Close the window, committing the items that match the packed `checksums`.
 
-        Call only when nothing writes to the window any more: corrupt items are freed here.
+        A `trailer` replaces the declared checksums of the only item. Call only when nothing writes
+        to the window any more: corrupt items are freed here.
         """
+        if trailer:
+            self.items = [self.items[0]._replace(frame_crc32c=trailer)]
         if checksums != b"".join([self.items[index].frame_crc32c for index in self.views]):
             self._abort_corrupt(checksums)
         if self.views:
             context, results, indexes = self._context, self._results, list(self.views)
-            event = CommitWriteBatch(self._grant_id, [self._positions[index] for index in indexes])
-            replies = context.driver.tell(event)
+            positions = [self._positions[index] for index in indexes]
+            replies = context.driver.tell(CommitWriteBatch(self._grant_id, positions, trailer))
             self.views = {}
             for index, reply in zip(indexes, replies, strict=True):
                 results[index] = result_of(context, reply)
@@ -269,7 +269,7 @@ def check_admission(context: ServerContext, index: int, item: bulk.PutItem) -> N
         )
 
 
-def _checksum_error(index: int, expected: bytes | bytearray, actual: bytes) -> ChecksumError:
+def _checksum_error(index: int, expected: bytes, actual: bytes) -> ChecksumError:
     """Return the error for an item's first mismatch; both checksum lists are packed."""
     frame = next(at for at, octet in enumerate(actual) if octet != expected[at]) // 4
     (wanted,), (got,) = _CRC.unpack_from(expected, 4 * frame), _CRC.unpack_from(actual, 4 * frame)
@@ -291,160 +291,8 @@ def result_of(context: ServerContext, answer: WriteReply | KvorumError) -> bulk.
     return _NEW_RESULT((outcome._value_, None, _TIER_EVENTUAL, group, zones, replicas))
 
 
-class SinglePutReceiver:
-    """The `PayloadReceiver` for a PUT of one item, which skips the windowing.
-
-    With `has_trailer`, the checksums follow the payload and replace those in the header.
-
-    Attributes:
-        failure: why the request was abandoned; its remaining payload is discarded.
-    """
-
-    __slots__ = (
-        "_at",
-        "_context",
-        "_freed",
-        "_grant_id",
-        "_item",
-        "_ns",
-        "_put",
-        "_result",
-        "_sums",
-        "_trailer",
-        "_view",
-        "failure",
-        "left",
-    )
-
-    def __init__(
-        self,
-        context: ServerContext,
-        ns: NamespaceHandle,
-        put: bulk.PutArgs,
-        *,
-        has_trailer: bool = False,
-    ) -> None:
-        self.failure: KvorumError | None = None
-        self._context = context
-        self._ns = ns
-        self._put = put
-        self._item = item = put.items[0]
-        self._view: memoryview | None = None
-        self._result: bulk.PutResult | None = None
-        self._grant_id = 0
-        self._freed = 0
-        self._at = 0
-        self._sums = FrameSums(item.frame_sizes)
-        self._trailer = bytearray(len(item.frame_crc32c) if has_trailer else 0)
-        self.left = put.size + len(self._trailer)
-
-    def targets(self, size: int) -> list[memoryview]:
-        """See `PayloadReceiver`."""
-        view = self._view
-        if view is None and self._result is None and self.failure is None:
-            if not self._evict_ahead():
-                return []
-            view = self._open()
-        if view is None:
-            return [self._context.scratch[: min(size, self.left)]]
-        start, end = self._at, self._at + size
-        if end <= len(view) or not self._trailer:
-            return [view[start:end]]
-        trailer = memoryview(self._trailer)[max(start - len(view), 0) : end - len(view)]
-        return [view[start:], trailer] if start < len(view) else [trailer]
-
-    def arrived(self, count: int) -> None:
-        """See `PayloadReceiver`."""
-        self.left -= count
-        view = self._view
-        if view is None:
-            return
-        self._sums.update(view[self._at : self._at + count])
-        self._at += count
-        if self._trailer and self.left:
-            return  # the expected checksums have not arrived yet
-        wanted = self._trailer or self._item.frame_crc32c
-        if not wanted.startswith(self._sums.packed):
-            self._reject_corrupt(wanted)
-        elif not self.left:
-            self._commit()
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the item has been stored or rejected."""
-        return self._result is not None
-
-    def abort(self) -> None:
-        """See `PayloadReceiver`."""
-        self._release(is_corrupt=False)
-
-    def fail(self, error: KvorumError) -> None:
-        """Release the memory and discard the remaining payload."""
-        self.failure = error
-        self._release(is_corrupt=False)
-
-    def results(self) -> list[bulk.PutResult]:
-        """Return the item's result once the payload is complete."""
-        return [UNPROCESSED if self._result is None else self._result]
-
-    def _evict_ahead(self) -> bool:
-        """See `BatchWrite.evict_ahead`."""
-        context, item = self._context, self._item
-        if item.size < EVICT_AHEAD_BYTES_MIN or context.role.draining:
-            return True
-        event = EvictAhead(self._ns.namespace, ((item.key, item.size),), self._freed)
-        freed = context.driver.tell(event)
-        self._freed = freed or 0
-        return freed is None
-
-    def _open(self) -> memoryview | None:
-        """Reserve memory and return its buffer; None if the payload is to be discarded."""
-        context, ns, item, put = self._context, self._ns, self._item, self._put
-        grant_id = 0
-        answer: WriteSpan | WriteReply | KvorumError
-        try:
-            check_admission(context, 0, item)
-            context.granted.check_for(ns.namespace.tenant, item.size)
-            event = BeginWriteBatch(
-                ns.namespace,
-                ns.fingerprint_digest,
-                put.writer,
-                CONDITIONS[put.condition],
-                (write_item(item),),
-            )
-            grant_id, (answer,) = context.driver.tell(event)
-        except KvorumError as error:
-            answer = error
-        if not isinstance(answer, WriteSpan):
-            self._end(answer)
-            return None
-        self._grant_id = grant_id
-        context.granted.acquire(ns.namespace.tenant, item.size)
-        self._view = view = context.arena.view(*answer)
-        return view
-
-    def _commit(self) -> None:
-        context = self._context
-        (answer,) = context.driver.tell(
-            CommitWriteBatch(self._grant_id, _FIRST, bytes(self._trailer))
-        )
-        self._view = None
-        context.granted.release(self._ns.namespace.tenant, self._item.size)
-        self._end(answer)
-
-    def _reject_corrupt(self, wanted: bytes | bytearray) -> None:
-        self._context.counters.crc_failures += 1
-        self._release(is_corrupt=True)
-        self._end(_checksum_error(0, wanted, self._sums.packed))
-
-    def _release(self, *, is_corrupt: bool) -> None:
-        if self._view is not None:
-            self._view = None
-            self._context.granted.release(self._ns.namespace.tenant, self._item.size)
-            self._context.driver.tell(AbortWriteBatch(self._grant_id, None, is_corrupt))
-
-    def _end(self, answer: WriteReply | KvorumError) -> None:
-        self._result = result_of(self._context, answer)
+Targets: TypeAlias = "tuple[list[memoryview], FrameSums | None]"
+"""Buffers to fill, and the checksums to which the caller adds the bytes that it writes."""
 
 
 class PayloadReceiver(Protocol):
@@ -452,7 +300,7 @@ class PayloadReceiver(Protocol):
 
     left: int
 
-    def targets(self, size: int) -> list[memoryview]:
+    def targets(self, size: int) -> Targets:
         """Return buffers for up to `size` bytes; none if the caller must yield first."""
         ...
 
@@ -472,9 +320,9 @@ class DiscardReceiver:
         self.left = size
         self._scratch = scratch
 
-    def targets(self, size: int) -> list[memoryview]:
+    def targets(self, size: int) -> Targets:
         """See `PayloadReceiver`."""
-        return [self._scratch[: min(size, self.left)]]
+        return [self._scratch[: min(size, self.left)]], None
 
     def arrived(self, count: int) -> None:
         """See `PayloadReceiver`."""
@@ -484,76 +332,67 @@ class DiscardReceiver:
         """See `PayloadReceiver`."""
 
 
-class BatchPutReceiver:
-    """The `PayloadReceiver` for a PUT of several items.
+class PutReceiver:
+    """The `PayloadReceiver` for a PUT of `size` bytes.
+
+    The last `trailer_bytes` of them are the checksums of the only item.
 
     Attributes:
         failure: why the request was abandoned; its remaining payload is discarded.
     """
 
-    __slots__ = (
-        "_item",
-        "_ranges",
-        "_scratch",
-        "_sums",
-        "_window_end",
-        "_write",
-        "_yielded",
-        "failure",
-        "left",
-    )
-
-    def __init__(self, write: BatchWrite, size: int, scratch: memoryview) -> None:
+    def __init__(
+        self, write: BatchWrite, size: int, scratch: memoryview, trailer_bytes: int = 0
+    ) -> None:
         self.left = size
         self.failure: KvorumError | None = None
         self._write = write
         self._scratch = scratch
-        self._item = 0
-        self._sums = FrameSums(())
-        self._window_end = 0
+        self._trailer = memoryview(bytearray(trailer_bytes))
+        self._sums: FrameSums | None = None  # of the open window
+        self._next_item = 0
         self._yielded = False
         self._ranges: deque[memoryview | int] = deque()
 
-    def targets(self, size: int) -> list[memoryview]:
+    def targets(self, size: int) -> Targets:
         """See `PayloadReceiver`."""
         if self.failure is not None:
-            return [self._scratch[: min(size, self.left)]]
-        if self._item == self._window_end:
+            return [self._scratch[: min(size, self.left)]], None
+        if self._sums is None:
             if not self._may_open():
-                return []
-            self._window_end, ranges = self._write.open(self._item)
+                return [], None
+            self._next_item, ranges = self._write.open(self._next_item)
             self._ranges.extend(ranges)
             self._sums = self._write.new_sums()
+        if not self._ranges:
+            return [self._trailer[-self.left :][:size]], None
         views: list[memoryview] = []
         for destination in self._ranges:
             if isinstance(destination, int):
-                views.append(self._scratch[: min(destination, size)])
-                break  # the scratch buffer may be shorter than the gap
-            length = len(destination)
-            views.append(destination if length <= size else destination[:size])
-            size -= length
-            if size <= 0 or len(views) == VIEWS_MAX:
+                if not views:
+                    return [self._scratch[: min(destination, size)]], None
                 break
-        return views
+            views.append(destination[:size])
+            size -= len(destination)
+            if size <= 0:
+                break
+        return views, self._sums
 
     def arrived(self, count: int) -> None:
         """See `PayloadReceiver`."""
         self.left -= count
-        if self.failure is not None:
+        if self.failure is not None or self._sums is None:
             return
         ranges = self._ranges
-        while count:
+        while count > 0 and ranges:
             first = ranges.popleft()
             length = first if isinstance(first, int) else len(first)
-            if not isinstance(first, int):
-                self._sums.update(first[:count])
             if length > count:
                 ranges.appendleft(first - count if isinstance(first, int) else first[count:])
-                return
             count -= length
-        if not ranges:
-            self._write.commit(self._sums.packed)
-            self._item = self._window_end
+        if not ranges and not (self._trailer and self.left):
+            self._write.commit(self._sums.packed, bytes(self._trailer))
+            self._sums = None
 
     def abort(self) -> None:
         """See `PayloadReceiver`."""
@@ -573,10 +412,10 @@ class BatchPutReceiver:
 
         Committing one window and opening the next are both slow, so a turn is yielded in between.
         """
-        if self._item and not self._yielded:
+        if self._next_item and not self._yielded:
             self._yielded = True
             return False
-        if not self._write.evict_ahead(self._item):
+        if not self._write.evict_ahead(self._next_item):
             return False
         self._yielded = False
         return True
@@ -584,22 +423,13 @@ class BatchPutReceiver:
 
 def fill(receiver: PayloadReceiver, data: memoryview) -> int:
     """Copy buffered payload to a receiver; return the bytes consumed, fewer if it must yield."""
-    done = 0
-    wanted = min(len(data), receiver.left)
+    done, wanted = 0, min(len(data), receiver.left)
     while done < wanted:
-        targets = receiver.targets(wanted - done)
+        targets, sums = receiver.targets(wanted - done)
         if not targets:
             break
-        copied = _copy(targets, data[done:wanted])
-        receiver.arrived(copied)
-        done += copied
-    return done
-
-
-def _copy(targets: Sequence[memoryview], data: memoryview) -> int:
-    done = 0
-    for target in targets:
-        size = min(len(target), len(data) - done)
-        target[:size] = data[done : done + size]
-        done += size
+        count = sum(map(len, targets))
+        (sums or FrameSums(())).copy((data[done : done + count],), targets)
+        receiver.arrived(count)
+        done += count
     return done

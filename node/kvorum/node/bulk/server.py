@@ -251,6 +251,7 @@ class BulkServer:
             if context.background:
                 await asyncio.wait(context.background, timeout=self._settings.stall_s)
             context.copy_pool.shutdown(wait=True)
+            context.io_threads.close()
             await asyncio.sleep(0)  # run the done callbacks of background work
             if context.board is not None:
                 self._driver.engine.publish([1])

@@ -41,6 +41,7 @@ class BulkSettings:
         stall_s: seconds without progress within a frame before the connection is dropped.
         auth_s: seconds that a new connection has to authenticate.
         poll_s: seconds to busy-poll after a request; 0 disables polling.
+        io_threads: most threads for large transfers; fewer than the usable CPUs are used.
     """
 
     host: str = "127.0.0.1"
@@ -66,6 +67,7 @@ class BulkSettings:
     stall_s: float = 10.0
     auth_s: float = 5.0
     poll_s: float = SPAN_S_DEFAULT
+    io_threads: int = 4
 
     def __post_init__(self) -> None:
         self.validate()
@@ -79,7 +81,7 @@ class BulkSettings:
         """Raise `InvalidArgumentError` naming the first invalid setting."""
         for field in fields(self):
             value = getattr(self, field.name)
-            low = 0 if field.name in ("port", "staging_bytes_max") else 1
+            low = 0 if field.name in ("port", "staging_bytes_max", "io_threads") else 1
             if field.type == "int" and (type(value) is not int or value < low):
                 raise _invalid(field.name, value, f"an integer of at least {low}")
             if field.name == "poll_s":

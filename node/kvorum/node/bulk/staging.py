@@ -13,11 +13,11 @@ from typing import Final, TypeAlias
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.context import NamespaceHandle, ServerContext
+from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import BatchWrite, SinglePutReceiver
+from kvorum.node.bulk.put import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
@@ -25,8 +25,6 @@ from kvorum.v1 import bulk
 INLINE_BYTES: Final = 1 << 20
 """Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
 
-_PIECE_BYTES: Final = 256 << 10
-"""Bytes checksummed right after copying, while they are still in the CPU cache."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
 """Sources and their targets."""
@@ -110,33 +108,6 @@ class StagingBuffer:
             self._context.staged.held -= self.size
 
 
-def commit_one(
-    context: ServerContext,
-    staging: StagingBuffer,
-    ns: NamespaceHandle,
-    put: bulk.PutArgs,
-    request_id: int,
-) -> bytes | None:
-    """Serve a single-item COMMIT inline; None if it is too large or needs `EvictAhead`."""
-    (item,) = put.items
-    source = staging.view(0, item)
-    if item.size > INLINE_BYTES:
-        return None
-    store = SinglePutReceiver(context, ns, put)
-    if not store.targets(item.size):
-        return None
-    try:
-        while not store.is_over:
-            (target,) = store.targets(_PIECE_BYTES)
-            at = item.size - store.left
-            target[:] = source[at : at + len(target)]
-            store.arrived(len(target))
-    except BaseException:
-        store.abort()
-        raise
-    return reply(context.role, _COMMIT, request_id, bulk.pack_results(store.results()), count=1)
-
-
 def commit(
     context: ServerContext, staging: StagingBuffer, write: BatchWrite, request_id: int
 ) -> Job:
@@ -164,8 +135,9 @@ def commit(
             else:
                 yield from _copy_in_thread(context, staging, write, copies, sums)
             write.commit(sums.packed)
-            yield None
             start = end
+            if start < len(write.items):
+                yield None
     except GeneratorExit:
         raise  # `_copy_in_thread` aborts once its copy has finished
     except BaseException:

@@ -450,6 +450,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         share_arena_across_tenants=settings.share_arena_across_tenants,
         one_sided_transport=settings.one_sided_transport,
         poll_s=settings.poll_s,
+        io_threads=settings.io_threads,
         staging_bytes_max=settings.staging_bytes_max,
         part_bytes_max=settings.part_bytes_max,
     )

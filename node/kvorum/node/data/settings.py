@@ -33,6 +33,7 @@ class DataSettings:
         tenants: names of the cluster's tenants.
         share_arena_across_tenants: whether clients may read an arena of several tenants directly.
         poll_s: seconds that the bulk plane busy-polls after a request.
+        io_threads: most threads for large transfers.
         state_dir: directory of the node's persistent state.
         cold_dir: directory of the cold tier; empty disables it.
         cold_bytes_max: disk quota of the cold tier.
@@ -70,6 +71,7 @@ class DataSettings:
     tenants: tuple[str, ...]
     share_arena_across_tenants: bool
     poll_s: float
+    io_threads: int
     state_dir: str
     cold_dir: str
     cold_bytes_max: int

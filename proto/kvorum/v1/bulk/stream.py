@@ -19,6 +19,8 @@ from kvorum.core.checksum import FrameSums
 from kvorum.v1.tls_files import TlsMaterial
 
 _WAIT_S_MAX: Final = 3600.0
+_RECORD_BYTES: Final = 16 << 10
+"""`ssl` rejects the retry of a longer write unless that offers all of its bytes again."""
 
 
 class Stream(Protocol):
@@ -119,6 +121,8 @@ class PythonStream:
         self._tls: ssl.SSLSocket | None = None
         self._error: OSError | None = None
         if context is not None:
+            if server_name is not None and server_name.startswith("."):  # `ssl` would leak `sock`
+                raise ValueError(f"invalid server name {server_name!r}")
             context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 3 and later
             self.socket = self._tls = context.wrap_socket(
                 sock, server_name is None, False, server_hostname=server_name
@@ -150,7 +154,7 @@ class PythonStream:
             rest = view
             while rest:
                 try:
-                    count = self.socket.send(rest)
+                    count = self.socket.send(rest if self._tls is None else rest[:_RECORD_BYTES])
                 except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                     if self._wait(select.POLLOUT, deadline):
                         continue

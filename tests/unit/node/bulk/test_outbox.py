@@ -31,14 +31,10 @@ class Kernel:
         self.flying += count
         return count
 
-    def send(self, data: memoryview, files: Sequence[int], *, more: bool) -> int:
-        count = self._take(len(data))
-        self.taken.append((bytes(data[:count]), tuple(files), more))
-        return count
-
-    def send_arena(self, offset: int, size: int) -> int:
-        count = self._take(size)
-        self.taken.append((offset, count))
+    def send(self, head: memoryview, runs: Sequence = (), files: Sequence[int] = ()) -> int:
+        count = self._take(len(head) or runs[0][1])
+        taken = (bytes(head[:count]), tuple(files), bool(runs)) if head else (runs[0][0], count)
+        self.taken.append(taken)
         return count
 
     def in_flight(self) -> int:
@@ -51,9 +47,11 @@ def outbox(kernel: Kernel, ended: list[int]) -> Outbox:
 
 def send(box: Outbox, budget: int = 1_000) -> int | None:
     try:
-        return box.send(budget)
+        while box.frames and budget > 0:
+            budget = box.send(budget)
     except BlockingIOError:
         return None
+    return budget
 
 
 def test_frames_leave_in_pieces_and_their_reads_end_in_order_when_they_arrived() -> None:
@@ -144,3 +142,12 @@ def test_a_reader_that_takes_its_time_frame_by_frame_is_not_stuck() -> None:
         assert not box.is_stuck(float(second), 10.0)
         kernel.flying = 0
         box.reap()
+
+
+def test_a_response_in_flight_at_the_first_check_is_not_a_stall() -> None:
+    kernel = Kernel()
+    box, kernel.free_space = outbox(kernel, []), 100
+    box.push(OutgoingFrame(b"head", [(0, 10)], 1, 10))
+    send(box)
+    assert not box.is_stuck(1_000.0, 10.0)
+    assert box.is_stuck(1_011.0, 10.0)

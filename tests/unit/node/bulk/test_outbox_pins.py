@@ -28,7 +28,8 @@ class Stand:
     def send(self, grant_id: int, size: int) -> None:
         self.granted.held += size
         self.box.push(OutgoingFrame(b"head", [(0, size)], grant_id, size))
-        self.box.send(1_000)
+        while self.box.frames:
+            self.box.send(1_000)
 
 
 def test_what_arrived_is_lent_until_the_peer_is_heard() -> None:

@@ -1,4 +1,4 @@
-"""Stores of one item: the straight line ends as the general way does, whatever the bytes do."""
+"""Stores of one item: verification, rejection and trailing checksums."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.core.errors import (
     OverloadedError,
 )
 from kvorum.node.bulk.context import NamespaceHandle
-from kvorum.node.bulk.put import BatchPutReceiver, BatchWrite, SinglePutReceiver, fill
+from kvorum.node.bulk.put import BatchWrite, PutReceiver, fill
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
 from tests.unit.node.stand import OPAQUE, SPACE
@@ -23,32 +23,23 @@ from tests.unit.node.stand import OPAQUE, SPACE
 DATA = random.Random(11).randbytes(2 * MIB)
 
 
-def feed(
-    incoming: BatchPutReceiver | SinglePutReceiver, data: bytes, draw: random.Random
-) -> list[bulk.PutResult]:
+def feed(incoming: PutReceiver, data: bytes, draw: random.Random) -> list[bulk.PutResult]:
     """Let bytes arrive in pieces of any size, as a connection does."""
-    at = 0
     while incoming.left:
-        views = incoming.targets(draw.choice((1, 7, 1_000, 1 << 20)))
-        for view in views:
-            view[:] = data[at : at + len(view)]
-            at += len(view)
-            incoming.arrived(len(view))
+        fill(incoming, memoryview(data)[-incoming.left :][: draw.choice((1, 7, 1_000, 1 << 20))])
     return incoming.results()
 
 
-def made(rig: Rig, one: bulk.PutItem) -> tuple[SinglePutReceiver, BatchPutReceiver]:
-    """Return both ways to store an item in the same place."""
+def receiver(rig: Rig, one: bulk.PutItem, trailer_bytes: int = 0) -> PutReceiver:
     context = rig.server._context
-    assert context is not None
-    space, storing = NamespaceHandle(SPACE, OPAQUE.digest()), bulk.PutArgs(1, "w", [one], one.size)
-    general = BatchPutReceiver(BatchWrite(context, space, storing), one.size, context.scratch)
-    return SinglePutReceiver(context, space, storing), general
+    put = bulk.PutArgs(1, "w", [one], one.size)
+    write = BatchWrite(context, NamespaceHandle(SPACE, OPAQUE.digest()), put)
+    return PutReceiver(write, one.size + trailer_bytes, context.scratch, trailer_bytes)
 
 
 @pytest.mark.parametrize("flaw", [None, 0, 9_999, 10_000, 59_999])
-async def test_pieces_of_any_size_end_as_on_the_general_way(flaw: int | None) -> None:
-    """Goal: twice 40 random ways to cut frames of 4,000 to 30,000 bytes, one byte wrong or none."""
+async def test_pieces_of_any_size_are_verified(flaw: int | None) -> None:
+    """Goal: 40 random ways to cut frames of 4,000 to 30,000 bytes, with one byte wrong or none."""
     async with running() as rig:
         draw = random.Random(5)
         sizes = (10_000, 4_000, 16_000, 30_000)
@@ -57,14 +48,11 @@ async def test_pieces_of_any_size_end_as_on_the_general_way(flaw: int | None) ->
             sent = bytearray(data)
             if flaw is not None:
                 sent[flaw] ^= 1
-            straight, general = made(rig, item(data, *sizes))[0], made(rig, item(data, *sizes))[1]
-            one, other = feed(straight, bytes(sent), draw), feed(general, bytes(sent), draw)
-            assert refused(one) == refused(other) == [None if flaw is None else ChecksumError]
-            assert str(one[0].error) == str(other[0].error)
-            assert one[0]._replace(group=0, error=None) == other[0]._replace(group=0, error=None)
+            results = feed(receiver(rig, item(data, *sizes)), bytes(sent), draw)
+            assert refused(results) == [None if flaw is None else ChecksumError]
         status = rig.server.status()
-        assert (status["granted_bytes"], status["crc_failures"]) == (0, 80 * (flaw is not None))
-        assert status["items_stored"] == 80 * (flaw is None)
+        assert (status["granted_bytes"], status["crc_failures"]) == (0, 40 * (flaw is not None))
+        assert status["items_stored"] == 40 * (flaw is None)
 
 
 async def test_what_is_refused_is_drained_and_the_connection_goes_on() -> None:
@@ -91,16 +79,14 @@ async def test_what_is_refused_is_drained_and_the_connection_goes_on() -> None:
 
 async def test_a_store_that_is_given_up_gives_its_memory_back_at_once() -> None:
     async with running() as rig:
-        straight, _ = made(rig, item(DATA))
-        (view,) = straight.targets(100)
-        view[:] = DATA[:100]
-        straight.arrived(100)
+        straight = receiver(rig, item(DATA))
+        fill(straight, memoryview(DATA[:100]))
         assert rig.server.status()["granted_bytes"] == len(DATA)
         straight.fail(OverloadedError("enough"))
         assert rig.server.status()["granted_bytes"] == 0
         assert rig.stand.open_grants == 0
         while straight.left:
-            straight.arrived(sum(map(len, straight.targets(1 << 20))))
+            straight.arrived(sum(map(len, straight.targets(1 << 20)[0])))
         straight.abort()
 
 
@@ -112,17 +98,13 @@ def blank(one: bulk.PutItem) -> bulk.PutItem:
 async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: int) -> None:
     """Goal: a wrong bit in the 60 bytes, or in the two checksums behind them, names its frame."""
     async with running() as rig:
-        context, draw = rig.server._context, random.Random(6)
-        assert context is not None
+        draw = random.Random(6)
         for _ in range(60):
             one = item(DATA[:60], 20, 40)
             sent = bytearray(DATA[:60] + one.frame_crc32c)
             if flaw is not None:
                 sent[flaw] ^= 1
-            storing = bulk.PutArgs(1, "w", [blank(one)], one.size)
-            store = SinglePutReceiver(
-                context, NamespaceHandle(SPACE, OPAQUE.digest()), storing, has_trailer=True
-            )
+            store = receiver(rig, blank(one), 8)
             while store.left:
                 fill(store, memoryview(sent)[-store.left :][: draw.randint(1, 30)])
             (result,) = store.results()

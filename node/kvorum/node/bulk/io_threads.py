@@ -1,0 +1,84 @@
+"""Runs large socket transfers on other CPUs while the event loop serves other connections.
+
+A thread makes one call of a connection's stream, which encrypts, copies and checksums without the
+GIL. All other state stays on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from time import monotonic, thread_time_ns
+from typing import Final
+
+from kvorum.node.bulk.outbox import Counters
+
+TRANSFER_BYTES_MIN: Final = 512 << 10
+"""A handoff costs the event loop about as much as transferring a quarter of this."""
+TRANSFER_BYTES_MAX: Final = 4 << 20
+TRANSFER_S: Final = 0.002
+"""How long a transfer may wait for its socket, and so how long closing a connection may take."""
+_CONCURRENT_S: Final = 0.005
+"""Transfers of two connections that begin within this time count as concurrent."""
+
+
+def usable_cpus() -> int:
+    """Return the number of CPUs that this process may run on."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+class IoThreads:
+    """Up to `count` threads, without a queue: if all are busy, the event loop does the transfer."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, count: int, counters: Counters) -> None:
+        self._loop = loop
+        self._count = count
+        self._counters = counters
+        self._pool = ThreadPoolExecutor(max(count, 1), thread_name_prefix="kvorum-io")
+        self._busy = 0
+        self._last_fd = -1
+        self._last_s = self._concurrent_until_s = 0.0
+
+    def should_use(self, fd: int, size: int) -> bool:
+        """Return whether a thread should transfer the next of a connection's `size` bytes.
+
+        A single connection gains nothing from a thread, and would pay for the handoff.
+        """
+        if size < TRANSFER_BYTES_MIN or not self._count:
+            return False
+        now_s = monotonic()
+        if fd != self._last_fd and now_s - self._last_s < _CONCURRENT_S:
+            self._concurrent_until_s = now_s + _CONCURRENT_S
+        self._last_fd, self._last_s = fd, now_s
+        return self._busy < self._count and now_s < self._concurrent_until_s
+
+    def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
+        """Run `transfer` in a thread, and then `on_done` on the event loop."""
+        cpu_us = 0
+
+        def run() -> int:
+            nonlocal cpu_us
+            began_ns = thread_time_ns()
+            try:
+                return transfer()
+            finally:
+                cpu_us = (thread_time_ns() - began_ns) // 1000
+
+        def finish() -> None:
+            self._busy -= 1
+            self._counters.cpu_us += cpu_us
+            on_done()
+
+        self._busy += 1
+        self._counters.thread_transfers += 1
+        future = self._pool.submit(run)
+        future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(finish))
+        return future
+
+    def close(self) -> None:
+        """End the threads."""
+        self._pool.shutdown(wait=True)

@@ -1,0 +1,60 @@
+"""The C packers and parsers equal the Python ones; `make fuzz` is the long form."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import pickle
+import sys
+
+import pytest
+
+from kvorum import native
+from kvorum.v1 import bulk
+from tests.fuzz import sanitized
+from tests.fuzz.frames import Fuzzer, run
+
+pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
+
+
+def test_every_function_accepts_and_rejects_what_python_does():
+    outcomes = run(seed=1, frames=25_000)
+    names = {
+        name
+        for name, value in vars(bulk).items()
+        if isinstance(value, native.extension.Accelerated)
+    }
+    assert len(names) == 14
+    assert [name for name in names if not outcomes[name, "equal"] > 50] == []
+    assert [name for name in names if not outcomes[name, "rejected"] > 5] == []
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_the_sanitizers_find_nothing():
+    assert sanitized.run(["-m", "tests.fuzz", "--frames", "100000", "--seed", "2"]) == 0
+
+
+def test_no_object_is_leaked():
+    """Method: the same rounds twice; the first fills the caches."""
+
+    def blocks_after_rounds():
+        fuzzer = Fuzzer(3)
+        for _ in range(200):
+            fuzzer.round()
+        del fuzzer
+        gc.collect()
+        return sys.getallocatedblocks()
+
+    first = blocks_after_rounds()
+    assert blocks_after_rounds() - first < 20
+
+
+def test_an_accelerated_function_behaves_like_the_python_one():
+    assert list(inspect.signature(bulk.parse_put).parameters) == ["header", "body"]
+    assert bulk.pack_read([], view_ms=7) == bulk.pack_read([], 0, 7)
+    assert pickle.loads(pickle.dumps(bulk.parse_header)) is bulk.parse_header  # noqa: S301  # our own
+    header = bulk.parse_header(bulk.pack_frame(1, 2))
+    assert hash(header) == hash(tuple(iter(header)))
+    with pytest.raises(TypeError):
+        bulk.parse_put(header)

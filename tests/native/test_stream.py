@@ -1,0 +1,245 @@
+"""The native and the Python `Stream` behave alike, and each can talk to the other."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import functools
+import random
+import select
+import socket
+import ssl
+import threading
+
+import pytest
+import trustme
+
+from kvorum import native
+from kvorum.core.checksum import FrameSums, packed_checksums
+from kvorum.v1.bulk.stream import PythonStream, open_stream, wait_ready
+from kvorum.v1.tls_files import TlsMaterial
+
+DATA = memoryview(random.Random(3).randbytes(3 << 20))
+needs_native = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
+
+
+def python(sock, tls=None, server_name=None):
+    context = None if tls is None else tls.context(server_side=server_name is None)
+    return PythonStream(sock, context, server_name)
+
+
+EACH = pytest.mark.parametrize("kind", [pytest.param(open_stream, marks=needs_native), python])
+PEERS = pytest.mark.parametrize("peer", [open_stream, python])
+TLS = pytest.mark.parametrize("encrypted", [False, True])
+
+
+@functools.cache
+def authority(name):
+    return authority("cluster").create_child_ca() if name == "child" else trustme.CA()
+
+
+def material(*names, issuer="cluster", trusts="cluster", **options):
+    leaf = authority(issuer).issue_cert(*names, **options)
+    chain = b"".join(pem.bytes() for pem in leaf.cert_chain_pems)
+    return TlsMaterial(authority(trusts).cert_pem.bytes(), chain, leaf.private_key_pem.bytes())
+
+
+@functools.cache
+def node():
+    return material("node", "127.0.0.1")
+
+
+@contextlib.contextmanager
+def connected(client_kind, server_kind, client_tls=None, server_tls=None, name="node"):
+    near, far = socket.socketpair()
+    with near, far, contextlib.ExitStack() as stack:
+        client = client_kind(near, client_tls, name if client_tls else None)
+        stack.callback(client.close)
+        server = server_kind(far, server_tls)
+        stack.callback(server.close)
+        for _ in range(3):
+            waits = client.handshake(), server.handshake()
+        assert waits == (0, 0)
+        yield client, server
+
+
+def pair(kind, peer, encrypted):
+    tls = node() if encrypted else None
+    return connected(kind, peer, tls, tls)
+
+
+def pieces_of(view, draw):
+    cuts = sorted(draw.randrange(len(view)) for _ in range(1_500))
+    return [view[begin:end] for begin, end in zip([0, *cuts], [*cuts, len(view)], strict=True)]
+
+
+@EACH
+@PEERS
+@TLS
+def test_a_full_socket_loses_and_repeats_nothing(kind, peer, encrypted):
+    draw, into, sizes = random.Random(4), memoryview(bytearray(len(DATA))), [1 << 20] * 3
+    pieces, views = pieces_of(DATA, draw), pieces_of(into, draw)
+    sent_sums, got_sums, sent, got, full = FrameSums(sizes), FrameSums(sizes), 0, 0, 0
+    with pair(kind, peer, encrypted) as (sender, receiver):
+        while got < len(DATA):
+            try:
+                while sent < len(DATA):
+                    sent += sender.send(pieces, sent, sent_sums)
+            except BlockingIOError:
+                full += 1
+            got += receiver.receive(views, got, got_sums)
+    assert full
+    assert into == DATA
+    assert sent_sums.packed == got_sums.packed == packed_checksums([DATA], sizes)
+
+
+@needs_native
+def test_a_retry_may_offer_fewer_bytes_than_are_encrypted():
+    into, sent, got = memoryview(bytearray(len(DATA))), 0, 0
+    with pair(open_stream, open_stream, True) as (sender, receiver):
+        for size in [1 << 20, 1_000] * 1_000:
+            with contextlib.suppress(BlockingIOError):
+                sent += sender.send([DATA[sent : sent + size]]) if sent < len(DATA) else 0
+            with contextlib.suppress(BlockingIOError):
+                got += receiver.receive([into], got) if got < len(DATA) else 0
+    assert into == DATA
+
+
+@EACH
+@TLS
+def test_a_wait_fills_the_buffers_while_another_thread_sends(kind, encrypted):
+    into = memoryview(bytearray(len(DATA)))
+    with pair(kind, kind, encrypted) as (sender, receiver):
+        with pytest.raises(BlockingIOError):
+            receiver.receive([into], 0, None, 0.002, True, 0.0002)
+        thread = threading.Thread(target=sender.send, args=([DATA], 0, None, 60.0))
+        thread.start()
+        assert receiver.receive([into], 0, None, 60.0, True) == len(DATA)
+        thread.join()
+    assert into == DATA
+
+
+@EACH
+@TLS
+def test_the_end_of_the_stream_comes_after_its_last_bytes(kind, encrypted):
+    into = memoryview(bytearray(50_000))
+    with pair(kind, kind, encrypted) as (sender, receiver):
+        sender.send([DATA[:40_000]])
+        sender.socket.shutdown(socket.SHUT_WR)
+        assert receiver.receive([into[:10]]) == 10
+        assert receiver.pending() or wait_ready(receiver.socket, select.POLLIN, 0)
+        assert receiver.receive([into], 10, None, 5.0, True) == 39_990
+        assert receiver.receive([into]) == 0
+
+
+@EACH
+def test_a_forged_record_fails_after_the_bytes_before_it(kind):
+    into = memoryview(bytearray(100))
+    with pair(open_stream, kind, True) as (sender, receiver):
+        sender.send([b"genuine"])
+        socket.socket.send(sender.socket, b"\x17\x03\x03\x00\x20" + bytes(32))
+        assert receiver.receive([into], 0, None, 5.0, True) == 7
+        assert receiver.pending()
+        with pytest.raises(OSError, match="bad record mac"):
+            receiver.receive([into])
+    assert into[7:] == bytes(93)
+
+
+PAST = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
+REJECTED = {
+    "another name": lambda: (node(), node(), "other"),
+    "another address": lambda: (node(), node(), "127.0.0.2"),
+    "a subdomain pattern": lambda: (node(), material("a.example.org"), ".example.org"),
+    "no name": lambda: (node(), node(), ""),
+    "a partial wildcard": lambda: (node(), material("x", common_name="n*.a.org"), "no.a.org"),
+    "a server of another CA": lambda: (node(), material("node", issuer="other"), "node"),
+    "an expired server": lambda: (node(), material("node", not_after=PAST), "node"),
+    "a client of another CA": lambda: (material("w", issuer="other"), node(), "node"),
+    "an expired client": lambda: (material("w", not_after=PAST), node(), "node"),
+    "no client certificate": lambda: (TlsMaterial(node().ca), node(), "node"),
+    "the system's CAs": lambda: (TlsMaterial(None, node().cert, node().key), node(), "node"),
+    "a server that trusts only an intermediate": lambda: (
+        material("w", issuer="child"), material("node", trusts="child"), "node",
+    ),
+}  # fmt: skip
+ACCEPTED = {
+    "an address": lambda: (node(), node(), "127.0.0.1"),
+    "a wildcard": lambda: (node(), material("*.a.org"), "node.a.org"),
+    "an international name": lambda: (node(), material("bücher.org"), "bücher.org"),
+    "chains": lambda: (material("w", issuer="child"), material("node", issuer="child"), "node"),
+    "a client that trusts only an intermediate": lambda: (
+        material("w", trusts="child"), material("node", issuer="child"), "node",
+    ),
+    "a bundle with comments": lambda: (
+        TlsMaterial("# Zürich\n".encode() + authority("other").cert_pem.bytes() + node().ca * 2,
+                    node().cert, node().key), node(), "node",
+    ),
+}  # fmt: skip
+
+
+@EACH
+@pytest.mark.parametrize("case", REJECTED)
+def test_rejected_peers(kind, case):
+    with (
+        pytest.raises((OSError, ValueError), match=r"(?i)certificate|name|idna"),
+        connected(kind, kind, *REJECTED[case]()),
+    ):
+        pass
+
+
+@EACH
+@pytest.mark.parametrize("case", ACCEPTED)
+def test_accepted_peers(kind, case):
+    with connected(kind, kind, *ACCEPTED[case]()) as (client, server):
+        client.send([b"x"])
+        assert server.receive([memoryview(bytearray(1))]) == 1
+
+
+@EACH
+@pytest.mark.parametrize("newest", ["TLSv1_2", "TLSv1_3"])
+def test_the_newest_common_version_is_used(kind, newest):
+    def limited(sock, tls, server_name):
+        context = tls.context()
+        context.maximum_version = ssl.TLSVersion[newest]
+        return PythonStream(sock, context, server_name)
+
+    with connected(limited, kind, node(), node()) as (client, _):
+        assert client.socket.version() == newest.replace("_", ".")
+
+
+@EACH
+@pytest.mark.parametrize("field", ["ca", "cert", "key"])
+@pytest.mark.parametrize("damage", ["text", "truncated", "foreign"])
+def test_unusable_files_are_rejected(kind, field, damage):
+    files = {"ca": node().ca, "cert": node().cert, "key": node().key}
+    foreign = getattr(material("x"), "key" if field == "ca" else field)
+    files[field] = {"text": b"text", "truncated": files[field][:-90], "foreign": foreign}[damage]
+    with socket.socket() as sock, pytest.raises((OSError, ValueError)):
+        kind(sock, TlsMaterial(**files))
+
+
+@needs_native
+def test_a_stream_is_closed_only_after_the_call_that_uses_it():
+    """Goal: its descriptor cannot be reused, nor its TLS state shared, under a running call."""
+    into = memoryview(bytearray(1))
+    with pair(open_stream, open_stream, True) as (client, server):
+
+        def receive():
+            with contextlib.suppress(RuntimeError):
+                client.receive([into], 0, None, 60.0)
+
+        while True:
+            thread = threading.Thread(target=receive)
+            thread.start()
+            try:
+                while thread.is_alive():
+                    client.handshake()
+            except RuntimeError:
+                break
+        client.close()
+        assert client.socket.fileno() >= 0
+        server.send([b"x"])
+        thread.join()
+        assert (into, client.socket.fileno()) == (b"x", -1)
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            client.send([b"x"])
