@@ -71,7 +71,7 @@ class DataSettings:
     tenants: tuple[str, ...]
     share_arena_across_tenants: bool
     poll_s: float
-    io_threads: int
+    io_threads: int = 0
     state_dir: str
     cold_dir: str
     cold_bytes_max: int
