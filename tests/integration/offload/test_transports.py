@@ -236,3 +236,25 @@ def test_nixl_carries_fetches_over_tcp_on_loopback(tmp_path, monkeypatch):
         (data_process,) = psutil.Process(pid_of(node.cluster, "kvorum-a-0")).children()
         listeners = [one.laddr for one in data_process.net_connections() if one.status == "LISTEN"]
         assert [address.ip for address in listeners] == ["127.0.0.1"] * 2  # bulk and UCX
+
+        # The node pauses during a read. It must survive that, and the fetch must end with GET.
+        reader = importlib.import_module("kvorum.offload.transports.nixl").NixlReader
+        read, close, closed = reader.read, reader.close, threading.Event()
+
+        def read_from_paused_node(self, region, ranges, _):
+            data_process.suspend()
+            eventually(lambda: data_process.status() == psutil.STATUS_STOPPED, "the node pauses")
+            threading.Timer(0.3, data_process.resume).start()
+            return read(self, region, ranges, 0.0)
+
+        with node.client("nixl", namespace="large", fingerprint=OPAQUE) as client:
+            tokens = draw_tokens(48, 2)
+            eventually(
+                lambda: load(client, tokens) and client.stats.fetched_bytes_by_transport["nixl"],
+                "a fetch uses nixl",
+            )
+            monkeypatch.setattr(reader, "read", read_from_paused_node)
+            monkeypatch.setattr(reader, "close", lambda self: (close(self), closed.set()))
+            assert load(client, tokens).tokens == 48
+            assert closed.wait(PATIENCE_S)
+            assert load(client, tokens).tokens == 48

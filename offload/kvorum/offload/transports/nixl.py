@@ -8,6 +8,7 @@ This uses NIXL's bindings directly, because its Python wrapper makes an idle nod
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import secrets
@@ -32,6 +33,9 @@ except ImportError as error:
 
 _ADDRESSES: Final = struct.Struct(f"<{len(Region)}Q")
 _IDLE_WAIT_US: Final = 100_000  # an event wakes the progress thread earlier
+_POLL_S: Final = 20e-6
+_DRAIN_POLL_S: Final = 0.01
+_DRAIN_S: Final = 30.0  # longer than a node tolerates a silent data process
 _LOOPBACK: Final = {"TLS": "tcp", "NET_DEVICES": "lo"}
 # Over TCP, UCX lets whoever connects read and write any address of the process.
 _RDMA_ONLY: Final = {"TLS": "ib"}
@@ -52,10 +56,10 @@ class NixlTransport:
 
 
 class NixlRegistration:
-    """An agent whose progress thread serves the node's memory."""
+    """An agent that serves the node's memory."""
 
     def __init__(self, regions: Sequence[memoryview], *, loopback: bool) -> None:
-        self._agent = _agent(regions, loopback=loopback, serves=True)
+        self._agent = _agent(regions, loopback=loopback)
         self._regions = regions  # must outlive the agent
         self.connection_data = _ADDRESSES.pack(*map(_address, regions)) + self._agent.getLocalMD()
 
@@ -65,12 +69,13 @@ class NixlRegistration:
 
 
 class NixlReader:
-    """An agent with one registered buffer. It makes progress only during `read`."""
+    """An agent with one registered buffer."""
 
     def __init__(self, connection_data: bytes, *, loopback: bool) -> None:
         buffer = memoryview(mmap.mmap(-1, READ_BYTES_MAX, flags=mmap.MAP_PRIVATE))
-        self._agent = _agent([buffer], loopback=loopback, serves=False)
+        self._agent = _agent([buffer], loopback=loopback)
         self._buffer = buffer  # must outlive the agent
+        self._request = 0  # the handle of an unfinished read
         self._addresses = _ADDRESSES.unpack_from(connection_data)
         self._node = self._agent.loadRemoteMD(connection_data[_ADDRESSES.size :])
 
@@ -85,32 +90,44 @@ class NixlReader:
             local.append((start + total, size, 0))
             remote.append((base + offset, size, 0))
             total += size
-        request = self._agent.createXferReq(
+        self._request = self._agent.createXferReq(
             nixl.NIXL_READ,
             nixl.nixlXferDList(nixl.DRAM_SEG, local),
             nixl.nixlXferDList(nixl.DRAM_SEG, remote),
             self._node,
         )
-        try:
-            status = self._agent.postXferReq(request)  # the bindings raise on any error status
-            while status == nixl.NIXL_IN_PROG:
-                if time.monotonic() > deadline:
-                    raise DeadlineError(f"NIXL read of {total} bytes took over {timeout_s:g} s")
-                os.sched_yield()
-                status = self._agent.getXferStatus(request)
-        finally:
-            self._agent.releaseXferReq(request)
+        if self._agent.postXferReq(self._request) == nixl.NIXL_IN_PROG and not self._wait(deadline):
+            raise DeadlineError(f"NIXL read of {total} bytes took over {timeout_s:g} s")
+        self._agent.releaseXferReq(self._request)
+        self._request = 0
         return self._buffer[:total]
 
     def close(self) -> None:
-        """Destroy the agent, which ends its reads and deregisters the buffer."""
-        self._agent = None
+        """Destroy the agent, which deregisters the buffer, after waiting for an unfinished read.
+
+        Over TCP, UCX may abort the node's process if a reader disconnects during a read.
+        """
+        try:
+            if self._request:
+                with contextlib.suppress(Exception):  # the read has failed, so it is over
+                    self._wait(time.monotonic() + _DRAIN_S, _DRAIN_POLL_S)
+                self._agent.releaseXferReq(self._request)
+        finally:
+            self._agent, self._request = None, 0
+
+    def _wait(self, deadline: float, poll_s: float = _POLL_S) -> bool:
+        """Return whether the request completed in time. The bindings raise on any error status."""
+        while self._agent.getXferStatus(self._request) == nixl.NIXL_IN_PROG:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(poll_s)
+        return True
 
 
-def _agent(regions: Sequence[memoryview], *, loopback: bool, serves: bool) -> Any:  # noqa: ANN401  # NIXL is untyped here
+def _agent(regions: Sequence[memoryview], *, loopback: bool) -> Any:  # noqa: ANN401  # NIXL is untyped here
     """Return a new agent with the regions registered."""
     config = nixl.nixlAgentConfig()
-    config.useProgThread = serves
+    config.useProgThread = True  # polling from Python would wait for the GIL at every step
     config.pthrDelay = _IDLE_WAIT_US
     config.useListenThread = False
     agent = nixl.nixlAgent(f"kvorum-{secrets.token_hex(8)}", config)
