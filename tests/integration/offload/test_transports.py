@@ -137,7 +137,7 @@ def flip(data):
 
 
 @pytest.mark.parametrize("fault", [fail, flip, truncate, lambda _: None])
-def test_a_faulty_plugin_is_replaced_by_get(node, tiny, monkeypatch, fault):
+def test_a_faulty_plugin_is_replaced_by_get(node, tiny, monkeypatch, caplog, fault):
     faults = []
 
     def after_read(region, data):
@@ -151,6 +151,8 @@ def test_a_faulty_plugin_is_replaced_by_get(node, tiny, monkeypatch, fault):
         seen = len(faults)
         assert carriers(client) == {"tcp"}
         assert len(faults) == seen > 0
+        assert client.stats.corrupt_blocks == client.stats.failovers == 0
+        assert ("wrong bytes" in caplog.text) == (fault is flip)
 
 
 @pytest.mark.slow
@@ -223,6 +225,8 @@ def test_a_node_offers_only_a_working_and_permitted_transport(tmp_path, transpor
     ):
         connect(client, carrier)
         assert client.status()[0].counters["bulk_one_sided"] == (carrier == "tiny")
+        log = node.cluster.process("kvorum-a-0").log.read_text()
+        assert ("one-sided reads are on" in log) == (carrier == "tiny")
 
 
 @pytest.mark.slow
