@@ -38,11 +38,20 @@ def compile_module(target: Path, flags: Sequence[str] = ()) -> None:
             f"-I{sysconfig.get_path('include')}",
             *map(str, sorted(HERE.glob("src/*.c"))),
             *shlex.split(os.environ.get("LDFLAGS", "")),
+            *_bundled_openssl(),
             *("-lssl", "-lcrypto", "-lm", "-o", str(output)),
         ]
         if status := subprocess.run(command, check=False).returncode:  # noqa: S603  # the user's compiler
             raise OSError(f"{command[0]} exited with status {status}")
         output.replace(target)
+
+
+def _bundled_openssl() -> list[str]:
+    """Return the flags for an OpenSSL that came with this Python, as in a conda environment."""
+    prefix = Path(sys.base_prefix)
+    if prefix == Path("/usr") or not (prefix / "include/openssl/ssl.h").exists():
+        return []
+    return [f"-I{prefix}/include", f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib"]
 
 
 def get_build_hook() -> type:

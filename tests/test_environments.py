@@ -26,6 +26,7 @@ TOOLS = (
     *("flask", "flask-cors", "moto[s3]"),  # a much smaller install than moto[server]
 )
 SELECTION = (
+    "tests/native/test_stream.py",
     "tests/unit/cli/test_main_flags.py",
     "tests/unit/core/codecs/test_exponent_pairs.py",
     "tests/unit/offload/test_software.py",

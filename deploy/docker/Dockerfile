@@ -1,11 +1,15 @@
 # The image of every pod of the Helm chart. From the repository's root:
 #   docker build -f deploy/docker/Dockerfile -t REGISTRY/kvorum:0.1.0 .
 
-ARG BASE=python:3.11-slim-bookworm
+# Debian 13 has OpenSSL 3.5, whose AES-GCM is much faster than that of 3.0 on CPUs with VAES.
+ARG BASE=python:3.11-slim-trixie
 
 FROM ${BASE} AS build
 # Extras of pyproject.toml. Those with torch are for workers.
 ARG EXTRAS=kubernetes,etcd,isal,object-store,redis
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev libssl-dev
+# Fail if the C module does not compile. At run time it needs only the base's libssl.
+ENV KVORUM_NATIVE=required
 WORKDIR /src
 # .dockerignore selects the files.
 COPY . .

@@ -140,7 +140,7 @@ def test_a_forged_record_fails_after_the_bytes_before_it(kind):
         socket.socket.send(sender.socket, b"\x17\x03\x03\x00\x20" + bytes(32))
         assert receiver.receive([into], 0, None, 5.0, True) == 7
         assert receiver.pending()
-        with pytest.raises(OSError, match="bad record mac"):
+        with pytest.raises(OSError, match=r"bad record mac|record layer failure"):
             receiver.receive([into])
     assert into[7:] == bytes(93)
 

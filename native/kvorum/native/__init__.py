@@ -22,6 +22,9 @@ DESCRIPTION = f"disabled by KVORUM_NATIVE={_SETTING}"
 
 if _SETTING not in ("0", "false", "no", "off"):
     try:
+        # First, because a process has one libssl, and `ssl` may need a newer one than we link.
+        import ssl  # noqa: F401  # see above
+
         from kvorum.native import _native as extension
     except ImportError as error:
         if _SETTING == "required":
