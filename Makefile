@@ -122,6 +122,8 @@ $(VENV)/demo.stamp: $(VENV)/run.stamp
 
 $(VENV)/engines.stamp: $(VENV)/dev.stamp $(VENV)/demo.stamp
 	@$(PIP) --constraint requirements.lock --group engines
+	@# Without its requirement of a CUDA build of torch, which its TCP mode does not need.
+	@$(PIP) --no-deps nixl-cu12==1.5.2
 	@touch $@
 
 # Engines pin conflicting versions, so each has its own environment.

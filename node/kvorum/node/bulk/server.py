@@ -370,7 +370,7 @@ class BulkServer:
             channel = Channel(open_stream(connection), self._arena, copies=copies)
             context.counters.arena_shared += not copies
         else:
-            copies = self._settings.tcp_copies or self._is_multi_tenant() or _is_local(connection)
+            copies = self._settings.tcp_copies or self._is_multi_tenant()
             channel = Channel(open_stream(connection), self._arena, copies=copies)
         context.counters.accepted += 1
         context.counters.connections += 1
@@ -424,15 +424,6 @@ class BulkServer:
                 context.counters.cut_off - before,
             )
         self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
-
-
-def _is_local(connection: socket.socket) -> bool:
-    """Whether a TCP peer is on this machine.
-
-    `send` is then a fifth faster than `sendfile` for 1 MiB, because the reader copies concurrently
-    from the CPU cache.
-    """
-    return bool(connection.getpeername()[0] == connection.getsockname()[0])
 
 
 def _log_peer(connection: socket.socket) -> None:
