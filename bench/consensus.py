@@ -4,8 +4,9 @@
                               [--kills 0]
 
 All six are local processes that sync their logs and use mTLS. Commands are 308 bytes, about the
-size of a manifest. The embedded backend is called inside the leader's process, as in a node; etcd
-is called over one raw gRPC channel to its leader. Rounds interleave the systems, and results are
+size of a manifest. One client program measures both systems from another process, over one gRPC
+channel with mTLS to the leader. The rows `embedded-in-process` call the backend inside the leader,
+as a node does; they have no counterpart in etcd. Rounds interleave the systems, and results are
 medians over the rounds. --kills N kills the leader N times and measures the time until another
 replica acknowledges a commit.
 """
@@ -13,15 +14,18 @@ replica acknowledges a commit.
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPSConnection
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -110,6 +114,13 @@ class Group:
             }
         )
 
+    def client(self) -> MemberProcess:
+        """Start a client of the leader."""
+        address = self._addresses[self.leader()]
+        return MemberProcess(
+            {"system": "embedded", "address": address, "certificates": str(self._folder)}
+        )
+
     def leader(self) -> str:
         """Wait for a leader and return its name."""
         deadline = time.monotonic() + _START_S
@@ -196,17 +207,26 @@ def etcd(folder: Path, program: str) -> Iterator[MemberProcess]:
 
 
 def _client(stack: ExitStack, folder: Path, clients: dict[str, int]) -> MemberProcess:
-    """Return a client of the etcd member that commits fastest, assumed to be the leader."""
-    time.sleep(3.0)
-    found = []
-    for port in clients.values():
-        member = MemberProcess(
-            {"system": "etcd", "address": f"127.0.0.1:{port}", "certificates": str(folder)}
-        )
-        stack.callback(member.kill)
-        result = member.request(op="commit", outstanding=4, seconds=0.7)
-        found.append((result.get("p50_ms", 1e9), port, member))
-    return min(found)[2]
+    """Return a client of the leader."""
+    context = ssl.create_default_context(cafile=folder / "ca.pem")
+    context.load_cert_chain(folder / "n0.pem", folder / "n0.key")
+    deadline = time.monotonic() + _START_S
+    for port in itertools.cycle(clients.values()):
+        with (
+            suppress(OSError),
+            closing(HTTPSConnection("127.0.0.1", port, timeout=5, context=context)) as http,
+        ):
+            http.request("GET", "/metrics")
+            if b"\netcd_server_is_leader 1\n" in http.getresponse().read():
+                break
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"etcd elected no leader within {_START_S:.0f} s")
+        time.sleep(0.1)
+    member = MemberProcess(
+        {"system": "etcd", "address": f"127.0.0.1:{port}", "certificates": str(folder)}
+    )
+    stack.callback(member.kill)
+    return member
 
 
 def run(options: argparse.Namespace) -> dict[str, object]:
@@ -217,7 +237,9 @@ def run(options: argparse.Namespace) -> dict[str, object]:
         write_certificates(folder)
         with ExitStack() as stack:
             group = stack.enter_context(embedded(folder))
-            systems = {"embedded": group.members[group.leader()]}
+            systems = {"embedded": group.client()}
+            stack.callback(systems["embedded"].kill)
+            systems["embedded-in-process"] = group.members[group.leader()]
             if options.etcd:
                 systems["etcd"] = stack.enter_context(etcd(folder, options.etcd))
             for _ in range(options.rounds):

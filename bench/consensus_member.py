@@ -1,4 +1,4 @@
-"""Subprocess of `bench.consensus`: one replica or one etcd client, driven over stdin.
+"""Subprocess of `bench.consensus`: one replica, or one client of either system, driven over stdin.
 
     python -m bench.consensus_member '<task as JSON>'
 
@@ -12,6 +12,7 @@ import asyncio
 import itertools
 import json
 import os
+import random
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -32,6 +33,13 @@ from kvorum.v1 import raft_pb2_grpc
 VALUE_BYTES: Final = 300
 KEYS: Final = 10_000
 _DEADLINE_S: Final = 10.0
+_METHODS: Final = {
+    "embedded": ("/bench.KV/Put", "/bench.KV/Range"),
+    "etcd": ("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"),
+}
+"""Both take etcd's messages, so that one client measures both systems."""
+_KEY: Final = slice(2, 10)
+"""Where the key is in such a request."""
 Operation = Callable[[str], Awaitable[object]]
 _servers: list[object] = []
 """Keeps gRPC servers alive; an unreferenced server stops."""
@@ -101,15 +109,28 @@ async def replica(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]
     service = RaftService(None)
     server = grpc.aio.server(options=SERVER_OPTIONS)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(service, server)
+    machine = KvStateMachine()
+
+    async def put(request: bytes, _context: object) -> bytes:
+        await consensus.propose(request[_KEY] + request[-VALUE_BYTES:], _DEADLINE_S)
+        return b""
+
+    async def read(request: bytes, _context: object) -> bytes:
+        await consensus.read_barrier(_DEADLINE_S)
+        return machine.values.get(request[_KEY], b"")
+
+    handlers: Any = {
+        "Put": grpc.unary_unary_rpc_method_handler(put),
+        "Range": grpc.unary_unary_rpc_method_handler(read),
+    }
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bench.KV", handlers),))
     server.add_secure_port(addresses[name], as_server)
     await server.start()
     _servers.append(server)
     others = {peer: address for peer, address in addresses.items() if peer != name}
     settings = EmbeddedSettings("bench", "bench", name, tuple(addresses))
     folder = Path(task["folder"]) / name
-    consensus = await start(
-        settings, KvStateMachine(), folder, PeerConfig(others, as_client, ()), service
-    )
+    consensus = await start(settings, machine, folder, PeerConfig(others, as_client, ()), service)
     numbers = itertools.count()
     value = os.urandom(VALUE_BYTES)
 
@@ -144,21 +165,23 @@ def _field(number: int, data: bytes) -> bytes:
     return bytes(out) + data
 
 
-async def etcd_client(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]:
-    """Connect to etcd with raw gRPC calls; return the operation and status functions."""
+async def client(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]:
+    """Connect to a member with raw gRPC calls; return the operation and status functions."""
     _, as_client = credentials(Path(task["certificates"]), "n0")
-    channel = grpc.aio.secure_channel(
-        task["address"], as_client, options=(("grpc.ssl_target_name_override", "n0"),)
-    )
-    put: Any = channel.unary_unary("/etcdserverpb.KV/Put")
-    read: Any = channel.unary_unary("/etcdserverpb.KV/Range")
+    channel = grpc.aio.secure_channel(task["address"], as_client)
+    calls: list[Any] = [channel.unary_unary(method) for method in _METHODS[task["system"]]]
+    put, read = calls
     numbers = itertools.count()
+    written = 1
     value = _field(2, os.urandom(VALUE_BYTES))
 
     async def do(op: str) -> None:
-        key = _field(1, (next(numbers) % KEYS).to_bytes(8, "big"))
-        call = put(key + value) if op == "commit" else read(key)
-        await call
+        nonlocal written
+        if op == "commit":
+            await put(_field(1, (next(numbers) % KEYS).to_bytes(8, "big")) + value)
+            written = min(written + 1, KEYS)
+        else:
+            await read(_field(1, random.randrange(written).to_bytes(8, "big")))
 
     return do, lambda: {"leads": True}
 
@@ -192,7 +215,7 @@ async def measure(do: Operation, op: str, outstanding: int, seconds: float) -> d
 async def main() -> None:
     """Run the commands from stdin."""
     task = json.loads(sys.argv[1])
-    do, status = await (etcd_client(task) if task["system"] == "etcd" else replica(task))
+    do, status = await (client(task) if "address" in task else replica(task))
     print(json.dumps({"ready": True}), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         command = json.loads(line)

@@ -26,8 +26,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.certificates import Certificates
 from kvorum.client.prompts import Embedder, PromptStore, SemanticCache, Verifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL
 

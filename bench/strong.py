@@ -6,8 +6,10 @@
 All servers are local processes that sync to the same disk before they acknowledge. Kvorum
 acknowledges a put once the block is durable in two zones and its manifest is in the log. Redis is a
 primary and two replicas with `appendonly yes` and `appendfsync always`; each client pipelines SET
-and `WAIT 1` on its own socket. Kvorum uses mTLS on every TCP connection, and Redis is measured with
-and without it; `--plain` disables TLS for both.
+and `WAIT 1` on its own socket. Kvorum's client uses TCP as it would from another host, not shared
+memory. Both compute the value's CRC-32C. Kvorum uses mTLS on every connection, and Redis is
+measured with and without it; `--plain` disables TLS for both. `over_redis` compares the rates with
+equal TLS settings.
 
 Rounds interleave the systems, and results are medians over the rounds. CPU time is per put and
 includes the servers' idle usage, which the `idle` rows give per second.
@@ -19,26 +21,27 @@ import argparse
 import json
 import os
 import shutil
-import socket
-import ssl
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 import psutil
 
-from bench.certificates import Certificates
 from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.certificates import Certificates
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
+from kvorum.cli.bench.clients.redis import command, set_head
+from kvorum.cli.bench.servers.launch import redis_flags
+from kvorum.cli.bench.stream import Stream, open_stream, send_blocks
 from kvorum.cli.local.ports import free_ports
-from kvorum.client import Client, NamespacePolicy
+from kvorum.client import Client, ClientSettings, NamespacePolicy
 
 SIZE: Final = 1 << 20
 KEYS: Final = 16
@@ -81,11 +84,8 @@ class System:
 
         cpu, own = sum(map(_cpu_s, self.pids)), time.process_time()
         start = time.monotonic()
-        threads = [threading.Thread(target=work, args=(writer,)) for writer in range(outstanding)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+        with ThreadPoolExecutor(outstanding) as pool:
+            list(pool.map(work, range(outstanding)))  # raises a writer's error
         wall_s = time.monotonic() - start
         times.sort()
         self.rounds.setdefault(outstanding, []).append(
@@ -128,6 +128,7 @@ def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[
             policy=NamespacePolicy(tier="strong"),
             zone=cluster.members[0].zone,
             tls=certificates.tls if certificates else None,
+            settings=ClientSettings(transport="tcp"),
         )
         data = os.urandom(SIZE)
 
@@ -149,64 +150,53 @@ def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[
 def redis(folder: Path, certificates: Certificates | None) -> Iterator[System]:
     """Run a Redis primary and two replicas that sync every write."""
     ports = free_ports(3)
-    context = None if certificates is None else certificates.context()
-    secure = [] if certificates is None else [
-        "--port", "0", "--tls-replication", "yes",
-        "--tls-ca-cert-file", str(certificates.paths["ca"]),
-        "--tls-cert-file", str(certificates.paths["cert"]),
-        "--tls-key-file", str(certificates.paths["key"]),
-    ]  # fmt: skip
+    tls = certificates.paths if certificates else {}
+    target = {"port": ports[0], "tls": tls}
     with ExitStack() as stack:
         servers = []
         for port in ports:
             (folder / str(port)).mkdir(parents=True)
-            command = [
-                "redis-server", *secure, "--tls-port" if secure else "--port", str(port),
-                "--bind", "127.0.0.1", "--dir", str(folder / str(port)),
-                "--appendonly", "yes", "--appendfsync", "always", "--save", "",
+            program = [
+                "redis-server", *redis_flags(port, tls), "--dir", str(folder / str(port)),
+                "--appendonly", "yes", "--appendfsync", "always",
                 "--auto-aof-rewrite-percentage", "0", "--repl-diskless-sync-delay", "0",
             ]  # fmt: skip
             if port != ports[0]:
-                command += ["--replicaof", "127.0.0.1", str(ports[0])]
-            server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+                program += ["--replicaof", "127.0.0.1", str(ports[0])]
+            server = stack.enter_context(subprocess.Popen(program, stdout=subprocess.DEVNULL))
             stack.callback(server.kill)
             servers.append(server)
-        sockets: dict[int, tuple[socket.socket, Any]] = {}
-        data = os.urandom(SIZE)
+        streams: dict[int, Stream] = {}
+        data = memoryview(os.urandom(SIZE))
+        wait = b"\r\n" + command(b"WAIT", b"1", b"10000")
 
         def put(writer: int, number: int) -> None:
-            if writer not in sockets:
-                made = _connect(ports[0], context)
-                stack.callback(made.close)
-                sockets[writer] = made, made.makefile("rb")
-            wire, answers = sockets[writer]
-            key = b"%d:%d" % (writer, number % KEYS)
-            head = b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n" % (len(key), key, SIZE)
-            wire.sendall(head)
-            wire.sendall(data)
-            wire.sendall(b"\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n10000\r\n")
-            stored, zones = answers.readline(), answers.readline()
-            if stored != b"+OK\r\n" or zones not in (b":1\r\n", b":2\r\n"):
-                raise RuntimeError(
-                    f"Redis put failed: SET returned {stored!r}, WAIT returned {zones!r}"
-                )
+            if writer not in streams:
+                streams[writer] = stack.enter_context(closing(open_stream(target)))
+            head = set_head(b"%d:%d" % (writer, number % KEYS), SIZE)
+            send_blocks(streams[writer], (data,), (head, wait), crc=True)
+            streams[writer].expect(b"+OK\r\n")
+            if (replicas := _count(streams[writer])) < 1:
+                raise RuntimeError(f"Redis put reached {replicas} replicas")
 
-        _wait(lambda: _synced(ports[0], context))
+        _wait(lambda: _synced(target))
         put(0, 0)
-        yield System("redis+tls" if secure else "redis", [server.pid for server in servers], put)
+        yield System("redis+tls" if tls else "redis", [server.pid for server in servers], put)
 
 
-def _connect(port: int, context: ssl.SSLContext | None) -> socket.socket:
-    made = socket.create_connection(("127.0.0.1", port))
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return made if context is None else context.wrap_socket(made, server_hostname="127.0.0.1")
+def _count(stream: Stream) -> int:
+    """Receive the response to a WAIT, which has one digit."""
+    response = bytearray(len(b":0\r\n"))
+    stream.receive((memoryview(response),))
+    return int(response[1:])
 
 
-def _synced(port: int, context: ssl.SSLContext | None) -> bool:
+def _synced(target: dict[str, Any]) -> bool:
     try:
-        with _connect(port, context) as wire:
-            wire.sendall(b"INFO replication\r\n")
-            return wire.recv(65_536).count(b"state=online") == 2
+        with closing(open_stream(target)) as stream:
+            stream.send((command(b"SET", b"ready", b"1"), command(b"WAIT", b"2", b"100")))
+            stream.expect(b"+OK\r\n")
+            return _count(stream) == 2
     except OSError:
         return False
 
@@ -217,6 +207,15 @@ def _wait(check: Callable[[], bool]) -> None:
         if time.monotonic() > end:
             raise RuntimeError(f"servers not ready within {_START_S:.0f} s")
         time.sleep(0.1)
+
+
+def compare(rows: list[dict[str, Any]]) -> None:
+    """Add `over_redis` to Kvorum's rows."""
+    puts = {(row["system"], row["outstanding"]): row for row in rows if row["op"] == "put"}
+    for (name, outstanding), row in puts.items():
+        if name.startswith("kvorum"):
+            other = puts[name.replace("kvorum", "redis"), outstanding]
+            row["over_redis"] = round(row["ops_s"] / other["ops_s"], 2)
 
 
 def main() -> None:
@@ -246,6 +245,7 @@ def main() -> None:
                 for system in systems:
                     system.measure(outstanding, given.seconds)
         rows = [row for system in systems for row in system.rows()]
+    compare(rows)
     if given.json:
         print(json.dumps({"rows": rows}))
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -104,12 +105,62 @@ def test_bench_measures_and_says_what_it_skipped(tmp_path: Path) -> None:
     assert picture.read_bytes().startswith(b"<?xml")
 
 
+def test_bench_measures_tls_with_many_clients_and_a_baseline(tmp_path: Path) -> None:
+    calls, python = tmp_path / "calls", tmp_path / "python"
+    python.write_text(f'#!/bin/sh\necho "$1 $3" | head -1 >> {calls}\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    status, value = kvorum_bench(
+        *("--rounds=1", "--clients=3", "--crc=on", "--size=1MiB", "--path=tls"),
+        f"--baseline={python}",
+    )
+    assert status == 0
+    rates = [row for row in value["rows"] if row["op"] != "lookup"]
+    assert all((row["path"], row["clients"]) == ("tls", 3) and row["gb_s"] > 0 for row in rates)
+    skipped = {each["system"] for each in value["skipped"] if "not installed" in each["reason"]}
+    systems = {"kvorum", "baseline", "socket", "redis", "memcached"}
+    assert {row["system"] for row in rates} == systems - skipped
+    assert [line.split()[0] for line in calls.read_text().splitlines()] == ["-m", "-c", "-c", "-c"]
+
+
+def test_tensors_compares_with_a_baseline() -> None:
+    value = bench("tensors", "--rounds=1", "--tokens=256", "--path=tls", f"--baseline={sys.prefix}")
+    own, baseline = value["rows"]
+    assert (own["system"], baseline["system"], own["path"]) == ("kvorum", "baseline", "tcp+tls")
+    assert own["hit_ratio"] == baseline["hit_ratio"] == 1
+    assert own["over_baseline"] > 0
+
+
+def test_tensors_moves_whole_prompts_through_full_replicas() -> None:
+    flags = ("--model=llama-3-8b", "--tokens=512", "--path=tcp", "--clients=1,2", "--rounds=1")
+    value = bench("tensors", *flags)
+    assert (value["tokens"], value["replicas"]) == (512, 2)
+    assert [row["clients"] for row in value["rows"]] == [1, 2]
+    for row in value["rows"]:
+        assert row["stored_ratio"] == row["hit_ratio"] == 1
+        assert row["replicated_ratio"] > 0
+
+
+def test_consensus_measures_through_a_client() -> None:
+    value = bench("consensus", "--rounds=1", "--seconds=0.1")
+    assert value["errors"] == []
+    systems = {"embedded", "embedded-in-process", *(["etcd"] if shutil.which("etcd") else [])}
+    assert {row["system"] for row in value["rows"] if row["ops_s"] > 0} == systems
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+def test_strong_compares_with_redis() -> None:
+    value = bench("strong", "--rounds=1", "--seconds=0.2", "--outstanding=2")
+    puts = {row["system"]: row for row in value["rows"] if row["op"] == "put"}
+    ratio = puts["kvorum+tls"]["ops_s"] / puts["redis+tls"]["ops_s"]
+    assert puts["kvorum+tls"]["over_redis"] == round(ratio, 2)
+
+
 def test_bench_check_fails_if_a_promise_was_not_measured() -> None:
     status, value = kvorum_bench(
         "--rounds", "1", "--clients", "1", "--size", "64KiB", "--system", "memcpy", "--check"
     )
     assert status == 1
-    assert len(value["check"]) == 13
+    assert len(value["check"]) == 20
     assert not any(verdict["holds"] for verdict in value["check"])
 
 
@@ -122,7 +173,7 @@ def test_bench_that_is_told_to_stop_leaves_no_server_behind() -> None:
             if line.startswith("round 0"):
                 break
         children = psutil.Process(bench.pid).children(recursive=True)
-        assert len(children) == 1 + 3 * 2  # the server, and two clients for each path
+        assert len(children) == 2 + 4 * 2  # two servers, and two clients for each path
         bench.terminate()
         bench.stderr.read()
         assert bench.wait(60) == ExitCode.INTERRUPTED

@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvorum.cli.bench.results import CLIENTS_MAX, SHAPES, SIZES, Cell, Load, block_label
+from kvorum.cli.bench.installation import Installation
+from kvorum.cli.bench.results import (
+    CLIENTS_DEFAULT,
+    CLIENTS_MAX,
+    SHAPES,
+    SIZES,
+    Cell,
+    Load,
+    block_label,
+)
 from kvorum.cli.errors import ExitCode, UsageError
 from kvorum.cli.options import common_options
 from kvorum.cli.output import is_terminal, print_json
@@ -24,7 +33,7 @@ if TYPE_CHECKING:
 ROUNDS_DEFAULT: Final = 5
 ROUNDS_MAX: Final = 1_000
 SYSTEMS: Final = ("kvorum", "socket", "redis", "memcached", "mooncake", "memcpy")
-PATHS: Final = ("grpc", "tcp", "unix", "shm_copy", "shm_view", "memory")
+PATHS: Final = ("grpc", "tcp", "tls", "unix", "shm_copy", "shm_view", "memory")
 _SIZE_NAMES: Final = {block_label(size, 1).replace(" ", ""): size for size in SIZES}
 _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 
@@ -63,6 +72,12 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
     show_default=True,
     help="Measured rounds, after one warm-up round.",
 )
+@click.option(
+    "--baseline",
+    type=click.Path(path_type=Path),
+    metavar="PYTHON",
+    help="Also measure the Kvorum of this interpreter or virtual environment.",
+)
 @click.option("--quick", is_flag=True, help="Make a quarter of the calls.")
 @click.option("--shared-cores", is_flag=True, help="Do not pin clients and servers to cores.")
 @click.option("--control-load", is_flag=True, help="Keep Kvorum's control plane busy meanwhile.")
@@ -77,6 +92,7 @@ def command(  # noqa: PLR0913  # one per flag
     clients: tuple[int, ...],
     crc: str,
     rounds: int,
+    baseline: Path | None,
     quick: bool,
     shared_cores: bool,
     control_load: bool,
@@ -87,14 +103,14 @@ def command(  # noqa: PLR0913  # one per flag
     """Compare Kvorum's throughput and latency with other systems.
 
     Starts each system on loopback: Kvorum with each transport, a raw socket, Redis, memcached,
-    Mooncake and memcpy. Rounds are interleaved and medians are shown. See
-    docs/testing/benchmarks.md.
+    Mooncake and memcpy. The path `tls` is TCP with mutual TLS 1.3. Rounds are interleaved and
+    medians are shown. See docs/testing/benchmarks.md.
     """
     from kvorum.cli.bench import report as plots  # noqa: PLC0415  # only this command needs it
     from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
 
-    wanted = sorted(set(clients)) or list(range(1, CLIENTS_MAX + 1))
+    wanted = sorted(set(clients)) or list(CLIENTS_DEFAULT)
     plan = BenchPlan(
         cells=_cells(sizes, wanted, _CRC[crc], quick=quick),
         lookups=wanted,
@@ -102,7 +118,13 @@ def command(  # noqa: PLR0913  # one per flag
         quick=quick,
         load=Load.CONTROL if control_load else Load.NONE,
     )
-    bench = Benchmark(systems or SYSTEMS, paths, _print_progress, is_separated=not shared_cores)
+    bench = Benchmark(
+        systems or SYSTEMS,
+        paths,
+        _print_progress,
+        is_separated=not shared_cores,
+        baseline=Installation.at(baseline) if baseline else None,
+    )
     run = bench.run(plan)
     if not run.subjects:
         raise UsageError(_skip_reasons(run), field="--system")

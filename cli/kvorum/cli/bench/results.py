@@ -13,7 +13,8 @@ from typing import Any, Final
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 
-CLIENTS_MAX: Final = 2
+CLIENTS_MAX: Final = 16
+CLIENTS_DEFAULT: Final = (1, 2)
 SOURCE_BYTES: Final = 64 * MIB
 """The most that one client puts and gets in one round of one cell."""
 CALLS_MAX: Final = 128
@@ -69,7 +70,8 @@ class Cell:
     def calls(self) -> int:
         """Calls per client and round, each with different blocks."""
         calls = min(SOURCE_BYTES // self.call_bytes, CALLS_MAX)
-        return max(calls // _QUICK, 2) if self.quick else calls
+        calls = min(calls, 2 * calls // self.clients)  # many clients share the calls of two
+        return max(calls // _QUICK if self.quick else calls, 2)
 
     @property
     def label(self) -> str:

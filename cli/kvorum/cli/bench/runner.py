@@ -17,8 +17,11 @@ from typing import Any, Final
 
 import numpy as np
 
+from kvorum.cli.bench.certificates import Certificates
+from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.cli.bench.results import (
     LOOKUPS,
+    MIB,
     PROBE,
     SATURATION,
     SOURCE_BYTES,
@@ -30,8 +33,9 @@ from kvorum.cli.bench.results import (
     Samples,
     sample_of,
 )
-from kvorum.cli.bench.servers.launch import PATHS, START, Server, SkippedError
+from kvorum.cli.bench.servers.launch import PATHS, START, TLS, Server, Setup, SkippedError
 from kvorum.cli.bench.worker_pool import (
+    WORKERS_MIN,
     Subject,
     SubjectError,
     WorkerProcess,
@@ -42,6 +46,7 @@ from kvorum.cli.errors import CommandError
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 
 _LOADED_LOOKUPS_SHARE = 4
+_MEMORY_BYTES: Final = 1_024 * MIB
 
 Progress = Callable[[str], None]
 
@@ -65,6 +70,11 @@ class BenchPlan:
     rounds: int
     quick: bool = False
     load: Load = Load.NONE
+
+    @property
+    def workers(self) -> int:
+        """The number of client processes that each subject needs."""
+        return max((WORKERS_MIN, *self.lookups, *(cell.clients for cell in self.cells)))
 
 
 def measure(
@@ -143,6 +153,7 @@ def _transfer(subject: Subject, cell: Cell, number: int, samples: Samples, load:
     answers, cpu = subject.timed(clients, "get")
     samples.add(_key(subject, Op.GET, cell, load), sample_of(answers, cell.call_bytes, cpu))
     subject.call(clients, "check", slots=1 if number else cell.calls)
+    subject.call(clients, "release")
 
 
 def _lookup(
@@ -150,8 +161,9 @@ def _lookup(
 ) -> None:
     subject.call(cell.clients, "open", cell=cell.to_json(), turn=number)
     subject.call(cell.clients, "put")
-    answers, cpu = subject.timed(cell.clients, "lookup", times=times)
+    answers, cpu = subject.timed(cell.clients, "lookup", times=times // cell.clients)
     samples.add(_key(subject, Op.LOOKUP, cell, load), sample_of(answers, 0, cpu))
+    subject.call(cell.clients, "release")
 
 
 def _lookup_beside_bulk(
@@ -160,9 +172,9 @@ def _lookup_beside_bulk(
     """Look up while another client reads large blocks as fast as it can."""
     prober, loading = subject.workers[:2]
     cell = replace(PROBE, quick=quick)
-    prober.call("open", cell=cell.to_json(), turn=number)
+    prober.call("open", cell=replace(cell, clients=2).to_json(), turn=number)
     prober.call("put")
-    loading.call("open", cell=replace(SATURATION, quick=quick).to_json(), turn=number)
+    loading.call("open", cell=replace(SATURATION, clients=2, quick=quick).to_json(), turn=number)
     loading.call("put")
     loading.call("locate")
     loading.send("load", kind="bulk")
@@ -194,7 +206,7 @@ class BenchResult:
         rows: medians.
         subjects: names of the measured subjects, in table order.
         skipped: requested subjects that were not measured.
-        absent: systems that are not installed or did not start.
+        absent: servers that are not installed or did not start, such as "redis" or "redis-tls".
         failed: skipped Kvorum transports that failed during the run.
         machine: a description of the host.
     """
@@ -208,7 +220,7 @@ class BenchResult:
 
 
 @contextlib.contextmanager
-def _stoppable() -> Iterator[None]:
+def stoppable() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C, so that no server is left running."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -220,7 +232,8 @@ def _stoppable() -> Iterator[None]:
 class Benchmark:
     """Runs the given systems over the given transports (`paths`; empty for all).
 
-    With `is_separated`, clients and servers are pinned to different cores.
+    With `is_separated`, clients and servers are pinned to different cores. A `baseline` is
+    measured as one more system.
     """
 
     def __init__(
@@ -230,8 +243,11 @@ class Benchmark:
         progress: Progress,
         *,
         is_separated: bool = True,
+        baseline: Installation | None = None,
     ) -> None:
-        self._systems = [name for name in START if name in systems]
+        wanted = (*systems, "baseline") if baseline else systems
+        self._systems = [name for name in START if name in wanted]
+        self._baseline = baseline or CURRENT
         self._paths = paths
         self._is_separated = is_separated
         self._progress = progress
@@ -246,8 +262,8 @@ class Benchmark:
         sweep()
         scratch = ScratchDirectory()
         try:
-            with _stoppable(), contextlib.ExitStack() as stack:
-                subjects, servers = self._started(stack, scratch.path)
+            with stoppable(), contextlib.ExitStack() as stack:
+                subjects, servers = self._started(stack, scratch.path, plan.workers)
                 clients = [worker.pid for subject in subjects for worker in subject.workers]
                 with self._loaded(plan.load, servers, scratch.path) as loading:
                     self._place(clients, servers, loading)
@@ -259,57 +275,70 @@ class Benchmark:
         return self._run
 
     def _started(
-        self, stack: contextlib.ExitStack, scratch: Path
+        self, stack: contextlib.ExitStack, scratch: Path, workers: int
     ) -> tuple[list[Subject], dict[str, Server]]:
         source = scratch / "source"
         source.write_bytes(np.random.default_rng(1).bytes(SOURCE_BYTES))
+        certificates = Certificates(scratch)
+        # Leases keep the blocks of views after they are deleted.
+        memory_bytes = _MEMORY_BYTES * (2 if workers > WORKERS_MIN else 1)
         subjects: list[Subject] = []
         servers: dict[str, Server] = {}
-        for system in self._systems:
-            paths = [path for path in PATHS[system] if not self._paths or path in self._paths]
-            if not paths:
-                continue
-            self._progress(f"starting {system}")
+        for name, system, paths in self._instances():
+            self._progress(f"starting {name}")
+            (scratch / name).mkdir()
+            tls = certificates.paths if TLS in paths else {}
+            setup = Setup(scratch / name, memory_bytes, tls, self._baseline)
             try:
-                servers[system] = stack.enter_context(START[system](scratch))
+                server = servers[name] = stack.enter_context(START[system](setup))
             except SkippedError as error:
-                self._run.absent.append(system)
+                self._run.absent.append(name)
                 self._run.skipped += [Skipped(system, path, str(error)) for path in paths]
                 continue
             for path in paths:
                 try:
-                    subjects.append(
-                        stack.enter_context(
-                            start_workers(system, path, servers[system], source, scratch)
-                        )
-                    )
+                    started = start_workers(system, path, server, source, scratch, workers)
+                    subjects.append(stack.enter_context(started))
                 except SubjectError as error:
                     self._run.skipped.append(Skipped(system, path, str(error)))
         return subjects, servers
 
+    def _instances(self) -> Iterator[tuple[str, str, list[str]]]:
+        """Yield the name, system and paths of each server; TLS needs a server of its own."""
+        for system in self._systems:
+            paths = [path for path in PATHS[system] if not self._paths or path in self._paths]
+            if plain := [path for path in paths if path != TLS]:
+                yield system, system, plain
+            if TLS in paths:
+                yield f"{system}-{TLS}", system, [TLS]
+
     @contextlib.contextmanager
     def _loaded(
         self, load: Load, servers: dict[str, Server], scratch: Path
-    ) -> Iterator[WorkerProcess | None]:
-        """Load Kvorum's control plane from a separate process, if requested."""
-        if load is not Load.CONTROL or _OWN not in servers:
-            yield None
-            return
-        with start_workers(_OWN, "grpc", servers[_OWN], scratch / "source", scratch) as subject:
-            (worker, *_) = subject.workers
-            worker.send("load", kind="control")
-            yield worker
-            worker.send("stop_load")
-            self._run.machine["control_calls"] = 2 * worker.receive()
-            worker.receive()
+    ) -> Iterator[list[WorkerProcess]]:
+        """Load the control plane of each Kvorum node from a separate process, if requested."""
+        names = [name for name in servers if name.partition("-")[0] in (_OWN, "baseline")]
+        with contextlib.ExitStack() as stack:
+            loading: list[WorkerProcess] = []
+            for name in names if load is Load.CONTROL else ():
+                started = start_workers(
+                    _OWN, "grpc", servers[name], scratch / "source", scratch / name, 1
+                )
+                loading += stack.enter_context(started).workers
+                loading[-1].send("load", kind="control")
+            yield loading
+            for worker in loading:
+                worker.send("stop_load")
+                calls = self._run.machine.get("control_calls", 0)
+                self._run.machine["control_calls"] = calls + 2 * worker.receive()
+                worker.receive()
 
     def _place(
-        self, clients: Sequence[int], servers: dict[str, Server], loading: WorkerProcess | None
+        self, clients: Sequence[int], servers: dict[str, Server], loading: list[WorkerProcess]
     ) -> None:
         """Pin clients and servers to cores; the control load runs on the servers' cores."""
         pids = [pid for server in servers.values() for pid in server.pids]
-        if loading is not None:
-            pids.append(loading.pid)
+        pids += [worker.pid for worker in loading]
         self._run.machine |= {
             "cores": os.cpu_count(),
             "clients_have_their_own": self._is_separated and separate(clients, pids),

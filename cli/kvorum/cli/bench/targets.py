@@ -15,6 +15,8 @@ TRANSFERS: Final[tuple[Shape, ...]] = ((MIB, 1), (4 * MIB, 1), (16 * MIB, 1), (6
 """The call shapes that targets apply to, with one client and verified reads."""
 LARGE: Final[tuple[Shape, ...]] = ((4 * MIB, 1), (16 * MIB, 1))
 _BOTH: Final = (Op.GET, Op.PUT)
+_LIMIT_RATIO: Final = 0.9
+"""The raw socket is a limit, so a system may exceed it only by noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +58,10 @@ class Rates:
         row = self._rows.get(RowKey(system, path, op, *shape, 1, crc))
         return row.sample.gb_s if row else None
 
-    def lookup(self, path: str, load: Load) -> ResultRow | None:
+    def lookup(self, system: str, path: str, load: Load = Load.NONE) -> ResultRow | None:
         """Return the row of one client's lookups."""
         return self._rows.get(
-            RowKey("kvorum", path, Op.LOOKUP, PROBE.size_bytes, PROBE.count, 1, PROBE.crc, load)
+            RowKey(system, path, Op.LOOKUP, PROBE.size_bytes, PROBE.count, 1, PROBE.crc, load)
         )
 
     def ratios(
@@ -79,6 +81,16 @@ class Rates:
             result[f"{op} {block_label(*shape)}"] = own / others if own and others else None
         return result
 
+    def limit_ratios(self, path: str, cells: Iterable[tuple[Op, Shape]]) -> dict[str, float | None]:
+        """Return the raw socket's rate over the fastest system's for each cell."""
+        systems = {key.system for key in self._rows} - {"socket"}
+        result: dict[str, float | None] = {}
+        for op, shape in cells:
+            limit = self.rate("socket", path, op, shape)
+            best = max((self.rate(system, path, op, shape) or 0.0 for system in systems), default=0)
+            result[f"{op} {block_label(*shape)}"] = limit / best if limit and best else None
+        return result
+
 
 def check_targets(rows: Sequence[ResultRow], absent: Collection[str] = ()) -> list[TargetResult]:
     """Evaluate every target; those that compare with an `absent` system stay undecided."""
@@ -96,6 +108,7 @@ def _verdicts(rows: Sequence[ResultRow]) -> list[TargetResult]:
     redis, mooncake = ("redis", "tcp"), ("mooncake", "tcp")
     against_redis = rates.ratios("tcp", redis, all_cells)
     against_mooncake = rates.ratios("tcp", mooncake, all_cells)
+    against_memcached = rates.ratios("tcp", ("memcached", "tcp"), all_cells)
     views = {"crc": False, "other_crc": False}
     return [
         _least(
@@ -136,6 +149,27 @@ def _verdicts(rows: Sequence[ResultRow]) -> list[TargetResult]:
         _least(
             "gRPC / Mooncake, 4 and 16 MiB", "mooncake", rates.ratios("grpc", mooncake, large), 0.65
         ),
+        _mean("TCP / memcached, geometric mean", "memcached", against_memcached, 1.15),
+        _least("TCP / memcached, every cell", "memcached", against_memcached, 0.9),
+        _lookup_ratio(rates, "p50 of a lookup, TCP / memcached", "memcached", 1.5),
+        *(
+            _least(
+                f"TLS / {name}, every cell",
+                f"{system}-tls",
+                rates.ratios("tls", (system, "tls"), all_cells),
+                1.0,
+            )
+            for system, name in (("redis", "Redis"), ("memcached", "memcached"))
+        ),
+        *(
+            _least(
+                f"raw socket / fastest system, {path.upper()}",
+                against,
+                rates.limit_ratios(path, all_cells),
+                _LIMIT_RATIO,
+            )
+            for path, against in (("tcp", "socket"), ("tls", "socket-tls"))
+        ),
     ]
 
 
@@ -155,11 +189,19 @@ def _mean(name: str, against: str, ratios: dict[str, float | None], bound: float
     return TargetResult(name, f">= {bound:g}", mean, mean >= bound, against=against)
 
 
+def _lookup_ratio(rates: Rates, name: str, against: str, bound: float) -> TargetResult:
+    own, other = rates.lookup("kvorum", "tcp"), rates.lookup(against, "tcp")
+    if own is None or other is None:
+        return TargetResult(name, f"<= {bound:g}", None, holds=False, against=against)
+    ratio = own.sample.p50_us / other.sample.p50_us
+    return TargetResult(name, f"<= {bound:g}", ratio, ratio <= bound, against=against)
+
+
 def _lookup(
     rates: Rates, load: Load, name: str, bound_us: float, measured: Callable[[ResultRow], float]
 ) -> TargetResult:
     """Evaluate the lookups of a same-host client, which uses the Unix socket."""
-    row = rates.lookup("shm_copy", load)
+    row = rates.lookup("kvorum", "shm_copy", load)
     if row is None:
         return TargetResult(name, f"<= {bound_us:g} us", None, holds=False)
     value = measured(row)

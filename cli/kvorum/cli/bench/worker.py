@@ -1,10 +1,8 @@
 """A benchmark worker process, which runs one system's client.
 
-    python -m kvorum.cli.bench.worker FD
-
 Separate processes keep one library's background threads from slowing another's client. Commands
-arrive on the socket FD as JSON lines, and each gets one response, with `error` on failure. The
-process exits when the socket closes.
+arrive on a socket, whose descriptor is the only argument, as JSON lines. Each gets one response,
+with `error` on failure. The process exits when the socket closes.
 """
 
 from __future__ import annotations
@@ -46,8 +44,8 @@ class Worker:
         """Map the shared source file, pre-fault the target buffer, and connect."""
         with Path(source).open("rb") as file:
             shared = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        into = np.zeros(TARGET_BYTES, dtype=np.uint8)
-        into.fill(1)
+        pages = np.ones(TARGET_BYTES + mmap.PAGESIZE, dtype=np.uint8)
+        into = pages[-pages.ctypes.data % mmap.PAGESIZE :]  # aligned, as pinned memory is
         self._buffers = Buffers(memoryview(shared), into.data)
         self._client = create_client(system, path, client, target, self._buffers)
 
@@ -63,18 +61,18 @@ class Worker:
         self._slots = [*slots[turn:], *slots[:turn]]
         self._client.open(self._cell, self._slots)
 
-    def put(self) -> dict[str, Any]:
+    def put(self, start_ns: int = 0) -> dict[str, Any]:
         """Put every slot."""
-        return _timed(self._client.put, range(len(self._slots)))
+        return timed(self._client.put, range(len(self._slots)), start_ns)
 
     def locate(self) -> None:
         """Get ready to read what was put."""
         self._client.locate()
 
-    def get(self) -> dict[str, Any]:
+    def get(self, start_ns: int = 0) -> dict[str, Any]:
         """Get every slot."""
         into = self._into()
-        return _timed(lambda slot: self._client.get(slot, into), range(len(self._slots)))
+        return timed(lambda slot: self._client.get(slot, into), range(len(self._slots)), start_ns)
 
     def check(self, slots: int) -> None:
         """Get some slots and compare every byte with what was put.
@@ -92,10 +90,14 @@ class Worker:
                 ):
                     raise WrongBytesError(f"wrong bytes in slot {slot}")
 
-    def lookup(self, times: int) -> dict[str, Any]:
+    def release(self) -> None:
+        """Let the system reuse the memory of the cell."""
+        self._client.open(self._cell, ())
+
+    def lookup(self, times: int, start_ns: int = 0) -> dict[str, Any]:
         """Look slots up, one after the other."""
         slots = len(self._slots)
-        return _timed(self._client.lookup, (turn % slots for turn in range(times)))
+        return timed(self._client.lookup, (turn % slots for turn in range(times)), start_ns)
 
     def load(self, kind: str) -> int:
         """Generate load until the next command arrives; return the number of requests."""
@@ -119,11 +121,15 @@ class Worker:
         return self._buffers.target[: self._cell.call_bytes]
 
 
-def _timed(call: Callable[[int], object], turns: Iterable[int]) -> dict[str, Any]:
-    """Return each call's duration, the CPU time, and the start and end times, in nanoseconds."""
+def timed(call: Callable[[int], object], turns: Iterable[int], start_ns: int) -> dict[str, Any]:
+    """Return each call's duration, the CPU time, and the start and end times, in nanoseconds.
+
+    The first call waits for the monotonic time `start_ns`, so that workers start together.
+    """
     taken: list[int] = []
-    gc.collect()
     gc.disable()
+    if start_ns:
+        time.sleep(max(start_ns - time.monotonic_ns(), 0) / 1e9)
     cpu = time.process_time_ns()
     begin = time.monotonic_ns()
     before = begin
@@ -137,10 +143,10 @@ def _timed(call: Callable[[int], object], turns: Iterable[int]) -> dict[str, Any
     return {"taken_ns": taken, "begin_ns": begin, "end_ns": before, "cpu_ns": cpu}
 
 
-def main(descriptor: str) -> None:
+def serve(create: Callable[[socket.socket], object]) -> None:
     """Execute commands until the socket closes."""
-    commands = socket.socket(fileno=int(descriptor))
-    worker = Worker(commands)
+    commands = socket.socket(fileno=int(sys.argv[1]))
+    worker = create(commands)
     # Unbuffered, so that `load` sees the next command with `select`.
     for line in commands.makefile("rb", buffering=0):
         order = json.loads(line)
@@ -154,4 +160,4 @@ def main(descriptor: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    serve(Worker)

@@ -11,17 +11,21 @@ import json
 import os
 import socket
 import subprocess
-import sys
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.cli.bench.results import CLIENTS_MAX
 from kvorum.cli.bench.servers.launch import Server
 
 ANSWER_S: Final = 180.0
+WORKERS_MIN: Final = 2
+"""One looks up while the other generates load."""
 _END_S: Final = 10.0
+_START_NS: Final = 1_000_000
+"""The time that each worker has to receive a command before all of them start."""
+_SCRIPT: Final = Path(__file__).with_name("worker.py")
 
 
 def separate(client_pids: Iterable[int], server_pids: Iterable[int]) -> bool:
@@ -77,12 +81,12 @@ class SubjectError(Exception):
 class WorkerProcess:
     """One worker process."""
 
-    def __init__(self, name: str, scratch: Path) -> None:
+    def __init__(self, name: str, scratch: Path, program: Sequence[str]) -> None:
         ours, theirs = socket.socketpair()
         ours.settimeout(ANSWER_S)
         self._commands = ours
         self._answers = ours.makefile("rb")
-        command = [sys.executable, "-m", "kvorum.cli.bench.worker", str(theirs.fileno())]
+        command = [*program, str(theirs.fileno())]
         self._log = scratch / f"{name}.log"
         with theirs, self._log.open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603  # ourselves, with our own arguments
@@ -133,10 +137,14 @@ class WorkerProcess:
         self.send(do, **arguments)
         return self.receive()
 
-    def end(self) -> None:
-        """Close the socket and wait for the process, killing it after a timeout."""
+    def close(self) -> None:
+        """Close the socket, which makes the process exit."""
         self._answers.close()
         self._commands.close()
+
+    def end(self) -> None:
+        """Close the socket and wait for the process, killing it after a timeout."""
+        self.close()
         try:
             self._process.wait(_END_S)
         except subprocess.TimeoutExpired:
@@ -165,12 +173,13 @@ class Subject:
 
     def supports(self, *, crc: bool) -> bool:
         """Return whether this mode exists; Kvorum always verifies reads, except for views."""
-        return crc or self.system != "kvorum" or self.path == "shm_view"
+        return crc or self.system not in ("kvorum", "baseline") or self.path == "shm_view"
 
     def timed(self, clients: int, do: str, **arguments: Any) -> tuple[list[Any], int]:  # noqa: ANN401  # JSON
         """Like `call`, and also return the servers' CPU time in nanoseconds."""
         before = cpu_ns(self.server_pids)
-        answers = self.call(clients, do, **arguments)
+        start_ns = time.monotonic_ns() + clients * _START_NS if clients > 1 else 0
+        answers = self.call(clients, do, start_ns=start_ns, **arguments)
         return answers, cpu_ns(self.server_pids) - before
 
     def call(self, clients: int, do: str, **arguments: Any) -> list[Any]:  # noqa: ANN401  # JSON
@@ -182,18 +191,33 @@ class Subject:
 
 
 @contextlib.contextmanager
+def running_workers(
+    subject: Subject, count: int, scratch: Path, program: Sequence[str]
+) -> Iterator[Subject]:
+    """Give a subject `count` worker processes, and end them afterwards."""
+    try:
+        for client in range(count):
+            name = f"worker-{subject.system}-{subject.path}-{client}"
+            subject.workers.append(WorkerProcess(name, scratch, program))
+        yield subject
+    finally:
+        for worker in subject.workers:
+            worker.close()
+        for worker in subject.workers:
+            worker.end()
+
+
+@contextlib.contextmanager
 def start_workers(
-    system: str, path: str, server: Server, source: Path, scratch: Path
+    system: str, path: str, server: Server, source: Path, scratch: Path, count: int = WORKERS_MIN
 ) -> Iterator[Subject]:
     """Start and connect the clients of one subject.
 
     Raises:
         SubjectError: one does not connect.
     """
-    subject = Subject(system, path, server.pids)
-    try:
-        for client in range(CLIENTS_MAX):
-            subject.workers.append(WorkerProcess(f"worker-{system}-{path}-{client}", scratch))
+    program = server.installation.script(_SCRIPT)
+    with running_workers(Subject(system, path, server.pids), count, scratch, program) as subject:
         for client, worker in enumerate(subject.workers):
             worker.send(
                 "connect",
@@ -206,6 +230,3 @@ def start_workers(
         for worker in subject.workers:
             worker.receive()
         yield subject
-    finally:
-        for worker in subject.workers:
-            worker.end()

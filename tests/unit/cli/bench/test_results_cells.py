@@ -8,9 +8,10 @@ from kvorum.cli.bench.results import KIB, MIB, SHAPES, SOURCE_BYTES, Cell
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_no_cell_moves_more_than_its_client_has(quick: bool) -> None:
+@pytest.mark.parametrize("clients", [1, 16])
+def test_no_cell_moves_more_than_its_client_has(quick: bool, clients: int) -> None:
     for size, count in SHAPES:
-        cell = Cell(size_bytes=size, count=count, quick=quick)
+        cell = Cell(size_bytes=size, count=count, clients=clients, quick=quick)
         assert cell.calls >= 2
         assert cell.calls * cell.call_bytes <= SOURCE_BYTES
 

@@ -67,7 +67,7 @@ def test_subjects_take_turns_and_the_first_round_does_not_count() -> None:
 def test_every_round_compares_bytes_with_what_was_put() -> None:
     measure([subject("a")], BenchPlan(cells=[CELL], lookups=[], rounds=1), lambda _: None, never)
     steps = [what for _, what in TOLD]
-    assert steps == ["open", "put", "locate", "get", "check"] * 2
+    assert steps == ["open", "put", "locate", "get", "check", "release"] * 2
 
 
 def test_one_that_fails_goes_and_the_others_go_on() -> None:

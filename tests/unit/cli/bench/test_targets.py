@@ -12,6 +12,11 @@ from kvorum.cli.bench.targets import TRANSFERS, check_targets
 RATES = {
     ("socket", "tcp"): 3.0,
     ("redis", "tcp"): 1.0,
+    ("memcached", "tcp"): 1.3,
+    ("socket", "tls"): 1.5,
+    ("redis", "tls"): 0.5,
+    ("memcached", "tls"): 0.8,
+    ("kvorum", "tls"): 1.2,
     ("mooncake", "tcp"): 1.3,
     ("memcpy", "memory"): 8.0,
     ("kvorum", "grpc"): 1.0,
@@ -34,6 +39,9 @@ def rows() -> dict[RowKey, ResultRow]:
     for load, sample in LOOKUPS.items():
         key = RowKey("kvorum", "shm_copy", Op.LOOKUP, PROBE.size_bytes, 1, 1, True, load)
         found.append(ResultRow(key, sample, 5))
+    for system in ("kvorum", "memcached"):
+        key = RowKey(system, "tcp", Op.LOOKUP, PROBE.size_bytes, 1, 1, True)
+        found.append(ResultRow(key, Sample(None, 30.0, 90.0), 5))
     return {row.key: row for row in found}
 
 
@@ -64,6 +72,10 @@ def test_nothing_measured_keeps_nothing() -> None:
     [
         ("tcp", Op.PUT, 16, 0.9, {"TCP / raw socket"}),
         ("tcp", Op.GET, 1, 0.5, {"TCP / raw socket", "TCP / Redis, every cell"}),
+        ("tcp", Op.PUT, 4, 1.4, {"raw socket / fastest system, TCP"}),
+        ("tls", Op.PUT, 4, 1.5, {"raw socket / fastest system, TLS"}),
+        ("tls", Op.GET, 16, 0.6, {"TLS / memcached, every cell"}),
+        ("tls", Op.PUT, 1, 0.4, {"TLS / memcached, every cell", "TLS / Redis, every cell"}),
         ("shm_copy", Op.GET, 4, 0.8, {"one copy / memcpy"}),
         ("shm_copy", Op.GET, 4, 0.4, {"one copy / memcpy", "one copy / Redis"}),
         ("shm_copy", Op.PUT, 4, 0.1, set()),
@@ -109,6 +121,37 @@ def test_what_is_promised_beside_an_absent_system_is_open() -> None:
     }
     assert all(verdict.holds is not False for verdict in verdicts)
     assert any(verdict.holds is False for verdict in check_targets(given))  # nobody asked for it
+
+
+@pytest.mark.parametrize(
+    ("factor", "cells", "names"),
+    [
+        (2.2, 1, {"TCP / memcached, every cell"}),
+        (2.0, 7, {"TCP / memcached, geometric mean"}),
+        (2.0, 1, set()),
+    ],
+)
+def test_memcached_bounds_the_mean_and_the_worst_cell(factor, cells, names):
+    given = rows()
+    keys = [
+        RowKey("memcached", "tcp", op, *s, 1, True) for op in (Op.GET, Op.PUT) for s in TRANSFERS
+    ]
+    for key in keys[:cells]:
+        given[key] = changed(key, factor)[key]
+    assert broken(given) == names
+
+
+@pytest.mark.parametrize(("p50_us", "holds"), [(45.0, True), (46.0, False)])
+def test_a_lookup_may_take_half_as_long_again_as_memcached(p50_us, holds):
+    given = rows()
+    key = RowKey("kvorum", "tcp", Op.LOOKUP, PROBE.size_bytes, 1, 1, True)
+    given[key] = replace(given[key], sample=Sample(None, p50_us, 90.0))
+    assert broken(given) == (set() if holds else {"p50 of a lookup, TCP / memcached"})
+
+
+def test_a_server_without_tls_support_leaves_only_its_tls_target_open():
+    verdicts = check_targets(list(rows().values()), ["redis-tls"])
+    assert [one.name for one in verdicts if not one.holds] == ["TLS / Redis, every cell"]
 
 
 def test_lookups_have_two_bounds() -> None:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.cli.bench import worker as worker_module
+from kvorum.cli.bench.installation import CURRENT
 from kvorum.cli.bench.results import KIB, Cell
 from kvorum.cli.bench.servers.launch import Server
 from kvorum.cli.bench.worker_pool import SubjectError, WorkerProcess, start_workers
@@ -57,7 +59,7 @@ def test_a_system_that_cannot_be_reached_is_an_error(tmp_path: Path, source: Pat
 
 
 def test_a_worker_that_died_is_noticed(tmp_path: Path) -> None:
-    worker = WorkerProcess("worker", tmp_path)
+    worker = WorkerProcess("worker", tmp_path, CURRENT.script(Path(worker_module.__file__)))
     os.kill(worker.pid, signal.SIGKILL)
     with pytest.raises(SubjectError):
         worker.call("stop_load")

@@ -20,7 +20,7 @@ class BenchClient(Protocol):
     """One connection to a system. A slot holds the blocks of one call."""
 
     def open(self, cell: Cell, slots: Sequence[Blocks]) -> None:
-        """Prepare keys for putting these slots."""
+        """Prepare keys for putting these slots; the previous ones are no longer needed."""
 
     def put(self, slot: int) -> None:
         """Store the blocks of a slot."""
@@ -74,7 +74,7 @@ def create_client(
     system: str, path: str, client: int, target: Mapping[str, Any], buffers: Buffers
 ) -> BenchClient:
     """Import a system's client and connect it to `target` over the transport `path`."""
-    name = "raw_socket" if system == "socket" else system
+    name = {"socket": "raw_socket", "baseline": "kvorum"}.get(system, system)
     module = importlib.import_module(f"kvorum.cli.bench.clients.{name}")
     connected: BenchClient = module.connect(path, client, target, buffers)
     return connected

@@ -1,4 +1,7 @@
-"""Benchmark client for Kvorum, with one chain of blocks per call."""
+"""Benchmark client for Kvorum, with one chain of blocks per call.
+
+It also runs with the client library of a baseline, so it uses only what version 0.1.0 exports.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,30 @@ import numpy as np
 
 from kvorum.cli.bench.clients.base import Blocks, Buffers, cut
 from kvorum.cli.bench.results import Cell
-from kvorum.client import Client, ClientSettings, Hit, KvView, NamespacePolicy
-from kvorum.core.fingerprint import opaque_fingerprint
+from kvorum.client import Client, ClientSettings, Fingerprint, Hit, KvView, NamespacePolicy, Tls
 
 BLOCK_TOKENS: Final = 16
-FINGERPRINT: Final = opaque_fingerprint("kvorum/bench", block_tokens=BLOCK_TOKENS)
+FINGERPRINT: Final = Fingerprint(
+    model="kvorum/bench",
+    weights_revision="1",
+    tokenizer="none",
+    adapter="none",
+    kv_dtype="uint8",
+    layout="opaque",
+    layers=1,
+    kv_heads=1,
+    head_size=1,
+    rope="none",
+    tp_size=1,
+    pp_size=1,
+    cp_size=1,
+    block_tokens=BLOCK_TOKENS,
+    codec_class="lossless",
+)
 TRANSPORTS: Final = {
     "grpc": "grpc",
     "tcp": "tcp",
+    "tls": "tcp",
     "unix": "unix",
     "shm_copy": "shm",
     "shm_view": "shm",
@@ -138,7 +157,8 @@ def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers)
         namespace="bench",
         fingerprint=FINGERPRINT,
         policy=NamespacePolicy(replicas=1),
-        settings=ClientSettings(transport=TRANSPORTS[path], report_usage=False),
+        settings=ClientSettings(transport=TRANSPORTS[path]),
+        tls=Tls.from_files(**target["tls"]) if "tls" in target else None,
     )
-    made.connect()
+    made.connect(_CALL_S)
     return KvorumViewClient(path, made) if path == "shm_view" else KvorumClient(path, made)

@@ -15,23 +15,27 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.cli.bench.results import MIB
+from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import LOOPBACK, free_ports
-from kvorum.core.errors import install_hint
+from kvorum.core.errors import KvorumError, install_hint
 
 START_S: Final = 30.0
 _POLL_S: Final = 0.05
 _END_S: Final = 10.0
 _TAIL_BYTES: Final = 400
 
-_MEMORY_BYTES: Final = 1_024 * MIB
+_MEMCACHED_MIB: Final = 4_096
+"""Allocated on demand. memcached keeps separate memory for each block size."""
 
+TLS: Final = "tls"
+_KVORUM_PATHS: Final = ("grpc", "tcp", TLS, "unix", "shm_copy", "shm_view")
 PATHS: Final[dict[str, tuple[str, ...]]] = {
-    "kvorum": ("grpc", "tcp", "unix", "shm_copy", "shm_view"),
-    "socket": ("tcp", "unix"),
-    "redis": ("tcp",),
-    "memcached": ("tcp",),
+    "kvorum": _KVORUM_PATHS,
+    "baseline": _KVORUM_PATHS,
+    "socket": ("tcp", TLS, "unix"),
+    "redis": ("tcp", TLS),
+    "memcached": ("tcp", TLS),
     "mooncake": ("tcp",),
     "memcpy": ("memory",),
 }
@@ -48,6 +52,28 @@ class Server:
 
     pids: tuple[int, ...]
     target: Mapping[str, Any] = field(default_factory=dict)
+    installation: Installation = CURRENT
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """How to start a system.
+
+    Attributes:
+        scratch: an empty directory.
+        memory_bytes: the size of a preallocated store.
+        tls: the files `ca`, `cert` and `key` for mutual TLS; empty for none.
+        baseline: the installation of the system "baseline".
+    """
+
+    scratch: Path
+    memory_bytes: int
+    tls: Mapping[str, str] = field(default_factory=dict)
+    baseline: Installation = CURRENT
+
+    def target(self, **address: object) -> dict[str, Any]:
+        """Return a `Server.target`."""
+        return {**address, "tls": dict(self.tls)} if self.tls else address
 
 
 @contextlib.contextmanager
@@ -124,63 +150,89 @@ def _module(name: str, extra: str) -> None:
 
 
 @contextlib.contextmanager
-def memcpy(scratch: Path) -> Iterator[Server]:  # noqa: ARG001  # common signature
+def memcpy(setup: Setup) -> Iterator[Server]:  # noqa: ARG001  # common signature
     """Start nothing."""
     yield Server(())
 
 
 @contextlib.contextmanager
-def raw_socket(scratch: Path) -> Iterator[Server]:
+def raw_socket(setup: Setup) -> Iterator[Server]:
     """Start the raw socket server."""
-    path = scratch / "socket"
-    ready = scratch / "socket.ready"
-    command = [sys.executable, "-m", "kvorum.cli.bench.servers.raw_socket"]
-    with process("socket", [*command, str(path), str(ready)], scratch) as running:
+    path, ready = setup.scratch / "socket", setup.scratch / "socket.ready"
+    command = [sys.executable, "-m", "kvorum.cli.bench.servers.raw_socket", str(path), str(ready)]
+    command += [setup.tls[name] for name in ("ca", "cert", "key") if setup.tls]
+    with process("socket", command, setup.scratch) as running:
         wait_for_text("socket", running, ready, "\n")
-        yield Server((running.pid,), {"port": int(ready.read_text()), "unix": str(path)})
+        yield Server((running.pid,), setup.target(port=int(ready.read_text()), unix=str(path)))
 
 
 @contextlib.contextmanager
-def kvorum(scratch: Path) -> Iterator[Server]:
-    """Start a cluster of one node."""
-    directory = scratch / "kvorum"
-    settings = LocalSettings(zones=1, memory_bytes=_MEMORY_BYTES, drain_s=1.0, directory=directory)
+def kvorum(setup: Setup, installation: Installation = CURRENT, zones: int = 1) -> Iterator[Server]:
+    """Start a cluster of one node per zone."""
+    settings = LocalSettings(
+        zones=zones,
+        memory_bytes=setup.memory_bytes,
+        drain_s=0.0,
+        directory=setup.scratch,
+        node_flags={f"tls-{name}": path for name, path in setup.tls.items()},
+        wrap=installation.node,
+    )
     with LocalCluster(settings) as cluster:
         pids = [cluster.process(member.name).pid for member in cluster.members]
-        yield Server(
-            tuple(pid for pid in pids if pid is not None), {"endpoints": list(cluster.endpoints)}
-        )
+        target = setup.target(endpoints=list(cluster.endpoints))
+        yield Server(tuple(pid for pid in pids if pid is not None), target, installation)
 
 
 @contextlib.contextmanager
-def redis(scratch: Path) -> Iterator[Server]:
+def baseline(setup: Setup) -> Iterator[Server]:
+    """Start a node of the other installation."""
+    with contextlib.ExitStack() as stack:
+        try:
+            server = stack.enter_context(kvorum(setup, setup.baseline))
+        except KvorumError as error:
+            raise SkippedError(str(error)) from error
+        yield server
+
+
+def redis_flags(port: int, tls: Mapping[str, str]) -> list[str]:
+    """Return the flags with which Redis listens on loopback, and takes no snapshots."""
+    flags = {"bind": LOOPBACK, "port": str(port), "save": ""}
+    if tls:  # it requires client certificates by default
+        flags |= {"port": "0", "tls-port": str(port), "tls-replication": "yes"}
+        flags |= {"tls-ca-cert-file": tls["ca"], "tls-cert-file": tls["cert"]}
+        flags |= {"tls-key-file": tls["key"]}
+    return [part for name, value in flags.items() for part in (f"--{name}", value)]
+
+
+@contextlib.contextmanager
+def redis(setup: Setup) -> Iterator[Server]:
     """Start Redis without persistence."""
     program = _program("redis-server", "package redis-server")
-    _module("redis", "bench")
-    _module("hiredis", "bench")
     (port,) = free_ports(1)
-    flags = {"bind": LOOPBACK, "port": port, "dir": scratch, "save": "", "appendonly": "no"}
-    command = [program, *(str(part) for name in flags for part in (f"--{name}", flags[name]))]
-    with process("redis", command, scratch) as running:
-        wait_for_port("redis", running, port, scratch)
-        yield Server((running.pid,), {"port": port})
+    with process("redis", [program, *redis_flags(port, setup.tls)], setup.scratch) as running:
+        wait_for_port("redis", running, port, setup.scratch)
+        yield Server((running.pid,), setup.target(port=port))
 
 
 @contextlib.contextmanager
-def memcached(scratch: Path) -> Iterator[Server]:
+def memcached(setup: Setup) -> Iterator[Server]:
     """Start memcached with room for values of 16 MiB."""
     program = _program("memcached", "package memcached")
     (port,) = free_ports(1)
     command = [program, "-l", LOOPBACK, "-p", str(port), "-U", "0", "-I", "32m"]
-    command += ["-m", str(_MEMORY_BYTES // MIB), *(["-u", "root"] if os.geteuid() == 0 else [])]
-    with process("memcached", command, scratch) as running:
-        wait_for_port("memcached", running, port, scratch)
-        yield Server((running.pid,), {"port": port})
+    command += ["-m", str(_MEMCACHED_MIB), *(["-u", "root"] if os.geteuid() == 0 else [])]
+    if setup.tls:
+        options = "ssl_ca_cert={ca},ssl_chain_cert={cert},ssl_key={key},ssl_verify_mode=2"
+        command += ["-Z", "-o", options.format_map(setup.tls)]
+    with process("memcached", command, setup.scratch) as running:
+        wait_for_port("memcached", running, port, setup.scratch)
+        yield Server((running.pid,), setup.target(port=port))
 
 
 @contextlib.contextmanager
-def mooncake(scratch: Path) -> Iterator[Server]:
+def mooncake(setup: Setup) -> Iterator[Server]:
     """Start a Mooncake master, and a process that provides memory over TCP."""
+    scratch = setup.scratch
     _module("mooncake", "mooncake")
     master = _program("mooncake_master", install_hint("mooncake"))
     port, metrics_port = free_ports(2)
@@ -191,14 +243,15 @@ def mooncake(scratch: Path) -> Iterator[Server]:
     provider = [sys.executable, "-m", "kvorum.cli.bench.servers.mooncake"]
     with process("mooncake_master", command, scratch) as first:
         wait_for_port("mooncake_master", first, port, scratch)
-        provider += [address, str(_MEMORY_BYTES), str(ready)]
+        provider += [address, str(setup.memory_bytes), str(ready)]
         with process("mooncake", provider, scratch) as second:
             wait_for_text("mooncake", second, ready, "0\n")
             yield Server((first.pid, second.pid), {"master": address})
 
 
-START: Final[dict[str, Callable[[Path], contextlib.AbstractContextManager[Server]]]] = {
+START: Final[dict[str, Callable[[Setup], contextlib.AbstractContextManager[Server]]]] = {
     "kvorum": kvorum,
+    "baseline": baseline,
     "socket": raw_socket,
     "redis": redis,
     "memcached": memcached,

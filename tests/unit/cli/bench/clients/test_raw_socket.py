@@ -1,60 +1,100 @@
-"""The raw socket does the checks that Kvorum does, on both ends."""
+"""The raw socket's client and server, and with them the stream that the other clients share."""
 
 from __future__ import annotations
 
+import random
 import socket
+import ssl
 import threading
-from collections.abc import Iterator
 
 import pytest
 
+from kvorum.cli.bench.certificates import Certificates
 from kvorum.cli.bench.clients.base import WrongBytesError, cut
+from kvorum.cli.bench.clients.memcached import MemcachedClient
 from kvorum.cli.bench.clients.raw_socket import SocketClient
-from kvorum.cli.bench.results import KIB, Cell
-from kvorum.cli.bench.servers.raw_socket import Connection
+from kvorum.cli.bench.results import KIB, MIB, Cell
+from kvorum.cli.bench.servers.raw_socket import serve
+from kvorum.cli.bench.stream import Stream, open_stream, receive_blocks, tls_context
 
-SIZE = 64 * KIB
-DATA = memoryview(bytes(range(256)) * (6 * SIZE // 256))
-SLOTS = [cut(DATA[: 3 * SIZE], SIZE), cut(DATA[3 * SIZE :], SIZE)]
+DATA = memoryview(random.Random(1).randbytes(4 * MIB))
 
 
-@pytest.fixture
-def served() -> Iterator[tuple[SocketClient, Connection]]:
+@pytest.fixture(params=["plain", "tls"])
+def served(request, tmp_path):
+    files = Certificates(tmp_path).paths if request.param == "tls" else {}
     ours, theirs = socket.socketpair()
-    connection = Connection(theirs)
-    thread = threading.Thread(target=connection.serve, daemon=True)
+    buffer = memoryview(bytearray(len(DATA)))
+    context = tls_context(files, server_side=True) if files else None
+    thread = threading.Thread(target=serve, args=(theirs, context, buffer), daemon=True)
     thread.start()
-    lane = SocketClient(ours)
-    yield lane, connection
-    lane.close()
+    client = SocketClient(0, open_stream({"tls": files}, ours))
+    yield client, buffer
+    client.close()
     thread.join(30)
 
 
-@pytest.mark.parametrize("crc", [True, False])
-def test_what_is_put_comes_back(served: tuple[SocketClient, Connection], crc: bool) -> None:
-    lane, _ = served
-    lane.open(Cell(size_bytes=SIZE, count=3, crc=crc), SLOTS)
-    into = memoryview(bytearray(3 * SIZE))
-    for slot, blocks in enumerate(SLOTS):
-        lane.put(slot)
-        lane.lookup(slot)
-        assert lane.get(slot, into) == list(blocks)
+def open_slots(client, cell):
+    calls = cut(DATA[: 2 * cell.call_bytes], cell.call_bytes)
+    slots = [cut(call, cell.size_bytes) for call in calls]
+    client.open(cell, slots)
+    return slots
 
 
-def test_a_bit_that_flips_on_the_server_is_found(served: tuple[SocketClient, Connection]) -> None:
-    lane, connection = served
-    lane.open(Cell(size_bytes=SIZE, count=3), SLOTS)
-    lane.put(0)
-    connection._buffer[SIZE + 5] ^= 1
+@pytest.mark.parametrize(
+    "cell",
+    [
+        Cell(size_bytes=64 * KIB, count=9),
+        Cell(size_bytes=600 * KIB, count=3, clients=2),
+        Cell(size_bytes=MIB, count=1, crc=False),
+    ],
+    ids=["small", "larger-than-a-chunk", "unchecked"],
+)
+def test_what_is_put_comes_back(served, cell):
+    client, _ = served
+    into = memoryview(bytearray(cell.call_bytes))
+    for slot, blocks in enumerate(open_slots(client, cell)):
+        client.put(slot)
+        client.lookup(slot)
+        assert client.get(slot, into) == blocks
+
+
+@pytest.mark.parametrize("offset", [0, 1_200 * KIB - 1])
+def test_a_bit_that_flips_on_the_server_is_found(served, offset):
+    client, buffer = served
+    cell = Cell(size_bytes=600 * KIB, count=2)
+    open_slots(client, cell)
+    client.put(0)
+    buffer[offset] ^= 1
     with pytest.raises(WrongBytesError, match="CRC-32C"):
-        lane.get(0, memoryview(bytearray(3 * SIZE)))
+        client.get(0, memoryview(bytearray(cell.call_bytes)))
 
 
-def test_a_bit_that_flips_on_the_way_in_is_found(
-    served: tuple[SocketClient, Connection], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lane, _ = served
-    lane.open(Cell(size_bytes=SIZE, count=3), SLOTS)
-    monkeypatch.setattr("kvorum.cli.bench.clients.raw_socket.crc32c", lambda _: 1)
-    with pytest.raises(WrongBytesError, match="server reported"):
-        lane.put(0)
+def test_a_miss_is_an_error_without_waiting_for_the_value():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        client = MemcachedClient(0, Stream(ours))
+        open_slots(client, Cell(size_bytes=KIB, count=1))
+        theirs.sendall(b"END\r\n")
+        with pytest.raises(WrongBytesError, match="END"):
+            client.get(0, memoryview(bytearray(KIB)))
+
+
+def test_unexpected_bytes_between_values_are_an_error():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(b"<ab?cd>")
+        with pytest.raises(WrongBytesError, match="expected"):
+            receive_blocks(
+                Stream(ours), cut(memoryview(bytearray(4)), 2), [b"<", b"|", b">"], crc=False
+            )
+
+
+def test_a_server_from_another_authority_is_refused(tmp_path):
+    ours, theirs = socket.socketpair()
+    context = tls_context(Certificates(tmp_path / "a").paths, server_side=True)
+    thread = threading.Thread(target=serve, args=(theirs, context, DATA), daemon=True)
+    thread.start()
+    with ours, pytest.raises(ssl.SSLCertVerificationError):
+        open_stream({"tls": Certificates(tmp_path / "b").paths}, ours)
+    thread.join(30)
