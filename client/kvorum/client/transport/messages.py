@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final, NamedTuple, Self
 
 from kvorum.client.buffers.sources import Source, checksums
@@ -14,12 +15,13 @@ from kvorum.client.results import NodeLease
 from kvorum.client.transport.bulk.shm import ShmLocations, StagingArea
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
-from kvorum.core.checksum import FrameSums, packed_checksums
+from kvorum.core.checksum import FrameSums
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.bulk import PutItem
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
@@ -192,12 +194,9 @@ class PutContext(NamedTuple):
             sizes = source.frame_sizes(index - first)
             pieces = source.runs(index - first)
             parent, depth = chain.parent(index), 0 if chain.independent else index
-            items.append(
-                bulk.PutItem(
-                    chain.keys[index], parent, depth, slot, part, parts, sizes, b"", 0, codec, 0,
-                    sum(sizes),
-                )
-            )  # fmt: skip
+            key, total = chain.keys[index], sum(sizes)
+            item = (key, parent, depth, slot, part, parts, sizes, b"", 0, codec, 0, total)
+            items.append(_NEW(PutItem, item))
             runs.append(pieces)
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
         return PutBatch(items, runs, self.writer, condition, handle, sent)
@@ -228,21 +227,32 @@ class PutBatch:
         """Total payload bytes."""
         return sum([item.size for item in self.items])
 
+    @property
+    def pieces(self) -> list[memoryview]:
+        """The buffers of all items, in order."""
+        return [run for runs in self.runs for run in runs]
+
     def with_checksums(self) -> list[PutItem]:
         """Return the items with their checksums filled in."""
-        return [
-            with_checksums_at(item, packed_checksums(runs, item.frame_sizes), 0)
-            for item, runs in zip(self.items, self.runs, strict=True)
-        ]
+        sums = self._new_sums()
+        sums.update(*self.pieces)
+        return self._completed(sums.packed, [0] * len(self.items))
 
     def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
         """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
-        items, at, area = [], begin, stage.array.data
-        for item, runs in zip(self.items, self.runs, strict=True):
-            end, sums = at + item.size, FrameSums(item.frame_sizes)
-            sums.copy(runs, (area[at:end],))
-            items.append(with_checksums_at(item, sums.packed, at))
-            at = end
+        offsets = list(accumulate([item.size for item in self.items], initial=begin))
+        sums, end = self._new_sums(), offsets.pop()
+        sums.copy(self.pieces, (stage.array.data[begin:end],))
+        return self._completed(sums.packed, offsets)
+
+    def _new_sums(self) -> FrameSums:
+        return FrameSums([size for item in self.items for size in item.frame_sizes])
+
+    def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:
+        items, end = [], 0
+        for item, offset in zip(self.items, offsets, strict=True):
+            begin, end = end, end + CRC_BYTES * len(item.frame_sizes)
+            items.append(with_checksums_at(item, checksums[begin:end], offset))
         return items
 
 

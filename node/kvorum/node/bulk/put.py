@@ -53,12 +53,12 @@ class BatchWrite:
     """Reserves and commits the items of one PUT or COMMIT, one window at a time.
 
     Attributes:
-        views: the arena buffer of each accepted item in the open window, by item index.
+        spans: the arena range of each accepted item in the open window, by item index.
     """
 
     def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.PutArgs) -> None:
         self.items = put.items
-        self.views: dict[int, memoryview] = {}
+        self.spans: dict[int, WriteSpan] = {}
         self._context = context
         self._ns = ns
         self._put = put
@@ -67,7 +67,6 @@ class BatchWrite:
         self._granted = 0
         self._freed = 0
         self._positions: dict[int, int] = {}
-        self._offsets: dict[int, int] = {}
 
     def open(self, start: int) -> tuple[int, list[memoryview | int]]:
         """Open the window that starts at item `start`.
@@ -103,7 +102,7 @@ class BatchWrite:
     def new_sums(self) -> FrameSums:
         """Return a checksummer for the payload of the window's accepted items."""
         return FrameSums(
-            chain.from_iterable([self.items[index].frame_sizes for index in self.views])
+            chain.from_iterable([self.items[index].frame_sizes for index in self.spans])
         )
 
     def commit(self, checksums: bytes, trailer: bytes = b"") -> None:
@@ -114,20 +113,20 @@ class BatchWrite:
         """
         if trailer:
             self.items = [self.items[0]._replace(frame_crc32c=trailer)]
-        if checksums != b"".join([self.items[index].frame_crc32c for index in self.views]):
+        if checksums != b"".join([self.items[index].frame_crc32c for index in self.spans]):
             self._abort_corrupt(checksums)
-        if self.views:
-            context, results, indexes = self._context, self._results, list(self.views)
+        if self.spans:
+            context, results, indexes = self._context, self._results, list(self.spans)
             positions = [self._positions[index] for index in indexes]
             replies = context.driver.tell(CommitWriteBatch(self._grant_id, positions, trailer))
-            self.views = {}
+            self.spans = {}
             for index, reply in zip(indexes, replies, strict=True):
                 results[index] = result_of(context, reply)
         self.abort()
 
     def _abort_corrupt(self, checksums: bytes) -> None:
         end = 0
-        for index in list(self.views):
+        for index in list(self.spans):
             expected = self.items[index].frame_crc32c
             start, end = end, end + len(expected)
             if checksums[start:end] != expected:
@@ -135,14 +134,14 @@ class BatchWrite:
                 self._context.driver.tell(
                     AbortWriteBatch(self._grant_id, [self._positions[index]], True)
                 )
-                del self.views[index]
+                del self.spans[index]
                 self.refuse(index, _checksum_error(index, expected, checksums[start:end]))
 
     def abort(self) -> None:
         """Close the window and release its uncommitted items."""
-        if self.views:
+        if self.spans:
             self._context.driver.tell(AbortWriteBatch(self._grant_id))
-            self.views = {}
+            self.spans = {}
         self._context.granted.release(self._ns.namespace.tenant, self._granted)
         self._grant_id = self._granted = 0
 
@@ -196,15 +195,12 @@ class BatchWrite:
             [write_item(items[index]) for index in requested],
         )
         self._grant_id, answers = self._context.driver.tell(event)
-        view, granted = self._context.arena.view, 0
+        granted = 0
         self._positions = dict(zip(requested, range(len(requested)), strict=True))
-        self._offsets = offsets = {}
         for index, answer in zip(requested, answers, strict=True):
             if isinstance(answer, WriteSpan):
-                offset, size = answer
-                offsets[index] = offset
-                self.views[index] = view(offset, size)
-                granted += size
+                self.spans[index] = answer
+                granted += answer[1]
             else:
                 self._results[index] = result_of(self._context, answer)
         self._granted = granted
@@ -213,18 +209,13 @@ class BatchWrite:
     def _ranges(self, start: int, end: int) -> list[memoryview | int]:
         """Return the destinations of a window's payload; see `open`."""
         ranges: list[memoryview | int] = []
-        views, items = self.views, self.items
-        if end - start == 1:
-            view = views.get(start)
-            return [items[start].size if view is None else view]
-        arena, offsets = self._context.arena.view, self._offsets
+        spans, arena = self.spans, self._context.arena.view
         first = after = discarded = 0
         for index in range(start, end):
-            size = items[index].size
-            if index not in views:
-                discarded += size
+            if index not in spans:
+                discarded += self.items[index].size
                 continue
-            offset = offsets[index]
+            offset, size = spans[index]
             if offset != after or discarded:
                 if after > first:
                     ranges.append(arena(first, after - first))

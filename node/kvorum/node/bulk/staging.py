@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from itertools import starmap
 from typing import Final, TypeAlias
 
 from kvorum.core.checksum import FrameSums
@@ -128,7 +129,8 @@ def commit(
             while not write.evict_ahead(start):
                 yield None
             end, _ = write.open(start)
-            copies = [sources[index] for index in write.views], list(write.views.values())
+            targets = list(starmap(context.arena.view, write.spans.values()))
+            copies = [sources[index] for index in write.spans], targets
             sums = write.new_sums()
             if sum(map(len, copies[0])) <= INLINE_BYTES:
                 sums.copy(*copies)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.connection import Connection
@@ -149,7 +148,7 @@ def _send(conn: Connection, batch: PutBatch, size: int, timeouts: Timeouts) -> i
             frame = conn.frame(
                 _PUT, 0, batch.handle, len(batch.items), body, timeouts.deadline, size
             )
-            conn.stream.send((frame, *chain.from_iterable(batch.runs)), timeouts)
+            conn.stream.send((frame, *batch.pieces), timeouts)
     except (DeadlineError, UnavailableError):
         conn.raise_node_error()
         raise
