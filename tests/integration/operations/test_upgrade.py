@@ -2,36 +2,21 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from tests.integration.operations.guide import Shell, sections
-
-RELEASE = "e729f89"
-REPOSITORY = Path(__file__).parents[3]
-ROOTS = ("cli", "client", "consensus", "core", "node", "offload", "placement", "proto")
-
-
-@pytest.fixture
-def released(tmp_path):
-    """Return the PYTHONPATH of the release, extracted from the repository's history."""
-    archive = tmp_path / "release.tar"
-    command = [shutil.which("git") or "git", "archive", f"--output={archive}", RELEASE, *ROOTS]
-    if subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False).returncode:
-        pytest.skip(f"commit {RELEASE} is not in this checkout")
-    shutil.unpack_archive(archive, tmp_path / "release", filter="data")
-    return os.pathsep.join(str(tmp_path / "release" / root) for root in ROOTS)
+from tests.integration.support.release import REPOSITORY, extract_release
 
 
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
-def test_a_rolling_upgrade_loses_nothing_and_the_old_client_follows_new_shards(released, tmp_path):
+def test_a_rolling_upgrade_loses_nothing_and_the_old_client_follows_new_shards(tmp_path):
+    released = extract_release(tmp_path)
     setup, _, _ = sections()["Deploy"].partition("for zone in")
     with closing(Shell(tmp_path)) as shell:
         shell.run(setup)

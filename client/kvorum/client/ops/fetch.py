@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
+from google.protobuf.message import DecodeError
 
 from kvorum.client.buffers.codec import BlockCodec, with_decoding
 from kvorum.client.buffers.destinations import Destination
@@ -27,9 +28,10 @@ from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.settings import Transport
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk import exchange
+from kvorum.client.transport.bulk.call import AsyncCall
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
-from kvorum.client.transport.bulk.pool import CancelHandle, Transports
+from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, Transports
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.client.transport.rpc import (
@@ -45,6 +47,8 @@ from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.bulk import GetItem, Opcode, pack_read
+from kvorum.v1.bulk.calls import Method
+from kvorum.v1.frames import Frame, decode_get_response
 from kvorum.v1.status import from_rpc_error
 
 _EOF_WAIT_S: Final = 0.01
@@ -186,6 +190,8 @@ class FetchAttempt:
         try:
             if self._transports.bulk.pool(self.member) is not None:
                 await self._read_bulk(deadline)
+            elif (pool := self._transports.bulk.strong_pool(self.member)) and pool.takes_calls:
+                await self._read_call(pool, deadline)
             if self._pending and not self.dropped:
                 await self._read_grpc(deadline)
         except grpc.aio.AioRpcError as error:
@@ -276,8 +282,9 @@ class FetchAttempt:
         if bulk_get.complete:
             health.breaker.record_success()
 
-    async def _read_grpc(self, deadline: float) -> None:
-        rpc, blocks = self._transports.rpc, dict(self._pending)
+    def _begin_get(self) -> tuple[cache_pb2.GetRequest, GetAssembler]:
+        """Return the `Get` request for the pending blocks, and the assembler of its response."""
+        blocks = dict(self._pending)
         self._sent_at = min(self._sent_at, time.monotonic())
         sizes = self._context.frame_sizes
         assembler = self._assembler = GetAssembler(
@@ -286,8 +293,33 @@ class FetchAttempt:
             claim=self._sink.claim,
             done=with_decoding(self._sink.destination, self._done),
         )
+        return self._context.grpc_request(list(blocks.values()), self.member.name), assembler
+
+    async def _read_call(self, pool: ConnectionPool, deadline: float) -> None:
+        """Read strong blocks by a bulk call. If its connection fails, gRPC reads the rest."""
+        bulk, (request, assembler) = self._transports.bulk, self._begin_get()
+        message = [memoryview(request.SerializeToString())]
+        call = AsyncCall(bulk.executor, pool, Method.GET, bulk.metadata, deadline)
+        try:
+            await call.send(message, last=True)
+            while (data := await call.receive()) is not None:
+                self._record_progress()
+                assembler.feed(_parsed(data))
+        except KvorumError as error:
+            if isinstance(error, DeadlineError) or call.is_error_of_handler(error):
+                raise
+        else:
+            self._transports.rpc.health.of(self.member.name).breaker.record_success()
+        finally:
+            call.close()
+            if call.call is not None:
+                self.bytes_by_transport[call.call.transport] += assembler.payload_bytes
+            self.corrupt += assembler.corrupt
+
+    async def _read_grpc(self, deadline: float) -> None:
+        rpc, (request, assembler) = self._transports.rpc, self._begin_get()
         call = rpc.link(self.member).get()(
-            self._context.grpc_request(list(blocks.values()), self.member.name),
+            request,
             timeout=max(deadline - time.monotonic(), CALL_S_MIN),
             metadata=rpc.metadata,
         )
@@ -314,6 +346,14 @@ class FetchAttempt:
             self._begun = True
             reads = self._transports.rpc.health.of(self.member.name).reads
             reads.add(self._progress_at - self._started_at)
+
+
+def _parsed(data: bytearray) -> Frame[cache_pb2.GetResponse] | None:
+    """Parse a response message; None if it is malformed, as on gRPC."""
+    try:
+        return decode_get_response(data)
+    except DecodeError:
+        return None
 
 
 async def _await_eof(call: grpc.aio.UnaryStreamCall[Any, Any]) -> None:

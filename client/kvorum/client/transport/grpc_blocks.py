@@ -235,12 +235,7 @@ async def _put(
     try:
         response = await _send(rpc, member, opening, payload, state)
         rpc.health.record_response(member.name, response.answerer)
-        if len(response.results) != len(opening.head.open.items):
-            raise InternalError(
-                f"put response from {member.name}: expected {len(opening.head.open.items)} "
-                f"results, got {len(response.results)}",
-                field="results",
-            )
+        return put_results(response, len(opening.head.open.items), member.name)
     except grpc.aio.AioRpcError as error:
         raise rpc.record_failure(member.name, from_rpc_error(error, member.name)) from error
     except asyncio.CancelledError as error:
@@ -254,6 +249,15 @@ async def _put(
     except KvorumError as error:
         rpc.record_failure(member.name, error)
         raise
+
+
+def put_results(response: cache_pb2.PutResponse, count: int, node: str) -> list[PutResult]:
+    """Convert the response to a put of `count` items; raises `InternalError` for another count."""
+    if len(response.results) != count:
+        raise InternalError(
+            f"put response from {node}: expected {count} results, got {len(response.results)}",
+            field="results",
+        )
     return [_result(result) for result in response.results]
 
 

@@ -148,6 +148,15 @@ class PutContext(NamedTuple):
         for index in indices:
             items.append(self._item(chain, source, index))
             await asyncio.sleep(0)  # checksumming must not delay concurrent lookups
+        return self._opening(items)
+
+    def blocking_open_message(
+        self, chain: Chain, source: Source, indices: Sequence[int]
+    ) -> Frame[cache_pb2.PutRequest]:
+        """Like `open_message`, for a thread."""
+        return self._opening([self._item(chain, source, index) for index in indices])
+
+    def _opening(self, items: Sequence[cache_pb2.PutItem]) -> Frame[cache_pb2.PutRequest]:
         condition = (
             cache_pb2.PUT_CONDITION_OVERWRITE
             if self.overwrite

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -26,7 +26,7 @@ from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.placement import split_address
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
-from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, serialize
 
 _LOG: Final = logging.getLogger(__name__)
@@ -35,8 +35,7 @@ BULK: Final = "peer_bulk_bytes"
 GRPC: Final = "peer_grpc_bytes"
 
 _RENEW_AT: Final = 0.5
-_PAUSE_S: Final = 1.0
-"""How long gRPC is used after a peer had too many calls in progress."""
+_FIRST_S: Final = 0.5
 _UNLIMITED_S: Final = 30 * 86_400.0
 """The deadline of a stream without one; a frame header holds up to 49 days."""
 
@@ -69,15 +68,13 @@ class PeerBulk:
         self._pool = ConnectionPool(name, TRANSFER_THREADS_MAX, _renew_now)
         self._executor = IoExecutor()
         self._renewal: asyncio.Task[None] | None = None
-        self._paused_until = 0.0
-        self._is_closed = False
+        self._is_closed = self._has_tried = False
 
     def is_ready(self) -> bool:
         """Return whether calls can use the bulk plane, and start a renewal that is due."""
-        now = time.monotonic()
-        if now >= self._pool.hello_at:
+        if time.monotonic() >= self._pool.hello_at:
             self._start_renewal()
-        return self._pool.ready and now >= self._paused_until
+        return self._pool.takes_calls
 
     async def renew(self) -> None:
         """Open or renew the session now; a failure leaves the member to gRPC."""
@@ -85,14 +82,18 @@ class PeerBulk:
         if self._renewal is not None:
             await asyncio.wait((self._renewal,))
 
+    async def open(self) -> None:
+        """On first use, wait briefly for a session."""
+        if not self._has_tried:
+            self._start_renewal()
+            if self._renewal is not None:
+                await asyncio.wait((self._renewal,), timeout=_FIRST_S)
+            self._has_tried = True
+
     def call(self, method: Method, timeout_s: float) -> AsyncCall:
         """Return a new call."""
         deadline = time.monotonic() + min(timeout_s, _UNLIMITED_S)
         return AsyncCall(self._executor, self._pool, method, self._metadata, deadline)
-
-    def pause(self) -> None:
-        """Start no calls for a moment."""
-        self._paused_until = time.monotonic() + _PAUSE_S
 
     def forget(self) -> None:
         """Drop the session and the idle connections, because the member's address has changed."""
@@ -196,21 +197,21 @@ class PeerCall:
             await self._write_grpc(frame)
             return
         self._unserved.append(frame)
-        await self._step(partial(_send, serialize(frame), last=last))
+        await self._step(lambda bulk: bulk.send(serialize(frame), last=last))
 
     async def request(self, frame: Frame[Any]) -> None:
         """Send the request of a method that takes only one, which `open_grpc` sends itself."""
-        await self._step(partial(_send, serialize(frame), last=True))
+        await self._step(lambda bulk: bulk.send(serialize(frame), last=True))
 
     async def wait_acknowledged(self) -> None:
         """Make the responses to all requests so far available to `read`."""
         call = None if self._bulk is None else self._bulk.call
         if call is not None and call.unacknowledged:
-            await self._step(Call.wait)
+            await self._step(lambda bulk: bulk.run(Call.wait))
 
     async def done_writing(self) -> None:
         """End the requests."""
-        if not await self._step(partial(_send, None, last=True)):
+        if not await self._step(lambda bulk: bulk.send(None, last=True)):
             await self.grpc_call.done_writing()
 
     async def read(self) -> Any:  # noqa: ANN401  # the method's response type
@@ -229,13 +230,13 @@ class PeerCall:
         else:
             self._bulk.close()
 
-    async def _step(self, step: Callable[[Call], None]) -> bool:
+    async def _step(self, step: Callable[[AsyncCall], Awaitable[Call]]) -> bool:
         """Run a step of the bulk call; return False if the call has moved to gRPC instead."""
         bulk = self._bulk
         if bulk is None:
             return False
         try:
-            call = await bulk.run(step)
+            call = await step(bulk)
         except KvorumError as error:
             if bulk.is_served:
                 raise
@@ -251,8 +252,6 @@ class PeerCall:
     async def _fall_back(self, bulk: AsyncCall, error: KvorumError) -> None:
         _LOG.debug("bulk call failed, using gRPC: method=%s: %s", self._target.method.name, error)
         bulk.close()
-        if error.field == CALLS_FIELD and self._target.bulk is not None:
-            self._target.bulk.pause()
         self.grpc_call, self._bulk = self._open_grpc(), None
         self._changed.set()
         frames, self._unserved = self._unserved, []
@@ -273,9 +272,3 @@ class PeerCall:
         if isinstance(response, Frame):
             self._target.traffic[transport] += response.payload_bytes
         return response
-
-
-def _send(message: Sequence[memoryview] | None, call: Call, *, last: bool) -> None:
-    call.send(message, last=last)
-    if last:  # saves a second handoff to a thread
-        call.wait()

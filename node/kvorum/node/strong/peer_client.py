@@ -77,6 +77,8 @@ class PeerClient:
         request = strong_pb2.FetchRequest(
             context=self.request_context, write_id=payload_id.write_id, part=payload_id.part
         )
+        if self._fetch_method.bulk is not None:
+            await self._fetch_method.bulk.open()
         open_grpc = partial(self._fetch, request, metadata=self._metadata, timeout=deadline_s)
         call = PeerCall(self._fetch_method, open_grpc, deadline_s)
         try:

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
+from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, IoExecutor
 from kvorum.client.transport.bulk.stream import Timeouts
@@ -29,10 +30,12 @@ class Call:
     """One call on a connection, with blocking methods. `metadata` is that of the gRPC call.
 
     Attributes:
+        transport: as `ClientStats` names it. A call does not use shared memory.
         responses: the serialized messages received so far, for the caller to remove.
         unacknowledged: requests that the node has not finished.
         is_closed: whether the last request may have been sent.
         is_over: whether the node has ended the call, so that the connection is free.
+        error: the error with which the node ended it.
         is_served: whether the node has responded other than by declining to start the call.
     """
 
@@ -40,8 +43,10 @@ class Call:
         self, conn: Connection, method: Method, metadata: Metadata, timeouts: Timeouts
     ) -> None:
         self.conn = conn
+        self.transport = (Transport.UNIX if conn.endpoint.is_unix else Transport.TCP).value
         self.responses: deque[bytearray] = deque()
         self.is_closed = self.is_over = self.is_served = False
+        self.error: KvorumError | None = None
         self._opening = pack_call(method, dict(metadata).get("authorization", ""))
         self._timeouts = timeouts
         self._request_id = self.unacknowledged = 0
@@ -81,8 +86,9 @@ class Call:
         try:
             header, _ = conn.receive(self._request_id, Opcode.CALL, self._timeouts)
         except KvorumError as error:
-            self.is_over = error is conn.node_error
-            self.is_served |= self.is_over and error.field != CALLS_FIELD
+            if error is conn.node_error:
+                self.error, self.is_over = error, True
+                self.is_served |= error.field != CALLS_FIELD
             raise
         self.is_served = True
         size_max = MESSAGE_BYTES_MAX if header.count == 1 else 0
@@ -129,6 +135,21 @@ class AsyncCall:
         """See `Call`. Until then, a failed call may be repeated over gRPC if it is idempotent."""
         return self.call is not None and self.call.is_served
 
+    def is_error_of_handler(self, error: KvorumError) -> bool:
+        """Return whether gRPC would have failed with `error` too."""
+        call = self.call
+        return call is not None and call.is_served and error is call.error
+
+    async def send(self, message: Sequence[memoryview] | None, *, last: bool = False) -> Call:
+        """See `Call.send`. After the last request, also wait for the first response."""
+
+        def step(call: Call) -> None:
+            call.send(message, last=last)
+            if last:  # saves a second handoff to a thread
+                call.wait()
+
+        return await self.run(step)
+
     async def run(self, step: Callable[[Call], None]) -> Call:
         """Run one step at a time. A cancelled step stops using the caller's memory first.
 
@@ -163,6 +184,11 @@ class AsyncCall:
             call = self.call = self.call or self._connect()
             if not call.is_over:
                 self._cancel_handle.use(call.conn, lambda _: step(call))
+        except KvorumError as error:
+            if error.field == CALLS_FIELD:
+                self._pool.pause_calls()
+            raise
+        else:
             return call
         finally:
             with self._lock:
@@ -173,8 +199,10 @@ class AsyncCall:
     def _connect(self) -> Call:
         deadline = min(self._timeouts.deadline, time.monotonic() + CONNECT_S)
         conn = self._conn = self._pool.acquire(deadline, CONNECT_S)
-        if conn is None or not conn.supports_calls:
+        if conn is None:
             raise self._unavailable()
+        if not conn.supports_calls:
+            raise UnavailableError(f"{conn.node} does not support calls", field=CALLS_FIELD)
         return Call(conn, self._method, self._metadata, self._timeouts)
 
     def _release(self) -> None:

@@ -11,14 +11,18 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
+from google.protobuf.message import DecodeError
+
 from kvorum.client.buffers.sources import Source
 from kvorum.client.errors import bulk_write_error, parse_miss_reason
 from kvorum.client.results import NodeLease
+from kvorum.client.transport.bulk.call import Call
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.pool import BulkTransport, CancelHandle
 from kvorum.client.transport.bulk.put import put, put_staged
 from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.messages import (
     BlockInfo,
     LookupQuery,
@@ -28,10 +32,19 @@ from kvorum.client.transport.messages import (
 )
 from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits
-from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError, UnauthenticatedError
+from kvorum.core.errors import (
+    DeadlineError,
+    InternalError,
+    KvorumError,
+    OutcomeUnknownError,
+    UnauthenticatedError,
+)
 from kvorum.core.keys import Chain
 from kvorum.placement import Member
+from kvorum.v1 import cache_pb2
 from kvorum.v1.bulk import LookupResult, PutResult
+from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.v1.frames import serialize
 
 T = TypeVar("T")
 
@@ -324,45 +337,93 @@ def open_put(
     is_hung: Callable[[], bool] | None = None,
 ) -> BulkPut:
     """Return the kind of put that the namespace's tier requires."""
-    return (StagedPut if context.meta.strong else BulkPut)(bulk, member, context, deadline, is_hung)
+    return (StrongPut if context.meta.strong else BulkPut)(bulk, member, context, deadline, is_hung)
 
 
-class StagedPut(BulkPut):
-    """A strong-tier store through the shared-memory staging area of a local node.
+class StrongPut(BulkPut):
+    """A strong-tier store: through the staging area of a local node, or else as a bulk call.
 
     Once the request was sent, only the node's response gives a definite result. Any other failure
     raises `OutcomeUnknownError`, and there is no fallback to gRPC.
     """
 
+    _call: Call | None = None
+
     @property
     def available(self) -> bool:
-        """Whether the node shares memory with this client."""
-        return self._bulk.may_stage(self._member)
+        """Whether the node has a bulk session."""
+        return self._bulk.strong_pool(self._member) is not None
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
-        """Store blocks and return one result each; None if nothing was sent."""
-        if not fits_one_frame(source, indices, self._context.first_block):
+        """Store blocks and return one result each; None if the store certainly had no effect."""
+        pool, node = self._bulk.strong_pool(self._member), self._member.name
+        if (
+            pool is None
+            or (conn := pool.acquire(self._connect_deadline(), self._bulk.stall_s)) is None
+        ):
             return None
-        conn = self._conn = self._bulk.acquire_stage(self._member, self._connect_deadline())
-        if conn is None:
-            return None
+        self._conn = conn
 
         def store(conn: Connection) -> list[PutResult] | None:
-            meta, left_s = self._context.meta, self._deadline - time.monotonic()
-            timeouts = Timeouts(self._deadline, max(left_s, self._bulk.stall_s), self._is_hung)
-            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-            batch = self._context.batch(chain, source, indices, handle, self._count_sent)
-            return put_staged(conn, batch, timeouts)
+            results = self._stage(conn, chain, source, indices)
+            if results is None and conn.supports_calls and pool.takes_calls:
+                return self._send(conn, chain, source, indices)
+            return results
 
-        node = self._member.name
         try:
             results = run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
         except KvorumError as error:
-            if not self.sent:
+            is_node_error = error is (conn.node_error if self._call is None else self._call.error)
+            if is_node_error and error.field == CALLS_FIELD:
+                pool.pause_calls()
+                return None
+            classified = bulk_write_error(error, node, is_node_error=is_node_error)
+            if classified is error or not self._may_take_effect():
                 raise
-            raise bulk_write_error(error, node, is_node_error=error is conn.node_error) from error
-        if results is None and self.sent:
+            raise classified from error
+        if results is None and self._may_take_effect():
             raise OutcomeUnknownError(
                 f"connection to {node} closed before the write was acknowledged"
             )
         return results
+
+    def _may_take_effect(self) -> bool:
+        call = self._call
+        if call is None:
+            return bool(self.sent)
+        return call.is_closed and not isinstance(call.error, UnauthenticatedError)
+
+    def _response_s(self) -> float:
+        return max(self._deadline - time.monotonic(), self._bulk.stall_s)
+
+    def _stage(
+        self, conn: Connection, chain: Chain, source: Source, indices: Sequence[int]
+    ) -> list[PutResult] | None:
+        meta = self._context.meta
+        if conn.shared is None or not fits_one_frame(source, indices, self._context.first_block):
+            return None
+        timeouts = Timeouts(self._deadline, self._response_s(), self._is_hung)
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+        batch = self._context.batch(chain, source, indices, handle, self._count_sent)
+        return put_staged(conn, batch, timeouts)
+
+    def _send(
+        self, conn: Connection, chain: Chain, source: Source, indices: Sequence[int]
+    ) -> list[PutResult]:
+        timeouts = Timeouts(self._deadline, self._bulk.strong_stall_s, self._is_hung)
+        call = self._call = Call(conn, Method.PUT, self._bulk.metadata, timeouts)
+        opening = self._context.blocking_open_message(chain, source, indices)
+        call.send(serialize(opening), quiet=True)
+        frames = list(self._context.payload(source, indices))
+        for frame in frames:
+            call.send(serialize(frame), last=frame is frames[-1])
+            self.sent[call.transport] = self.sent.get(call.transport, 0) + frame.payload_bytes
+        timeouts.stall_s = self._response_s()
+        call.wait()
+        try:
+            response = cache_pb2.PutResponse.FromString(bytes(call.responses.pop()))
+        except (IndexError, DecodeError):
+            conn.fail(InternalError(f"unparsable response from {conn.node}", field="response"))
+        if not call.is_over:
+            conn.close()
+        return put_results(response, len(indices), conn.node)

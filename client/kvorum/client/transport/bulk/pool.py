@@ -55,6 +55,7 @@ HELLO_RETRY_S_MAX: Final = 30.0
 _RETRY_S: Final = 0.25
 _FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5
+_CALLS_PAUSE_S: Final = 1.0
 HELLOS_MAX: Final = 16
 
 
@@ -98,6 +99,7 @@ class ConnectionPool:
         self._shared: SharedMemory | None = None
         self._closed = False
         self._warned = False
+        self._calls_paused_until = 0.0
         self.ready = False
         self.remote: RemoteArena | None = None
 
@@ -110,6 +112,15 @@ class ConnectionPool:
     def token(self) -> bytes:
         """The session token; empty without a session."""
         return self._token
+
+    @property
+    def takes_calls(self) -> bool:
+        """Whether to try a bulk call before gRPC."""
+        return self.ready and time.monotonic() >= self._calls_paused_until
+
+    def pause_calls(self) -> None:
+        """Leave calls to gRPC for a moment, because the node is too old or has too many."""
+        self._calls_paused_until = time.monotonic() + _CALLS_PAUSE_S
 
     def warm_up(self, deadline: float, stall_s: float) -> bool:
         """Open a first connection, so that no request waits for an unreachable endpoint."""
@@ -401,6 +412,7 @@ class BulkTransport:
     Attributes:
         enabled: False if the settings select gRPC or the namespace is on the strong tier.
         stall_s: time without progress after which a node counts as stalled.
+        strong_stall_s: the same on the strong tier.
     """
 
     def __init__(
@@ -408,6 +420,7 @@ class BulkTransport:
     ) -> None:
         self.enabled = settings.transport != Transport.GRPC
         self.stall_s = settings.stall_s
+        self.strong_stall_s = settings.stall_of(strong=True)
         self._rpc = rpc
         self._settings = settings
         self._transport = Transport(settings.transport)
@@ -434,14 +447,14 @@ class BulkTransport:
         pool = self.pool(member)
         return pool is not None and pool.shares(memory)
 
-    def may_stage(self, member: Member) -> bool:
-        """Return whether strong-tier stores can use the node's staging area."""
-        return self._ready(member) is not None
+    def strong_pool(self, member: Member) -> ConnectionPool | None:
+        """Like `pool`, for the stores and fetches of a strong namespace."""
+        return None if self.enabled else self._ready(member)
 
-    def acquire_stage(self, member: Member, deadline: float) -> Connection | None:
-        """Like `acquire`, for strong-tier stores."""
-        pool = self._ready(member)
-        return pool.acquire(deadline, self.stall_s) if pool is not None else None
+    @property
+    def metadata(self) -> Sequence[tuple[str, str]]:
+        """The credentials of a bulk call."""
+        return self._rpc.metadata
 
     def _ready(self, member: Member) -> ConnectionPool | None:
         pool = self._pools.get((member.name, member.address))
@@ -517,15 +530,12 @@ class BulkTransport:
     def update_members(self, meta: ClusterMetadata) -> None:
         """Create and close pools to match the cluster map.
 
-        The strong tier uses gRPC, except that stores to a local node are staged in shared memory.
+        The strong tier uses them only for payload; see `strong_pool`.
         """
         if meta.strong:
             self.enabled = False
             self._first_round_done.set()
-            if self._transport not in (Transport.AUTO, Transport.SHM):
-                return
-            self._transport = Transport.SHM
-        elif not self.enabled:
+        if self._transport is Transport.GRPC or not (self.enabled or meta.strong):
             return
         members = {(member.name, member.address): member for member in meta.nodes}
         for key in self._pools.keys() - members.keys():

@@ -1,0 +1,198 @@
+"""Stores on the strong tier through shared memory or a bulk call: definite, or said to be unknown.
+
+Method: the node's end is played; the plane is as much of one as a store needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import pytest
+
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.exchange import StrongPut
+from kvorum.client.transport.bulk.pool import BulkTransport
+from kvorum.client.transport.bulk.shm import SharedMemory
+from kvorum.client.transport.messages import PutContext
+from kvorum.core.errors import (
+    DeadlineError,
+    KvorumError,
+    OutcomeUnknownError,
+    OverloadedError,
+    UnauthenticatedError,
+)
+from kvorum.core.keys import Chain
+from kvorum.placement import Member
+from kvorum.v1 import bulk, cache_pb2
+from kvorum.v1.bulk.calls import CALLS_FIELD
+from kvorum.v1.frames import Frame
+from tests.unit.client.transport.bulk.peer import NODE, Peer, playing, timeouts
+from tests.unit.client.transport.bulk.test_put import area, batch
+
+DATA = b"x" * 5_000
+STORED = bulk.PutResult(1, None, 2, 5, ("a", "b"), 3)
+
+
+def store(conn: Connection, size: int = 10_000, messages: int = 1) -> list[bulk.PutResult] | None:
+    """Store one block; `size` is the staging area's, 0 for none. A call sends it in `messages`."""
+    conn.shared = cast("SharedMemory", object())
+    conn.stage = area(size) if size else None
+    conn.welcome = cast("Any", SimpleNamespace(stage_bytes_max=0))
+    conn.handle = lambda *_: 1  # type: ignore[method-assign]
+    pool = SimpleNamespace(acquire=lambda *_: conn, takes_calls=True, pause_calls=lambda: None)
+    plane = SimpleNamespace(
+        stall_s=20.0,
+        strong_stall_s=20.0,
+        metadata=(),
+        strong_pool=lambda _: pool,
+        release=lambda *_: None,
+        forget=lambda *_: None,
+    )
+
+    def offered(*given: Any) -> Any:
+        made = batch(DATA)
+        made.sent = given[-1]
+        return made
+
+    call = SimpleNamespace(
+        meta=SimpleNamespace(namespace="n", fingerprint_digest=b"d"),
+        first_block=0,
+        batch=offered,
+        blocking_open_message=lambda *_: Frame(cache_pb2.PutRequest()),
+        payload=lambda *_: [
+            Frame(cache_pb2.PutRequest(), memoryview(DATA)) for _ in range(messages)
+        ],
+    )
+    storing = StrongPut(
+        cast("BulkTransport", plane),
+        Member(NODE, "a", 0, "127.0.0.1:1"),
+        cast("PutContext", call),
+        timeouts().deadline,
+    )
+    source: Any = SimpleNamespace(frame_sizes=lambda _: (len(DATA),))
+    return storing.run(cast("Chain", None), source, [0])
+
+
+def refusing(error: KvorumError) -> Callable[[Peer], None]:
+    return lambda peer: peer.answer(peer.take(), bulk.pack_error(error), opcode=bulk.Opcode.ERROR)
+
+
+def hang_up(peer: Peer) -> None:
+    peer.take()
+    peer.close()
+
+
+def test_the_node_is_told_where_the_bytes_lie() -> None:
+    def script(peer: Peer) -> None:
+        asked = peer.take()
+        assert asked[0].opcode == bulk.Opcode.COMMIT
+        assert not asked[2]
+        peer.answer(asked, bulk.pack_results([STORED]), count=1)
+
+    with playing(script) as conn:
+        assert store(conn) == [STORED]
+        assert conn.stage is not None
+        assert np.array_equal(conn.stage.array[: len(DATA)], np.frombuffer(DATA, np.uint8))
+
+
+@pytest.mark.parametrize("size", [0, len(DATA) - 1])
+def test_what_cannot_be_staged_goes_another_way(size: int) -> None:
+    with playing(lambda _: None) as conn:
+        assert store(conn, size) is None
+
+
+def test_a_refusal_is_definite() -> None:
+    refusal = OverloadedError("busy")
+    with (
+        playing(refusing(refusal)) as conn,
+        pytest.raises(OverloadedError),
+    ):
+        store(conn)
+
+
+def test_a_deadline_at_the_node_says_nothing() -> None:
+    late = DeadlineError("late")
+    with (
+        playing(refusing(late)) as conn,
+        pytest.raises(OutcomeUnknownError),
+    ):
+        store(conn)
+
+
+def test_a_connection_that_ends_before_the_answer_is_no_reason_to_try_again() -> None:
+    with (
+        playing(hang_up) as conn,
+        pytest.raises(OutcomeUnknownError),
+    ):
+        store(conn)
+
+
+def store_by_call(conn, messages=1):
+    conn.supports_calls = True
+    return store(conn, 0, messages)
+
+
+def after_two_messages(respond):
+    """Return a script that receives the opening and one more message, and then responds."""
+
+    def script(peer):
+        opening = peer.take()
+        peer.take()
+        respond(peer, opening)
+
+    return script
+
+
+def failing(error):
+    body = bulk.pack_error(error)
+    return after_two_messages(lambda peer, to: peer.answer(to, body, opcode=bulk.Opcode.ERROR))
+
+
+def responding(payload, **fields):
+    return after_two_messages(lambda peer, to: peer.answer(to, payload=payload, **fields))
+
+
+def test_a_call_returns_the_results_and_keeps_its_connection():
+    result = cache_pb2.PutResult(outcome=1, tier=2, group=5, zones=("a", "b"), replicas=3)
+    response = cache_pb2.PutResponse(results=[result]).SerializeToString()
+    with playing(responding(response, count=1)) as conn:
+        assert store_by_call(conn) == [STORED]
+        assert conn.open
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(after_two_messages(lambda peer, _: peer.close()), id="closed"),
+        pytest.param(failing(DeadlineError("late")), id="deadline"),
+        pytest.param(responding(b""), id="no-response"),
+        pytest.param(responding(b"\xff", count=1), id="unparsable"),
+        pytest.param(responding(b"", count=1), id="no-results"),
+        pytest.param(responding(b"", count=1, payload_bytes=1 << 30), id="oversized"),
+    ],
+)
+def test_a_call_that_was_fully_sent_is_never_left_to_grpc(script):
+    with playing(script) as conn, pytest.raises(OutcomeUnknownError):
+        store_by_call(conn)
+
+
+@pytest.mark.parametrize(
+    ("script", "messages"),
+    [
+        pytest.param(after_two_messages(lambda peer, _: peer.close()), 2, id="closed-early"),
+        pytest.param(failing(OverloadedError("busy", field=CALLS_FIELD)), 1, id="not-started"),
+        pytest.param(failing(UnauthenticatedError("expired")), 1, id="token-rejected"),
+    ],
+)
+def test_a_call_that_had_no_effect_is_left_to_grpc(script, messages):
+    with playing(script) as conn:
+        assert store_by_call(conn, messages) is None
+
+
+def test_a_refusal_by_the_handler_is_definite():
+    with playing(failing(OverloadedError("busy"))) as conn, pytest.raises(OverloadedError) as found:
+        store_by_call(conn)
+    assert found.value.__cause__ is None  # the client follows the causes to their end
