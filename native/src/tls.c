@@ -174,14 +174,16 @@ static int encrypt_burst(Tls *self, const Buffers *pieces) {
     return 0;
 }
 
-/* Bytes count as sent only when the kernel has their records, so a caller needs no flush. As with
- * `SSL_write`, it must offer the same bytes again after EAGAIN. */
+/* One byte stays unreported for each byte of ciphertext that the kernel does not have yet, so a
+ * caller needs no flush. As with `SSL_write`, it must offer the unreported bytes again. */
 ssize_t tls_send(Tls *self, const Buffers *pieces) {
-    if (flush(self) < 0)
+    int status = flush(self);
+    if (!status && !self->unreported && !(status = encrypt_burst(self, pieces)))
+        status = flush(self);
+    size_t held = min_size(self->unreported, self->out.end - self->out.begin);
+    size_t sent = min_size(self->unreported - held, pieces->left);
+    if (status < 0 && (errno != EAGAIN || !sent))
         return -1;
-    if (!self->unreported && (encrypt_burst(self, pieces) < 0 || flush(self) < 0))
-        return -1;
-    size_t sent = min_size(self->unreported, pieces->left);
     self->unreported -= sent;
     return (ssize_t)sent;
 }

@@ -93,6 +93,19 @@ def test_a_full_socket_loses_and_repeats_nothing(kind, peer, encrypted):
     assert sent_sums.packed == got_sums.packed == packed_checksums([DATA], sizes)
 
 
+@EACH
+def test_a_slow_reader_shows_as_progress(kind):
+    into, sent = memoryview(bytearray(64 << 10)), 0
+    with pair(kind, kind, True) as (sender, receiver):
+        sender.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 16 << 10)
+        for _ in range(20):
+            sent += sender.send([DATA], sent)
+            with contextlib.suppress(BlockingIOError):
+                while receiver.receive([into]):
+                    pass
+    assert sent > 20 * 8_000
+
+
 @needs_native
 def test_a_retry_may_offer_fewer_bytes_than_are_encrypted():
     into, sent, got = memoryview(bytearray(len(DATA))), 0, 0

@@ -129,6 +129,12 @@ class Connection:
         """Process frames that are already buffered."""
         self._turn(self._process_frames)
 
+    def _catch_up(self) -> None:
+        """After a pause, process the input that does not make the socket readable."""
+        self._process_frames()
+        if self._channel.pending():
+            self._loop.call_soon(self._readable)
+
     def _turn(self, work: Callable[[], object], *, has_request: bool = False) -> None:
         """Run one event-loop callback, and sample its CPU time."""
         context = self._context
@@ -383,7 +389,7 @@ class Connection:
                 self._half_close()
         elif not self._watch.reads and self._outbox.waiting_bytes <= WAITING_BYTES_MAX:
             self._watch.read(on=True)
-            self._loop.call_soon(self._resume)
+            self._loop.call_soon(self._turn, self._catch_up)
 
     def _sent(self, count: int) -> None:
         self._outbox.advance(count)
@@ -451,9 +457,7 @@ class Connection:
                 self._is_slow = True
             else:
                 then(count)
-            self._process_frames()  # the callbacks that were due meanwhile did nothing
-            if self._channel.pending():
-                self._loop.call_soon(self._readable)
+            self._catch_up()  # the callbacks that were due meanwhile did nothing
 
         self._watch.pause()
         self._transfer = future = self._threads.start(transfer, finish)

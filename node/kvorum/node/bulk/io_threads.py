@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from time import monotonic, thread_time_ns
@@ -31,6 +32,24 @@ def usable_cpus() -> int:
     return os.cpu_count() or 1
 
 
+def started_pool(count: int, name: str) -> ThreadPoolExecutor:
+    """Return a pool whose threads are all running.
+
+    If `submit` had to start one and failed, it would raise but still run the work later, when the
+    caller has released the memory that the work writes to.
+    """
+    pool = ThreadPoolExecutor(max(count, 1), thread_name_prefix=name)
+    barrier = threading.Barrier(count + 1)
+    try:
+        for _ in range(count):
+            pool.submit(barrier.wait)
+        barrier.wait()
+    except BaseException:
+        barrier.abort()
+        raise
+    return pool
+
+
 class IoThreads:
     """Up to `count` threads, without a queue: if all are busy, the event loop does the transfer."""
 
@@ -38,7 +57,7 @@ class IoThreads:
         self._loop = loop
         self._count = count
         self._counters = counters
-        self._pool = ThreadPoolExecutor(max(count, 1), thread_name_prefix="kvorum-io")
+        self._pool = started_pool(count, "kvorum-io")
         self._busy = 0
         self._last_fd = -1
         self._last_s = self._concurrent_until_s = 0.0

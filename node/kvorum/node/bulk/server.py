@@ -10,7 +10,6 @@ import shutil
 import socket
 import struct
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -22,6 +21,7 @@ from kvorum.node.bulk.calls import CallRelay
 from kvorum.node.bulk.channel import Channel
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import Promote, ServerContext
+from kvorum.node.bulk.io_threads import started_pool, usable_cpus
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
 from kvorum.node.bulk.listeners import listen
 from kvorum.node.bulk.role import Role, error_frame
@@ -164,9 +164,7 @@ class BulkServer:
             role=self._role,
             settings=settings,
             board=self._board() if settings.unix or settings.one_sided_transport else None,
-            copy_pool=ThreadPoolExecutor(
-                min(_COPY_THREADS_MAX, os.cpu_count() or 1), thread_name_prefix="kvorum-mover"
-            ),
+            copy_pool=started_pool(min(_COPY_THREADS_MAX, usable_cpus()), "kvorum-copy"),
             promote=self._promote,
             granted=GrantLimit(min(settings.granted_bytes_max, self._arena.capacity // 2)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import random
 import socket
 import ssl
+import termios
+import time
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import pytest
 import trustme
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
+from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, TIMEOUT_S, Client, Rig, item, refused, running, wanted
 
 DATA = random.Random(12).randbytes(6 * MIB)
@@ -95,3 +99,27 @@ async def test_a_certificate_that_is_none_is_refused_at_start(tmp_path: Path) ->
         async with running(**files):
             pass
     assert caught.value.field == "bulk.tls_cert"
+
+
+async def test_requests_in_the_tls_buffer_are_served_after_backpressure(certificates, monkeypatch):
+    """Method: all requests are sent before the node reads, and their responses exceed its limit."""
+    monkeypatch.setattr("kvorum.node.bulk.connection.WAITING_BYTES_MAX", 1_000)
+    async with running(**certificates.settings()) as rig:
+        client = await rig.call(certificates.connect, rig, certificates.client)
+        await rig.call(client.open)
+        (connection,) = rig.server._connections
+        body = bulk.pack_lookup([DATA[:64]] * 20)
+        fields = {"count": 20, "flags": bulk.DESCRIBE, "handle": client.handle}
+        frames = [bulk.pack_frame(bulk.Opcode.LOOKUP, at, body, **fields) for at in range(40)]
+        with monkeypatch.context() as full:
+            full.setattr(connection._channel, "send", blocked)
+            client.socket.sendall(b"".join(frames))
+            while any(fcntl.ioctl(client.socket, termios.TIOCOUTQ, bytes(4))):
+                time.sleep(0.001)  # blocks the node until the kernel has delivered everything
+            await rig.until(lambda: not connection._watch.reads)
+        replies = await rig.call(lambda: [client.receive() for _ in frames])
+        assert [reply.header.request_id for reply in replies] == list(range(40))
+
+
+def blocked(*_):
+    raise BlockingIOError

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk import context
-from kvorum.node.bulk.io_threads import TRANSFER_BYTES_MIN, IoThreads
+from kvorum.node.bulk.io_threads import TRANSFER_BYTES_MIN, IoThreads, usable_cpus
 from kvorum.node.bulk.outbox import Counters
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
@@ -118,3 +118,11 @@ async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode):
         before = rig.server.status()["thread_transfers"]
         await rig.until(lambda: rig.server.status()["cut_off"] == 1)
         assert 0 < rig.server.status()["thread_transfers"] - before < 20
+
+
+@pytest.mark.usefixtures("always")
+async def test_no_thread_is_started_while_it_would_write_to_the_arena():
+    async with running():
+        names = [thread.name.partition("_")[0] for thread in threading.enumerate()]
+        assert names.count("kvorum-io") == 3
+        assert names.count("kvorum-copy") == min(4, usable_cpus())

@@ -92,18 +92,22 @@ class RemoteArena:
         region: Region,
         ranges: Sequence[tuple[int, int]],
         consume: Callable[[memoryview], object],
+        deadline: float,
     ) -> bool:
-        """Pass the bytes of `ranges` to `consume`; return False if they cannot be read now."""
-        if not self._lock.acquire(timeout=self._timeout_s):
+        """Pass the bytes of `ranges` to `consume`; return False if they cannot be read in time."""
+        if not self._lock.acquire(
+            timeout=min(self._timeout_s, max(deadline - time.monotonic(), 0))
+        ):
             return False
         try:
             if self.link is not link:
                 return False
             read = partial(_read, link.reader, region, ranges, self._timeout_s)
             try:
-                data = self._thread.call(read, time.monotonic() + self._timeout_s)
+                data = self._thread.call(read, min(deadline, time.monotonic() + self._timeout_s))
             except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
-                self.disconnect(link, error)
+                if time.monotonic() < deadline:  # else the caller gave up, not the transport
+                    self.disconnect(link, error)
                 return False
             consume(data)
             return True
@@ -197,7 +201,7 @@ class OneSidedReader:
         consume: Callable[[memoryview], object],
     ) -> None:
         is_wanted = not self._failed and self._stream.open and time.monotonic() < self._deadline
-        if is_wanted and self._arena.read(self._link, region, ranges, consume):
+        if is_wanted and self._arena.read(self._link, region, ranges, consume, self._deadline):
             self._stream.progress_at = time.monotonic()
         else:
             self._failed = True
