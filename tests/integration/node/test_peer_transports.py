@@ -5,8 +5,8 @@ import random
 from contextlib import contextmanager
 
 import pytest
-
 from bench.certificates import Certificates
+
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError

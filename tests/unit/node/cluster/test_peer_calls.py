@@ -1,0 +1,115 @@
+"""When a call to a member moves to gRPC. The member's end of the bulk connection is scripted."""
+
+import time
+from collections import Counter
+from contextlib import contextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvorum.client.transport.bulk.call import AsyncCall
+from kvorum.client.transport.bulk.pool import IoExecutor
+from kvorum.core.errors import OverloadedError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMethod
+from kvorum.node.config import NodeConfig
+from kvorum.placement import Member
+from kvorum.v1 import bulk, strong_pb2
+from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.v1.frames import Frame
+from kvorum.v1.proxy import PROXY_VARIABLE
+from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, playing
+
+FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
+
+
+@contextmanager
+def calling(respond):
+    """Yield a call, its gRPC stand-in and its traffic. `respond` runs after two messages."""
+
+    def script(peer):
+        opening = peer.take()
+        peer.take()
+        respond(peer, opening)
+
+    executor, traffic = IoExecutor(), Counter()
+    grpc_call = Mock(write=AsyncMock(), read=AsyncMock(return_value="over gRPC"))
+    with playing(script) as conn:
+        conn.supports_calls = True
+        pool = Mock(node=NODE, acquire=lambda *_: conn)
+        started = AsyncCall(executor, pool, Method.STAGE, (), time.monotonic() + TIMEOUT_S)
+        peer = SimpleNamespace(is_ready=lambda: True, call=lambda *_: started)
+        call = PeerCall(PeerMethod(Method.STAGE, peer, bytes, traffic), lambda: grpc_call)
+        try:
+            yield call, grpc_call, traffic
+        finally:
+            call.cancel()
+            executor.close()
+        pool.release.assert_called_once_with(conn)
+
+
+async def write_all(call):
+    for frame in FRAMES:
+        await call.write(frame, last=frame is FRAMES[-1])
+
+
+def failing(error):
+    return lambda peer, to: peer.answer(to, bulk.pack_error(error), opcode=bulk.Opcode.ERROR)
+
+
+async def test_a_served_call_stays_on_the_bulk_plane():
+    def respond(peer, opening):
+        peer.answer(opening, flags=bulk.REPLY, handle=1)
+        peer.take()
+        peer.answer(opening, payload=b"done", count=1)
+
+    with calling(respond) as (call, grpc_call, traffic):
+        await write_all(call)
+        assert await call.read() == b"done"
+    assert (traffic, grpc_call.write.call_count) == ({BULK: 300}, 0)
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [
+        pytest.param(lambda peer, _: peer.close(), id="closed"),
+        pytest.param(failing(OverloadedError("busy", field=CALLS_FIELD)), id="not-started"),
+    ],
+)
+async def test_a_call_that_was_not_served_is_repeated_over_grpc_in_order(respond):
+    with calling(respond) as (call, grpc_call, traffic):
+        await write_all(call)
+        assert await call.read() == "over gRPC"
+    assert [one.args[0] for one in grpc_call.write.call_args_list] == FRAMES
+    assert traffic == {GRPC: 300}
+
+
+def close_after_acknowledgement(peer, opening):
+    peer.answer(opening, flags=bulk.REPLY, handle=1)
+    peer.close()
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [
+        pytest.param(close_after_acknowledgement, id="closed"),
+        pytest.param(failing(UnavailableError("no disk")), id="handler-failed"),
+    ],
+)
+async def test_a_call_that_fails_after_it_was_served_is_not_repeated(respond):
+    with calling(respond) as (call, grpc_call, _), pytest.raises(UnavailableError):
+        await write_all(call)
+    grpc_call.write.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("proxy", "serves_bulk", "expected"),
+    [("", True, True), ("", False, False), ("http://127.0.0.1:1", True, False)],
+    ids=["default", "bulk-off", "proxy"],
+)
+async def test_a_node_never_bypasses_its_proxy(monkeypatch, proxy, serves_bulk, expected):
+    monkeypatch.setenv(PROXY_VARIABLE, proxy)
+    channels = PeerChannels(NodeConfig(name="own", bulk=serves_bulk), "p" * 16)
+    assert (channels.bulk(Member(NODE, "a", 0, "127.0.0.1:1")) is not None) == expected
+    await channels.close()
