@@ -152,6 +152,13 @@ class Node:
             self._channels,
             self._lifecycle,
         )
+        self._monitor = Monitor(
+            self._driver,
+            self._groups,
+            self._admission.stats,
+            self._heartbeats.round_trips,
+            config.state_folder,
+        )
         self._migration = MigrationHost(
             MigrationContext(
                 config,
@@ -161,7 +168,8 @@ class Node:
                 self._channels,
                 self._lifecycle,
                 self._membership,
-            )
+            ),
+            self._monitor,
         )
         self._groups.raft.is_peer_token = self._authenticator.is_peer_token
         self._routes: dict[str, Route] = {}
@@ -185,13 +193,6 @@ class Node:
         self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
         page = StatusPage(member.name, self._map_store, self._channels, self._groups.view.policies)
         self._routes |= page.routes
-        self._monitor = Monitor(
-            self._driver,
-            self._groups,
-            self._admission.stats,
-            self._heartbeats.round_trips,
-            config.state_folder,
-        )
         self._workers = self._create_workers(skew_estimator, read_peer_token)
 
     def _create_workers(

@@ -254,6 +254,11 @@ class MoveServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_shard__pb2.LeaveRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_shard__pb2.LeaveResponse.FromString,
                 _registered_method=True)
+        self.GetPace = channel.unary_unary(
+                '/kvorum.v1.MoveService/GetPace',
+                request_serializer=kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.FromString,
+                _registered_method=True)
 
 
 class MoveServiceServicer(object):
@@ -275,6 +280,13 @@ class MoveServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetPace(self, request, context):
+        """Returns how fast a node can receive migrated blocks without delaying its clients.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MoveServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -287,6 +299,11 @@ def add_MoveServiceServicer_to_server(servicer, server):
                     servicer.Leave,
                     request_deserializer=kvorum_dot_v1_dot_shard__pb2.LeaveRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_shard__pb2.LeaveResponse.SerializeToString,
+            ),
+            'GetPace': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPace,
+                    request_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -345,6 +362,33 @@ class MoveService(object):
             '/kvorum.v1.MoveService/Leave',
             kvorum_dot_v1_dot_shard__pb2.LeaveRequest.SerializeToString,
             kvorum_dot_v1_dot_shard__pb2.LeaveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.MoveService/GetPace',
+            kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.SerializeToString,
+            kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -106,6 +106,8 @@ class MoveServiceStub:
     """Copies missing blocks and deletes to the other shard, for up to a few seconds."""
     Leave: _grpc.UnaryUnaryMultiCallable[_shard_pb2.LeaveRequest, _shard_pb2.LeaveResponse]
     """Drops the slots of another shard once that shard has all their data."""
+    GetPace: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]
+    """Returns how fast a node can receive migrated blocks without delaying its clients."""
 
 @_typing.type_check_only
 class MoveServiceAsyncStub(MoveServiceStub):
@@ -118,6 +120,8 @@ class MoveServiceAsyncStub(MoveServiceStub):
     """Copies missing blocks and deletes to the other shard, for up to a few seconds."""
     Leave: _aio.UnaryUnaryMultiCallable[_shard_pb2.LeaveRequest, _shard_pb2.LeaveResponse]  # type: ignore[assignment]
     """Drops the slots of another shard once that shard has all their data."""
+    GetPace: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]  # type: ignore[assignment]
+    """Returns how fast a node can receive migrated blocks without delaying its clients."""
 
 class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
@@ -139,5 +143,13 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_shard_pb2.LeaveResponse, _abc.Awaitable[_shard_pb2.LeaveResponse]]:
         """Drops the slots of another shard once that shard has all their data."""
+
+    @_abc_1.abstractmethod
+    def GetPace(
+        self,
+        request: _shard_pb2.GetPaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_shard_pb2.GetPaceResponse, _abc.Awaitable[_shard_pb2.GetPaceResponse]]:
+        """Returns how fast a node can receive migrated blocks without delaying its clients."""
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -7,8 +7,9 @@ go in two batches, so that a few prompts are enough to be in them.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,6 +30,8 @@ from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control import migrations as machine_moves
 from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.core.pacing.adaptive_rate import IDLE_S
 from kvorum.node import Node
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import FindMissing, NamespaceId
@@ -37,6 +40,7 @@ from kvorum.node.migration import eventual
 from kvorum.node.service import migration
 from kvorum.placement import ClusterFile, MoveStep, SlotMap
 from kvorum.placement import moves as placement_moves
+from kvorum.v1 import cache_pb2
 from tests.integration.node.load import Load, working
 from tests.integration.node.rig import (
     CALL_S,
@@ -97,6 +101,22 @@ class Counting:
         while True:
             for name in self.counts:
                 await self.count(name)
+
+
+class Lookups:
+    """A client that sends lookups to some nodes only."""
+
+    def __init__(self, addresses: list[str]) -> None:
+        self._addresses = addresses
+
+    async def run(self) -> None:
+        async with AsyncExitStack() as stack:
+            callers = [await stack.enter_async_context(Caller(one)) for one in self._addresses]
+            while True:
+                for caller in callers:
+                    with suppress(KvorumError):  # a refused request counts too
+                        await caller.call(caller.cache.Lookup, cache_pb2.LookupRequest())
+                await asyncio.sleep(0.05)
 
 
 class Rig:
@@ -212,6 +232,29 @@ async def test_slots_come_and_go_while_clients_work() -> None:
             await rig.shards.rebalance(remove=[1], bytes_per_s=1 << 30)
             await rig.over()
         assert rig.owned(1) == ()
+        await rig.check_places()
+        await load.fetch(load.prompts)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("busy_shard", [None, 0, 1], ids=["idle", "source", "target"])
+async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard):
+    """Method: a node reports the rate of its latest copy; the limit is too high to matter."""
+    limit, file = 1 << 36, founding()
+    async with cluster(file) as (rig, load):
+        throttles = [node._migration.throttle for node in rig.nodes]
+        sources = [node._lifecycle.identity.member.shard == 0 for node in rig.nodes]
+        await asyncio.sleep(IDLE_S)  # since the stores
+        await rig.until(lambda: all(one._rate.share == 1 for one in throttles))
+        busy = [m.address for m in file.map.members if m.shard == busy_shard]
+        async with working(Lookups(busy)):
+            await rig.until(lambda: sum(one._rate.share < 1 for one in throttles) == len(busy))
+            await rig.shards.rebalance(add=[1], bytes_per_s=limit)
+            senders = list(itertools.compress(throttles, sources))
+            await rig.until(lambda: all(one.counters()["move_bytes_per_s"] for one in senders))
+            rates = [one.counters()["move_bytes_per_s"] for one in senders]
+            await rig.over()
+        assert all((rate < limit // 2) == bool(busy) for rate in rates), rates
         await rig.check_places()
         await load.fetch(load.prompts)
 

@@ -45,7 +45,9 @@ class Pair:
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
         answers: asyncio.Queue[strong_pb2.ExportSlotsResponse] = asyncio.Queue()
         authorizer = SimpleNamespace(peer=lambda *_: None)
-        service = PassageService(cast("Any", authorizer), cast("Any", self._shards[shard][1]))
+        service = PassageService(
+            cast("Any", authorizer), cast("Any", self._shards[shard][1]), cast("Any", None)
+        )
         request = strong_pb2.ExportSlotsRequest(slots=slots, after_revision=after)
         await service.ExportSlots(request, cast("Any", SimpleNamespace(write=answers.put)))
         while not answers.empty():

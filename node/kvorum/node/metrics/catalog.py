@@ -480,6 +480,11 @@ _REPLICATION: Final = (
         _moving_slots,
     ),
     _counter("migration_sent_bytes_total", "Eventual-tier payload migrated away.", "moved_bytes"),
+    _counter(
+        "migration_rate_bytes_per_second",
+        "The rate that the adaptive throttle allows this node's latest copy; 0 without one.",
+        "move_bytes_per_s",
+    ),
 )
 
 _RAFT: Final = (

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import (
     DropSlots,
@@ -32,6 +33,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
 )
 from kvorum.node.migration.context import MigrationContext
+from kvorum.node.migration.throttle import MigrationThrottle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.replicator import new_queue
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
@@ -174,7 +176,10 @@ class BackfillResult(NamedTuple):
 class Backfill:
     """Sends another shard the blocks and tombstones that it lacks."""
 
-    def __init__(self, context: MigrationContext, streams: MigrationStreams) -> None:
+    def __init__(
+        self, context: MigrationContext, streams: MigrationStreams, throttle: MigrationThrottle
+    ) -> None:
+        self._adaptive = throttle
         self._context = context
         self._served_slots = context.standing
         self._driver = context.driver
@@ -211,7 +216,7 @@ class Backfill:
             BackfillThrottle(self._context.config, request.bytes_per_s),
             asyncio.get_running_loop(),
         )
-        ends_s = loop.time() + WORK_S
+        ends_s, limiter = loop.time() + WORK_S, RateLimiter(request.bytes_per_s)
         members = [
             one
             for one in self._live_members(request.shard)
@@ -221,8 +226,12 @@ class Backfill:
         missing_blocks, more = self._passes.pop(name, None) or self._pass(members, request), False
         try:
             async for member, block in missing_blocks:
+                limiter.bytes_per_s = await self._adaptive.rate_to(member, request.bytes_per_s)
                 request.check()
+                due_s = loop.time() + limiter.reserve(block.size_bytes, loop.time())
                 await throttle.offer(self._streams.stream_to(member), block)
+                if (wait_s := due_s - loop.time()) > _POLL_S:  # shorter waits carry over
+                    await asyncio.sleep(min(wait_s, WORK_S))  # the call must not time out
                 entries += 1
                 if more := loop.time() >= ends_s:
                     break

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, Rebalancer
 from kvorum.node.migration.eventual import EventualMigrator, MoveClient
@@ -14,14 +15,16 @@ from kvorum.node.migration.executor import (
     OrphanCleanup,
 )
 from kvorum.node.migration.strong import RemoteShards, StrongMigrator
+from kvorum.node.migration.throttle import MigrationThrottle
 
 
 class MigrationHost:
     """Owns a node's migration components."""
 
-    def __init__(self, ground: MigrationContext) -> None:
+    def __init__(self, ground: MigrationContext, monitor: Monitor) -> None:
         self.streams = MigrationStreams(ground)
-        backfill = Backfill(ground, self.streams)
+        self.throttle = MigrationThrottle(ground, monitor)
+        backfill = Backfill(ground, self.streams, self.throttle)
         self.executor = MigrationExecutor(ground, backfill)
         self._cleanup = OrphanCleanup(ground, backfill)
         self.rebalancer = Rebalancer(ground)
@@ -33,5 +36,6 @@ class MigrationHost:
         """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
+            group.create_task(self.throttle.run(), name="migration throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

@@ -18,6 +18,7 @@ from kvorum.core import limits
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
+from kvorum.node.migration.throttle import MigrationThrottle
 from kvorum.node.service.context import Authorizer
 from kvorum.node.service.interceptor import ConcurrencyLimit, Context, remaining_s
 from kvorum.node.strong.tier import StrongHost
@@ -115,7 +116,10 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
 class MoveService(shard_pb2_grpc.MoveServiceServicer):
     """Handlers of `MoveService`."""
 
-    def __init__(self, authorizer: Authorizer, executor: MigrationExecutor) -> None:
+    def __init__(
+        self, authorizer: Authorizer, executor: MigrationExecutor, throttle: MigrationThrottle
+    ) -> None:
+        self._throttle = throttle
         self._authorizer = authorizer
         self._executor = executor
 
@@ -134,11 +138,21 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
         self._authorizer.peer(request.context, context)
         return shard_pb2.LeaveResponse(more=await self._executor.drop_slots(request.order))
 
+    async def GetPace(
+        self, request: shard_pb2.GetPaceRequest, context: Context
+    ) -> shard_pb2.GetPaceResponse:
+        """Return the share of the rate limit that this node accepts."""
+        self._authorizer.peer(request.context, context)
+        return shard_pb2.GetPaceResponse(share=self._throttle.share())
+
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):
     """Handlers of `PassageService`."""
 
-    def __init__(self, authorizer: Authorizer, host: StrongHost) -> None:
+    def __init__(
+        self, authorizer: Authorizer, host: StrongHost, throttle: MigrationThrottle
+    ) -> None:
+        self._throttle = throttle
         self._authorizer = authorizer
         self._host = host
         self._exports = ConcurrencyLimit("exports", EXPORTS_MAX)
@@ -163,7 +177,8 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
         check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
         tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
         await tier.context.group.barrier(min(remaining_s(), BARRIER_S))
-        missing = await tier.migration_fetcher.fetch(set(request.slots), request.bytes_per_s, end)
+        rate = self._throttle.rate(request.bytes_per_s)
+        missing = await tier.migration_fetcher.fetch(set(request.slots), rate, end)
         return strong_pb2.FetchSlotsResponse(missing=missing)
 
 

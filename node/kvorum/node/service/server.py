@@ -212,7 +212,7 @@ def _add_services(
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
     blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
     strong = StrongService(node, lambda: deps.strong.store)
-    passages = PassageService(node.authorizer, deps.strong)
+    passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
     cache = CacheService(node, config.part_bytes_max, blocks)
     forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
@@ -245,6 +245,7 @@ def _add_services(
             **deps.replicator.counters(),
             **deps.anti_entropy.counters(),
             **deps.migration.streams.counters(),
+            **deps.migration.throttle.counters(),
             **deps.health.counters(),
             **deps.channels.traffic,
             **edges.counters(),
@@ -273,7 +274,7 @@ def _add_services(
     checks = NodeHealthService(node, deps.membership, deps.health)
     node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
     backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(node, deps.strong), server)
-    moves = MoveService(node.authorizer, deps.migration.executor)
+    moves = MoveService(node.authorizer, deps.migration.executor, deps.migration.throttle)
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
     shards = ShardService(node.authorizer, deps.migration.rebalancer)
     shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)

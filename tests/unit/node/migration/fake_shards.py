@@ -236,7 +236,7 @@ class World:
         group = SimpleNamespace(machine=self.shards[shard].machine, barrier=barrier)
         host = SimpleNamespace(tier=SimpleNamespace(context=SimpleNamespace(group=group)))
         authorizer = SimpleNamespace(peer=lambda *_: None)
-        service = PassageService(cast("Any", authorizer), cast("Any", host))
+        service = PassageService(cast("Any", authorizer), cast("Any", host), cast("Any", None))
         request = strong_pb2.ExportSlotsRequest(slots=slots, after_revision=after)
         await service.ExportSlots(request, cast("Any", SimpleNamespace(write=write)))
         for answer in answers:

@@ -56,12 +56,16 @@ class Node:
             config=SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=100),
         )
         self.bridges = MigrationStreams(cast("Any", ground))
-        self.bringing = Backfill(cast("Any", ground), self.bridges)
+        self.bringing = Backfill(cast("Any", ground), self.bridges, cast("Any", self))
+        self.share = 1.0
         self.links = {member.name: Link() for member in MEMBERS}
         cast("Any", self.bridges).stream_to = lambda member: self.links[member.name]
 
     def state(self, name: str) -> MemberState:
         return MemberState.DOWN if name in self.away else MemberState.UP
+
+    async def rate_to(self, _member: Member, limit_bytes_per_s: int) -> float:
+        return limit_bytes_per_s * self.share
 
     def told(self) -> set[str]:
         return {name for name, link in self.links.items() if link.taken}
@@ -133,6 +137,22 @@ async def test_it_comes_to_an_end_though_nothing_stays_there(
             calls += 1
             assert calls <= wanted + 1
         assert (len(full.taken), calls) == (wanted, wanted + 1)
+
+
+async def test_blocks_wait_for_the_adaptive_rate_but_never_longer_than_a_call(monkeypatch):
+    node, full, waits = Node(), Full(), []
+
+    async def sleep(seconds):
+        waits.append(seconds)
+
+    monkeypatch.setattr(executor.asyncio, "sleep", sleep)
+    node.away, node.share = {"b0", "c0"}, 1e-12
+    record = SimpleNamespace(deleted=False, policy=SimpleNamespace(tier=1, replicas=3), id=SPACE)
+    node.bringing._driver = SimpleNamespace(records=lambda: (record,))
+    node.links["a1"] = node.bringing._comparers["a1"] = full
+    request = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True)
+    await node.bringing.send_blocks(request, zone_only=True)
+    assert waits == [executor.WORK_S] * 3
 
 
 class Driver:
