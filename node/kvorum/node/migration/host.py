@@ -19,11 +19,12 @@ from kvorum.node.migration.throttle import MigrationThrottle
 
 
 class MigrationHost:
-    """Owns a node's migration components."""
+    """Owns a node's migration components. Without a `monitor`, its throttle does not adapt."""
 
-    def __init__(self, ground: MigrationContext, monitor: Monitor) -> None:
+    def __init__(self, ground: MigrationContext, monitor: Monitor | None = None) -> None:
         self.streams = MigrationStreams(ground)
-        self.throttle = MigrationThrottle(ground, monitor)
+        self.throttle = MigrationThrottle(ground)
+        self._monitor = monitor
         backfill = Backfill(ground, self.streams, self.throttle)
         self.executor = MigrationExecutor(ground, backfill)
         self._cleanup = OrphanCleanup(ground, backfill)
@@ -36,6 +37,7 @@ class MigrationHost:
         """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
-            group.create_task(self.throttle.run(), name="migration throttle")
+            if self._monitor is not None:
+                group.create_task(self.throttle.run(self._monitor), name="migration throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

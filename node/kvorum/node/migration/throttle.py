@@ -26,9 +26,8 @@ _LOG: Final = logging.getLogger(__name__)
 class MigrationThrottle:
     """Feeds this node's `AdaptiveRate`, and combines it with those of the targets."""
 
-    def __init__(self, context: MigrationContext, monitor: Monitor) -> None:
+    def __init__(self, context: MigrationContext) -> None:
         self._context = context
-        self._monitor = monitor
         self._rate = AdaptiveRate()
         self._working_until_s = -math.inf
         self._bytes_per_s = 0
@@ -57,14 +56,14 @@ class MigrationThrottle:
         """Return the rate of the latest copy; 0 while this node copies nothing."""
         return {"move_bytes_per_s": self._bytes_per_s}
 
-    async def run(self) -> NoReturn:
+    async def run(self, monitor: Monitor) -> NoReturn:
         """Observe the node until cancelled, so that its usual delay is known before a migration."""
-        loop, delays = asyncio.get_running_loop(), self._monitor.delays
+        loop, delays = asyncio.get_running_loop(), monitor.delays
         before_s, requests_before, probes_before, sum_before_s = loop.time(), 0, 0, 0.0
         while True:
             await asyncio.sleep(INTERVAL_S)
             try:
-                requests = await self._monitor.requests()
+                requests = await monitor.requests()
             except KvorumError as error:
                 _LOG.debug("migration throttle not updated: %s", error)
                 continue
