@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import socket
-import ssl
 import threading
 
 import pytest
@@ -15,7 +14,7 @@ from kvorum.cli.bench.clients.memcached import MemcachedClient
 from kvorum.cli.bench.clients.raw_socket import SocketClient
 from kvorum.cli.bench.results import KIB, MIB, Cell
 from kvorum.cli.bench.servers.raw_socket import serve
-from kvorum.cli.bench.stream import Stream, open_stream, receive_blocks, tls_context
+from kvorum.cli.bench.stream import Stream, open_stream, receive_blocks
 
 DATA = memoryview(random.Random(1).randbytes(4 * MIB))
 
@@ -25,8 +24,7 @@ def served(request, tmp_path):
     files = Certificates(tmp_path).paths if request.param == "tls" else {}
     ours, theirs = socket.socketpair()
     buffer = memoryview(bytearray(len(DATA)))
-    context = tls_context(files, server_side=True) if files else None
-    thread = threading.Thread(target=serve, args=(theirs, context, buffer), daemon=True)
+    thread = threading.Thread(target=serve, args=(theirs, files, buffer), daemon=True)
     thread.start()
     client = SocketClient(0, open_stream({"tls": files}, ours))
     yield client, buffer
@@ -73,7 +71,7 @@ def test_a_bit_that_flips_on_the_server_is_found(served, offset):
 def test_a_miss_is_an_error_without_waiting_for_the_value():
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        client = MemcachedClient(0, Stream(ours))
+        client = MemcachedClient(0, Stream(ours, {}))
         open_slots(client, Cell(size_bytes=KIB, count=1))
         theirs.sendall(b"END\r\n")
         with pytest.raises(WrongBytesError, match="END"):
@@ -86,15 +84,15 @@ def test_unexpected_bytes_between_values_are_an_error():
         theirs.sendall(b"<ab?cd>")
         with pytest.raises(WrongBytesError, match="expected"):
             receive_blocks(
-                Stream(ours), cut(memoryview(bytearray(4)), 2), [b"<", b"|", b">"], crc=False
+                Stream(ours, {}), cut(memoryview(bytearray(4)), 2), [b"<", b"|", b">"], crc=False
             )
 
 
 def test_a_server_from_another_authority_is_refused(tmp_path):
     ours, theirs = socket.socketpair()
-    context = tls_context(Certificates(tmp_path / "a").paths, server_side=True)
-    thread = threading.Thread(target=serve, args=(theirs, context, DATA), daemon=True)
+    files = Certificates(tmp_path / "a").paths
+    thread = threading.Thread(target=serve, args=(theirs, files, DATA), daemon=True)
     thread.start()
-    with ours, pytest.raises(ssl.SSLCertVerificationError):
+    with ours, pytest.raises(OSError, match="certificate"):
         open_stream({"tls": Certificates(tmp_path / "b").paths}, ours)
     thread.join(30)
