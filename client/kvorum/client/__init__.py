@@ -1,42 +1,50 @@
-"""Client library for inference workers: look up a prompt, fetch its KV and store new blocks."""
+"""Client library for inference workers: look up a prompt, fetch its KV and store new blocks.
+
+Exports are imported on first use, so that a node can use the bulk transport without loading NumPy.
+"""
+
+import importlib
+from typing import TYPE_CHECKING
 
 from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
-from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
-from kvorum.client.client import AsyncClient
-from kvorum.client.cluster.checks import NodeHealth
-from kvorum.client.metrics import ClientMetrics
-from kvorum.client.named import AsyncNamedValues, NamedValues
-from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
-from kvorum.client.results import (
-    BlockStat,
-    Fetched,
-    Hit,
-    KvView,
-    LocatedBlock,
-    NamedChange,
-    NamedEntry,
-    NamedValue,
-    NamedWrite,
-    NodeLease,
-    StoredBlock,
-    StoreOutcome,
-    StoreResult,
-)
-from kvorum.client.settings import ClientSettings, Tls
-from kvorum.client.stats import ClientStats
-from kvorum.client.sync import Client
-from kvorum.client.topology import (
-    GroupReplica,
-    NamespaceUse,
-    NodeInfo,
-    NodeState,
-    NodeStatus,
-    PeerLag,
-    Topology,
-)
-from kvorum.core.extras import KeyExtras, MediaHash
-from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.miss_reason import MissReason
+
+if TYPE_CHECKING:
+    from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
+    from kvorum.client.client import AsyncClient
+    from kvorum.client.cluster.checks import NodeHealth
+    from kvorum.client.metrics import ClientMetrics
+    from kvorum.client.named import AsyncNamedValues, NamedValues
+    from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
+    from kvorum.client.results import (
+        BlockStat,
+        Fetched,
+        Hit,
+        KvView,
+        LocatedBlock,
+        NamedChange,
+        NamedEntry,
+        NamedValue,
+        NamedWrite,
+        NodeLease,
+        StoredBlock,
+        StoreOutcome,
+        StoreResult,
+    )
+    from kvorum.client.settings import ClientSettings, Tls
+    from kvorum.client.stats import ClientStats
+    from kvorum.client.sync import Client
+    from kvorum.client.topology import (
+        GroupReplica,
+        NamespaceUse,
+        NodeInfo,
+        NodeState,
+        NodeStatus,
+        PeerLag,
+        Topology,
+    )
+    from kvorum.core.extras import KeyExtras, MediaHash
+    from kvorum.core.fingerprint import Fingerprint
+    from kvorum.core.miss_reason import MissReason
 
 __all__ = [
     "AsyncAdmin",
@@ -80,3 +88,55 @@ __all__ = [
     "Tls",
     "Topology",
 ]
+
+_EXPORTS = {
+    "kvorum.client.admin": ("AsyncAdmin", "Invalidation", "NamespaceInfo"),
+    "kvorum.client.client": ("AsyncClient",),
+    "kvorum.client.cluster.checks": ("NodeHealth",),
+    "kvorum.client.metrics": ("ClientMetrics",),
+    "kvorum.client.named": ("AsyncNamedValues", "NamedValues"),
+    "kvorum.client.policy": ("Consistency", "Locality", "NamespacePolicy", "Tier"),
+    "kvorum.client.results": (
+        "BlockStat",
+        "Fetched",
+        "Hit",
+        "KvView",
+        "LocatedBlock",
+        "NamedChange",
+        "NamedEntry",
+        "NamedValue",
+        "NamedWrite",
+        "NodeLease",
+        "StoredBlock",
+        "StoreOutcome",
+        "StoreResult",
+    ),
+    "kvorum.client.settings": ("ClientSettings", "Tls"),
+    "kvorum.client.stats": ("ClientStats",),
+    "kvorum.client.sync": ("Client",),
+    "kvorum.client.topology": (
+        "GroupReplica",
+        "NamespaceUse",
+        "NodeInfo",
+        "NodeState",
+        "NodeStatus",
+        "PeerLag",
+        "Topology",
+    ),
+    "kvorum.core.extras": ("KeyExtras", "MediaHash"),
+    "kvorum.core.fingerprint": ("Fingerprint",),
+    "kvorum.core.miss_reason": ("MissReason",),
+}
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        for path, names in _EXPORTS.items():
+            module = importlib.import_module(path)
+            globals().update({one: getattr(module, one) for one in names})
+        return globals()[name]
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

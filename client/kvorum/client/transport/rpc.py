@@ -8,15 +8,14 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client.cluster.health import HealthTracker
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
-from kvorum.client.settings import Tls, call_metadata
+from kvorum.client.transport.options import Tls, call_metadata
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
 from kvorum.placement import Member
@@ -38,6 +37,9 @@ from kvorum.v1 import (
 from kvorum.v1.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
+
+if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
+    from kvorum.client.cluster.health import HealthTracker
 
 _MESSAGE_BYTES: Final = limits.MESSAGE_BYTES_MAX + (64 << 10)
 _OPTIONS: Final = (

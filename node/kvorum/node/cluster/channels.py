@@ -11,7 +11,7 @@ from typing import Final, cast
 import grpc
 import grpc.aio
 
-from kvorum.client.settings import Tls
+from kvorum.client.transport.options import Tls
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials

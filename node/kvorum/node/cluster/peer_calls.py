@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum.client.settings import Tls, Transport
 from kvorum.client.transport.bulk.call import CONNECT_S, AsyncCall, Call
 from kvorum.client.transport.bulk.endpoints import Endpoint, resolved
 from kvorum.client.transport.bulk.pool import TRANSFER_THREADS_MAX, ConnectionPool, IoExecutor
+from kvorum.client.transport.options import Tls, Transport
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.placement import split_address

@@ -1,5 +1,7 @@
 """When a call to a member moves to gRPC. The member's end of the bulk connection is scripted."""
 
+import subprocess
+import sys
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -113,3 +115,8 @@ async def test_a_node_never_bypasses_its_proxy(monkeypatch, proxy, serves_bulk, 
     channels = PeerChannels(NodeConfig(name="own", bulk=serves_bulk), "p" * 16)
     assert (channels.bulk(Member(NODE, "a", 0, "127.0.0.1:1")) is not None) == expected
     await channels.close()
+
+
+def test_the_bulk_transport_does_not_load_numpy_into_the_control_process():
+    code = "import sys, kvorum.node.server; sys.exit('numpy' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
-from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, IoExecutor
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.options import Transport
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.v1.bulk import LAST, QUIET, Opcode
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, WINDOW, Method, pack_call

@@ -7,14 +7,11 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
-from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
-from kvorum.client.transport.bulk.one_sided import RemoteArena
-from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
-from kvorum.client.transport.messages import LookupQuery
+from kvorum.client.transport.options import Transport
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
@@ -56,6 +53,11 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
+
+if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
+    from kvorum.client.transport.bulk.one_sided import RemoteArena
+    from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
+    from kvorum.client.transport.messages import LookupQuery
 
 T = TypeVar("T")
 
@@ -493,6 +495,8 @@ class Connection:
         """Return the staging area, opening up to `size` bytes on first use; None if unsupported."""
         if self.stage is not None or not self.welcome.stage_bytes_max:
             return self.stage
+        from kvorum.client.transport.bulk.shm import StagingArea  # noqa: PLC0415  # loads NumPy
+
         size = min(size, self.welcome.stage_bytes_max)
         request = self.send(Opcode.STAGE, pack_stage(size), timeouts)
         header, body, descriptors = self.receive_with_descriptors(timeouts)
@@ -557,6 +561,8 @@ class Connection:
             _close_all(descriptors)
 
     def _map(self, header: Header, descriptors: Sequence[int]) -> SharedMemory | None:
+        from kvorum.client.transport.bulk.shm import SharedMemory  # noqa: PLC0415  # loads NumPy
+
         try:
             return SharedMemory(self.welcome, header.incarnation, descriptors)
         except InternalError as error:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from kvorum.client.settings import Tls, Transport
+from kvorum.client.transport.options import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
 from kvorum.v1 import bulk_pb2

@@ -16,16 +16,13 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
-from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.client.settings import ClientSettings, Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints, resolved
-from kvorum.client.transport.bulk.one_sided import RemoteArena
-from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.options import Tls, Transport
 from kvorum.client.transport.rpc import (
     RpcClient,
     clear_tracebacks,
@@ -38,6 +35,12 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 from kvorum.v1.bulk import ViewLease
+
+if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
+    from kvorum.client.cluster.metadata import ClusterMetadata
+    from kvorum.client.settings import ClientSettings
+    from kvorum.client.transport.bulk.one_sided import RemoteArena
+    from kvorum.client.transport.bulk.shm import SharedMemory
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -549,6 +552,8 @@ class BulkTransport:
                 )
                 if self.enabled and (name := self._settings.one_sided_transport):
                     # Half of `stall_s` leaves time for a GET before the node counts as stalled.
+                    from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
+
                     self._pools[key].remote = RemoteArena(
                         name, member.name, self.stall_s / 2, self.executor.submit
                     )
