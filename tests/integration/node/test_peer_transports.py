@@ -5,9 +5,9 @@ import random
 from contextlib import contextmanager
 
 import pytest
-from bench.certificates import Certificates
 
 from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
