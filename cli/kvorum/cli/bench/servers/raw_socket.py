@@ -8,47 +8,61 @@ It writes its TCP port to the ready file.
 from __future__ import annotations
 
 import contextlib
+import mmap
+import os
+import select
 import socket
 import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-import numpy as np
-
 from kvorum.cli.bench.clients import raw_socket as protocol
 from kvorum.cli.bench.results import CLIENTS_MAX, SOURCE_BYTES
 from kvorum.cli.bench.stream import HOST, Stream
+from kvorum.v1 import memfd
 
 
-def serve(connection: socket.socket, tls: Mapping[str, str], buffer: memoryview) -> None:
-    """Serve requests until the client disconnects."""
+def serve(connection: socket.socket, tls: Mapping[str, str], file: int) -> None:
+    """Serve requests from a memory `file` until the client disconnects, and then close both."""
     head = memoryview(bytearray(protocol.REQUEST.size))
-    with (
-        contextlib.suppress(OSError),
-        contextlib.closing(Stream(connection, tls, is_server=True)) as stream,
-    ):
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, file)
+        stream = stack.enter_context(contextlib.closing(Stream(connection, tls, is_server=True)))
+        buffer = memoryview(mmap.mmap(file, 0))
         while True:
             stream.receive((head,))
             operation, stream.polls, offset, size = protocol.REQUEST.unpack(head)
-            if operation == protocol.GET:
-                stream.send(
-                    (
-                        protocol.DONE,
-                        buffer[offset : offset + size],
-                    )
-                )
-                continue
             if operation == protocol.PUT:
                 stream.receive((buffer[offset : offset + size],))
-            stream.send((protocol.DONE,))
+            if operation != protocol.GET:
+                stream.send((protocol.DONE,))
+            elif tls:
+                stream.send((protocol.DONE, buffer[offset : offset + size]))
+            else:
+                connection.sendall(protocol.DONE, socket.MSG_MORE)
+                _send_file(connection, file, offset, offset + size)
+
+
+def new_file(size: int) -> int:
+    """Return the descriptor of a memory file of `size` bytes."""
+    file = memfd.create("kvorum-bench")
+    os.ftruncate(file, size)
+    return file
+
+
+def _send_file(connection: socket.socket, file: int, offset: int, end: int) -> None:
+    while offset < end:
+        try:
+            offset += os.sendfile(connection.fileno(), file, offset, end - offset)
+        except BlockingIOError:
+            select.select((), (connection,), ())
 
 
 def _accept(listener: socket.socket, tls: Mapping[str, str]) -> None:
     while True:
         connection = protocol.tune(listener.accept()[0])
-        buffer = np.empty(SOURCE_BYTES, np.uint8).data  # NumPy asks for huge pages
-        threading.Thread(target=serve, args=(connection, tls, buffer), daemon=True).start()
+        threading.Thread(target=serve, args=(connection, tls, new_file(SOURCE_BYTES)), daemon=True).start()
 
 
 def main(unix_path: str, ready: str, *tls: str) -> None:

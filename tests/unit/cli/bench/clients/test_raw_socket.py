@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import random
 import socket
 import threading
@@ -13,7 +14,7 @@ from kvorum.cli.bench.clients.base import WrongBytesError, cut
 from kvorum.cli.bench.clients.memcached import MemcachedClient
 from kvorum.cli.bench.clients.raw_socket import SocketClient
 from kvorum.cli.bench.results import KIB, MIB, Cell
-from kvorum.cli.bench.servers.raw_socket import serve
+from kvorum.cli.bench.servers.raw_socket import new_file, serve
 from kvorum.cli.bench.stream import Stream, open_stream, receive_blocks
 
 DATA = memoryview(random.Random(1).randbytes(4 * MIB))
@@ -23,8 +24,9 @@ DATA = memoryview(random.Random(1).randbytes(4 * MIB))
 def served(request, tmp_path):
     files = Certificates(tmp_path).paths if request.param == "tls" else {}
     ours, theirs = socket.socketpair()
-    buffer = memoryview(bytearray(len(DATA)))
-    thread = threading.Thread(target=serve, args=(theirs, files, buffer), daemon=True)
+    file = new_file(len(DATA))
+    buffer = memoryview(mmap.mmap(file, 0))
+    thread = threading.Thread(target=serve, args=(theirs, files, file), daemon=True)
     thread.start()
     client = SocketClient(0, open_stream({"tls": files}, ours))
     yield client, buffer
@@ -91,7 +93,7 @@ def test_unexpected_bytes_between_values_are_an_error():
 def test_a_server_from_another_authority_is_refused(tmp_path):
     ours, theirs = socket.socketpair()
     files = Certificates(tmp_path / "a").paths
-    thread = threading.Thread(target=serve, args=(theirs, files, DATA), daemon=True)
+    thread = threading.Thread(target=serve, args=(theirs, files, new_file(1)), daemon=True)
     thread.start()
     with ours, pytest.raises(OSError, match="certificate"):
         open_stream({"tls": Certificates(tmp_path / "b").paths}, ours)
