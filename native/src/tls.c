@@ -22,6 +22,8 @@
 /* The TLS 1.2 ciphers that Python's `ssl` enables. */
 #define CIPHERS                                                                                    \
     "@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:DHE+AES:!aNULL:!eNULL:!aDSS:!SHA1:!AESCCM"
+/* Those of TLS 1.3 in gRPC's order. OpenSSL would prefer the slower AES-256. */
+#define CIPHER_SUITES "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 
 typedef struct {
     PyObject_HEAD
@@ -277,6 +279,7 @@ static bool configure(SSL_CTX *context, bool is_server, const char *ca, const ch
         X509_VERIFY_PARAM_set_flags(SSL_CTX_get0_param(context), X509_V_FLAG_PARTIAL_CHAIN);
     return SSL_CTX_set_min_proto_version(context, TLS1_2_VERSION) &&
            SSL_CTX_set_cipher_list(context, CIPHERS) &&
+           SSL_CTX_set_ciphersuites(context, CIPHER_SUITES) &&
            (ca ? load_authorities(context, ca) : SSL_CTX_set_default_verify_paths(context)) &&
            (!identity || (SSL_CTX_use_certificate_chain_file(context, identity) == 1 &&
                           SSL_CTX_use_PrivateKey_file(context, identity, SSL_FILETYPE_PEM) == 1 &&

@@ -253,7 +253,7 @@ class NodeConfig:
     call_s_max: float = limits.CALL_S_MAX
     heartbeat_s: float = 1.0
     down_after_s: float = 3.0
-    pipe_bytes_max: int = 256 * _MIB
+    pipe_bytes_max: int = 8_192 * _MIB
     pipe_entries_max: int = 65_536
     window: int = 32 * _MIB
     pipe_compression: str = "auto"

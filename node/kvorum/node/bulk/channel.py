@@ -53,7 +53,7 @@ class Channel:
         self._stream = stream
         self._fd = stream.socket.fileno()
         self._arena = arena
-        self._copies = copies
+        self.copies = copies
         self._is_open = False
         self._unsent = array.array("i", [0])
 
@@ -88,7 +88,7 @@ class Channel:
         """
         if files:
             return socket.send_fds(self._stream.socket, [head], files)
-        if runs and self._copies:
+        if runs and self.copies:
             return self._stream.send([head, *starmap(self._arena.view, runs)], 0, None, wait_s)
         if head:
             return self._stream.send((head,), 0, None, wait_s, bool(runs))
@@ -101,7 +101,7 @@ class Channel:
         The kernel refers to `sendfile` pages until the peer reads (Unix) or acknowledges (TCP)
         them. Over loopback TCP it does so until they are read, which the sender cannot observe.
         """
-        if self._copies:
+        if self.copies:
             return 0
         fcntl.ioctl(self._fd, termios.TIOCOUTQ, self._unsent)
         return self._unsent[0]

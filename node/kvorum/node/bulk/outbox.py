@@ -144,7 +144,7 @@ class Outbox:
         frames: frames not completely sent.
         waiting_bytes: their header and body bytes.
         unacked_bytes: granted bytes that were sent but may not be delivered.
-        needs_reap: whether the peer sent a frame since the last `reap`.
+        needs_reap: whether a grant may have become releasable since the last `reap`.
     """
 
     def __init__(
@@ -209,9 +209,9 @@ class Outbox:
 
     @property
     def front_bytes(self) -> int:
-        """Unsent bytes of the first frame."""
+        """About how many bytes the first frame has."""
         frame = self.frames[0]
-        return len(frame.head) + sum([size for _, size in frame.runs])
+        return len(frame.head) + frame.granted
 
     def front(self, budget: int) -> tuple[memoryview, list[Run], Sequence[int]]:
         """Return the arguments of `Channel.send` for the first frame and `budget` arena bytes."""
@@ -219,7 +219,7 @@ class Outbox:
         for offset, size in frame.runs:
             runs.append((offset, min(size, budget)))
             budget -= size
-            if budget <= 0:
+            if budget <= 0 or not self._channel.copies:  # `sendfile` takes one range
                 break
         return frame.head, runs, frame.files
 
@@ -337,6 +337,7 @@ class Outbox:
         if frame.grant_id:
             self._unacked.append((self._sent, frame.grant_id, frame.granted))
             self.unacked_bytes += frame.granted
+            self.needs_reap |= self._channel.copies
         if frame.on_done is not None:
             frame.on_done()
 

@@ -59,7 +59,7 @@ class BulkSettings:
     connections_max: int = 1_024
     requests_max: int = 32
     handles_max: int = 64
-    granted_bytes_max: int = 256 * _MIB
+    granted_bytes_max: int = 1_024 * _MIB
     staging_bytes_max: int = 64 * _MIB
     board_slots: int = 4_096
     part_bytes_max: int = limits.PART_BYTES_MAX

@@ -76,7 +76,8 @@ GRPC_S_MIN: Final = 2.0
 
 
 _FILL_MAX: Final = 0.5
-"""Queue fill ratio above which slow compression is bypassed."""
+_BACKLOG_BYTES_MAX: Final = 128 << 20
+"""Slow compression is bypassed above either this backlog or that fill ratio."""
 _BATCH_ENTRIES: Final = 64
 _BATCH_BYTES: Final = 4 << 20
 QUEUED_MAX: Final = 1_024
@@ -445,7 +446,8 @@ class ReplicationStream:
         replicas.
         """
         is_bottleneck = self.traffic.compressing_s > self.traffic.writing_s
-        return self._peer_supports_codecs and not (is_bottleneck and self.queue.fill > _FILL_MAX)
+        is_behind = self.queue.fill > _FILL_MAX or self.queue.lag(0).bytes > _BACKLOG_BYTES_MAX
+        return self._peer_supports_codecs and not (is_bottleneck and is_behind)
 
     def _on_lost(self) -> None:
         self.queue.overflowed += 1

@@ -17,6 +17,7 @@ class Kernel:
     """A channel that takes and delivers as many bytes as it is told."""
 
     shares = True
+    copies = False
 
     def __init__(self) -> None:
         self.free_space = 0

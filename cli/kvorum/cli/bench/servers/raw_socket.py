@@ -62,7 +62,9 @@ def _send_file(connection: socket.socket, file: int, offset: int, end: int) -> N
 def _accept(listener: socket.socket, tls: Mapping[str, str]) -> None:
     while True:
         connection = protocol.tune(listener.accept()[0])
-        threading.Thread(target=serve, args=(connection, tls, new_file(SOURCE_BYTES)), daemon=True).start()
+        threading.Thread(
+            target=serve, args=(connection, tls, new_file(SOURCE_BYTES)), daemon=True
+        ).start()
 
 
 def main(unix_path: str, ready: str, *tls: str) -> None:
