@@ -16,8 +16,9 @@
 #endif
 
 #define VECTORS_MAX 1024
-/* Bytes per system call when they are checksummed: they are then still in the L2 cache. */
-#define SUMMED_BYTES (256 << 10)
+/* Bytes per system call when they are checksummed, so that they are still in the CPU cache. Sends
+ * of a quarter of this were a third slower. */
+#define SUMMED_BYTES (1 << 20)
 #define WAIT_S_MAX 3600.0
 /* A longer gap between two checks of a busy poll means that the thread was preempted. */
 #define PREEMPTED_S 100e-6
