@@ -26,7 +26,8 @@ def test_the_default_image_tag_is_the_version():
 def test_the_image_is_built_from_every_source_root_and_nothing_else():
     included = re.findall(r"^!(.+)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
     packages = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
-    assert included == ["LICENSE", "README.md", "pyproject.toml", "requirements.lock", *packages]
+    files = ["LICENSE", "README.md", "pyproject.toml", "requirements.lock"]
+    assert included == [*files, *packages, "native/build.py", "native/src"]
 
 
 def test_the_extras_of_the_image_are_pinned_and_have_no_torch():

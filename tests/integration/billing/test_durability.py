@@ -11,8 +11,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.pricing import PriceList
 from tests.integration.billing.test_metering import ONCE, PROMPT, find, opened
 from tests.integration.cli.commands import SMALL
-from tests.integration.operations.test_upgrade import released  # noqa: F401  # a fixture
 from tests.integration.strong.test_on_etcd import etcd  # noqa: F401  # a fixture
+from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, flush, report, with_admin
 
@@ -96,9 +96,9 @@ def test_usage_continues_when_every_slot_leaves_shard_0():
         assert billed(cluster, "chat") == times(2)
 
 
-def test_billing_starts_once_shard_0_is_upgraded(released, caplog):  # noqa: F811
+def test_billing_starts_once_shard_0_is_upgraded(tmp_path, caplog):
     """Nodes of the release halt at an unknown command, so none may be proposed before."""
-    flag = "test -e {0}/{1}.new || export PYTHONPATH=" + released + '; exec "$@"'
+    flag = "test -e {0}/{1}.new || export PYTHONPATH=" + extract_release(tmp_path) + '; exec "$@"'
 
     def wrap(name, command):
         return ["sh", "-c", flag.format(cluster.directory, name), "sh", *command]

@@ -15,6 +15,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.usage import billed, flush
 from tests.integration.support.values import OPAQUE
 
+pytestmark = pytest.mark.slow
+
 SYSTEM = text(1, 4)
 
 

@@ -9,6 +9,8 @@ from kvorum.client.prompts import DeltaValues
 from kvorum.core.errors import InvalidArgumentError
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def test_small_changes_send_few_bytes(store, other_store):
     writer, other = DeltaValues(store), DeltaValues(other_store)

@@ -137,7 +137,16 @@ def test_version_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["version", "--json"]) == ExitCode.OK
     value = json.loads(capsys.readouterr().out)
     assert value["protocol"] == 1
-    assert set(value) == {"kvorum", "protocol", "python", "grpcio", "numpy", "platform"}
+    assert set(value) == {
+        "kvorum",
+        "protocol",
+        "python",
+        "grpcio",
+        "numpy",
+        "platform",
+        "data_path",
+        "native",
+    }
 
 
 def test_a_flag_before_its_command_is_told_where_it_goes(
