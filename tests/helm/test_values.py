@@ -84,7 +84,7 @@ def test_the_schema_names_every_field():
     [
         ("node", "drain_s", "2 hours"),
         ("node", "poll_s", "11ms"),
-        ("node", "window", "1Gi"),
+        ("node", "window", "9Gi"),
         ("node", "window", 5),
         ("node", "heartbeat_s", 2.5),
         ("node", "pinned_max", "8GB"),

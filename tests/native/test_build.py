@@ -44,6 +44,11 @@ def test_a_wheel_builds_and_reports_its_data_path(tmp_path, compiler, data_path)
     found = version(PYTHONPATH=str(tmp_path / "site"), KVORUM_NATIVE="")
     assert found["data_path"] == data_path
     assert ("OpenSSL" if data_path == "native" else "not built") in found["native"]
+    if data_path == "python":
+        env = os.environ | {"PYTHONPATH": str(tmp_path / "site"), "KVORUM_NATIVE": "required"}
+        command = [sys.executable, "-c", "import kvorum.native"]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        assert "native module is unavailable: not built" in done.stderr
 
 
 @pytest.mark.slow

@@ -27,9 +27,12 @@ if _SETTING not in ("0", "false", "no", "off"):
 
         from kvorum.native import _native as extension
     except ImportError as error:
-        if _SETTING == "required":
-            raise
         DESCRIPTION = str(error) if find_spec("kvorum.native._native") else "not built"
+        if _SETTING == "required":
+            raise ImportError(
+                f"KVORUM_NATIVE=required, but the native module is unavailable: {DESCRIPTION}; "
+                "reinstall Kvorum with a C compiler and the headers of Python and OpenSSL"
+            ) from error
     else:
         ENABLED = True
         DESCRIPTION = f"{extension.TLS_LIBRARY}, CRC-32C with {extension.CRC_INSTRUCTIONS}"
