@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import random
 import ssl
@@ -297,6 +298,7 @@ class ConnectionPool:
         """Warn once about a TLS failure: gRPC may still work, so nothing else would report it."""
         cause = error.__cause__
         is_tls = isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError)
+        is_tls |= isinstance(cause, OSError) and cause.errno == errno.EPROTO  # the native module's
         level = logging.WARNING if is_tls and not self._warned else logging.DEBUG
         self._warned |= is_tls
         _LOG.log(level, "bulk connection failed, using a fallback: node=%s: %s", self.node, error)
