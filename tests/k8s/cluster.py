@@ -62,12 +62,13 @@ class Cluster:
         self.kubelet = Kubelet(self.api, folder / "pods")
         self.monitors.append(self.kubelet.failures.copy)
         self.kubelet.start(plane.certificate)
+        # This rewrites the kubeconfig, so it must precede the controllers that read it.
+        run("kubectl", "config", "set-context", "--current", f"--namespace={NAMESPACE}")
         plane.start_controllers()
         labels = {
             f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")
         }
         self.api.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
-        run("kubectl", "config", "set-context", "--current", f"--namespace={NAMESPACE}")
         accounts = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts"
         self.until("the controllers run", lambda: self.api.get(accounts)["items"])
 
