@@ -145,7 +145,9 @@ class Measurement:
         """Return the medians of rates and the lowest ratios, without the first round."""
         names = {"system": self.subject.system, "path": self.subject.path, "clients": self._clients}
         return names | {
-            name: round((min if name.endswith("_ratio") else median)(values[1:]), 2)
+            name: round(min(values[1:]), 4)
+            if name.endswith("_ratio")
+            else round(median(values[1:]), 2)
             for name, values in self.samples.items()
         }
 

@@ -72,14 +72,17 @@ class TensorWorker:
         return {**times, "moved_bytes": self._own[..., :tokens, :].nbytes}
 
     def wait_replicated(self, replicas: int, ranks: int) -> dict[str, Any]:
-        """Wait until replication ends or stalls; return what has all its copies, and since when."""
+        """Wait until replication ends or stalls; return its bytes and when it last progressed.
+
+        All workers share one replication queue, so each sees progress `ranks` times less often.
+        """
         done, end_ns = -1, 0
         while True:
             blocks = self._client.stat(self._tokens)
             count = sum(len(block.zones) >= replicas for block in blocks)
             if count > done:
                 done, end_ns = count, time.monotonic_ns()
-            if done == len(blocks) or time.monotonic_ns() - end_ns > _STALL_NS:
+            if done == len(blocks) or time.monotonic_ns() - end_ns > _STALL_NS * ranks:
                 return {"moved_bytes": self._own.nbytes * done // len(blocks), "end_ns": end_ns}
             time.sleep(_POLL_S * ranks)
 
