@@ -33,13 +33,13 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.service.cache import CacheService
+from kvorum.node.service.blocks.cache import CacheService
+from kvorum.node.service.blocks.strong import StrongBlocks
 from kvorum.node.service.cluster import ClusterService
 from kvorum.node.service.context import Authorizer, ServiceContext
 from kvorum.node.service.interceptor import Admission
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.replication import ReplicationService
-from kvorum.node.service.strong_blocks import StrongBlocks
 from kvorum.placement import ClusterFile, Member, SlotMap
 
 ReplyT = TypeVar("ReplyT")

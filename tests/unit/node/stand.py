@@ -27,7 +27,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshot
-from kvorum.node.service.put_stream import PutStream
+from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 

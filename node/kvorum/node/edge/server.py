@@ -32,8 +32,8 @@ from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.runtime import wait_for_event
+from kvorum.node.service.blocks.cache import CacheReads
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.cache import CacheReads
 from kvorum.node.service.context import Authorizer
 from kvorum.node.service.interceptor import Admission, CallInterceptor
 from kvorum.node.service.server import listening_server

@@ -58,10 +58,10 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.ipc.messages import SyncDeletes
 from kvorum.node.replication.compression import WIRE_CODECS
+from kvorum.node.service.blocks.put_stream import PartWriter, check_next
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import check_payload, check_replica
-from kvorum.node.service.put_stream import PartWriter, check_next
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame
 

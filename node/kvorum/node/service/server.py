@@ -31,9 +31,10 @@ from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
+from kvorum.node.service.blocks.cache import CacheService
+from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.cache import CacheService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.groups import GroupService
@@ -45,7 +46,6 @@ from kvorum.node.service.named_values import NamedService
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.node_health import NodeHealthService
 from kvorum.node.service.replication import ReplicationService
-from kvorum.node.service.strong_blocks import ForwardedPuts, StrongBlocks
 from kvorum.node.service.usage import UsageService
 from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost

@@ -19,7 +19,7 @@ from kvorum.node.engine.events import Miss, Replicate, Stat
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.replication.compression import Compressor
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
-from kvorum.node.service.put_stream import PutStream
+from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2

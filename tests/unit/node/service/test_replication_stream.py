@@ -24,7 +24,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
-from kvorum.node.service.put_stream import PutStream
+from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode

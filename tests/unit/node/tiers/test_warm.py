@@ -37,10 +37,10 @@ from kvorum.node.engine.events import (
     WriteItem,
     WriteSpan,
 )
-from kvorum.node.service.get_stream import GetStream
+from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
-from tests.unit.node.service.test_get_stream import Reader
+from tests.unit.node.service.blocks.test_get_stream import Reader
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Near, Time
 from tests.unit.offload import engines
 

@@ -20,7 +20,7 @@ from kvorum.core.errors import (
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
-from kvorum.node.service.strong_blocks import ForwardedPuts
+from kvorum.node.service.blocks.strong import ForwardedPuts
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 

@@ -10,8 +10,8 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.engine.events import BeginPromote, CommitPromote, Miss, SetCold, Stat
 from kvorum.node.ipc.messages import PromoteCold
-from kvorum.node.service.get_stream import GetStream
-from kvorum.node.service.put_stream import PutStream
+from kvorum.node.service.blocks.get_stream import GetStream
+from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
 from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand, take

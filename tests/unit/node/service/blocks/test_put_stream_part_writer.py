@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError
-from kvorum.node.service.put_stream import PartWriter
+from kvorum.node.service.blocks.put_stream import PartWriter
 
 DATA = random.Random(5).randbytes(1_000)
 SIZES = (300, 1, 699)

@@ -32,12 +32,12 @@ from kvorum.node.engine.events import (
     Touch,
 )
 from kvorum.node.service import proto_conversion
+from kvorum.node.service.blocks.get_stream import GetStream
+from kvorum.node.service.blocks.put_stream import PutStream, messages
+from kvorum.node.service.blocks.strong import StrongBlocks
 from kvorum.node.service.context import ReadContext, ServiceContext
-from kvorum.node.service.get_stream import GetStream
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import block_stat, block_state, miss_value, put_result
-from kvorum.node.service.put_stream import PutStream, messages
-from kvorum.node.service.strong_blocks import StrongBlocks
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 

@@ -1,0 +1,1 @@
+"""`CacheService` and the streams that carry its blocks over gRPC."""
