@@ -177,15 +177,13 @@ def _lookup_beside_bulk(
     loading.call("open", cell=replace(SATURATION, clients=2, quick=quick).to_json(), turn=number)
     loading.call("put")
     loading.call("locate")
-    loading.send("load", kind="bulk")
+    loading.call("load", kind="bulk")
     try:
         answer = prober.call("lookup", times=times)
     finally:  # always stop the load
         loading.send("stop_load")
-        done = loading.receive()
         loading.receive()
-    if not done:
-        raise SubjectError("the bulk load moved nothing")
+        loading.receive()
     samples.add(_key(subject, Op.LOOKUP, cell, Load.BULK), sample_of([answer], 0))
 
 
@@ -325,7 +323,7 @@ class Benchmark:
                     _OWN, "grpc", servers[name], scratch / "source", scratch / name, 1
                 )
                 loading += stack.enter_context(started).workers
-                loading[-1].send("load", kind="control")
+                loading[-1].call("load", kind="control")
             yield loading
             for worker in loading:
                 worker.send("stop_load")

@@ -100,9 +100,14 @@ class Worker:
         return timed(self._client.lookup, (turn % slots for turn in range(times)), start_ns)
 
     def load(self, kind: str) -> int:
-        """Generate load until the next command arrives; return the number of requests."""
+        """Generate load until the next command arrives; return the number of requests.
+
+        An additional response comes first, so that the caller can wait for the load to start.
+        """
         into, done = self._into(), 0
-        while not select.select([self._commands], [], [], 0 if kind == "bulk" else _PAUSE_S)[0]:
+        self._commands.sendall(b'{"value": null}\n')
+        pause_s = 0 if kind == "bulk" else _PAUSE_S
+        while not done or not select.select([self._commands], [], [], pause_s)[0]:
             if kind == "bulk":
                 self._client.get(done % len(self._slots), into)
             else:
