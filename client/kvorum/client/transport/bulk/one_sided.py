@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.checksum import FrameSums
-from kvorum.core.errors import InternalError
+from kvorum.core.errors import InternalError, UnavailableError
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.transports import READ_BYTES_MAX, READ_RANGES_MAX, Region
@@ -102,7 +102,7 @@ class RemoteArena:
         try:
             if self.link is not link:
                 return False
-            read = partial(_read, link.reader, region, ranges, self._timeout_s)
+            read = partial(self._read_or_disconnect, link, region, ranges)
             try:
                 data = self._thread.call(read, min(deadline, time.monotonic() + self._timeout_s))
             except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
@@ -113,6 +113,18 @@ class RemoteArena:
             return True
         finally:
             self._lock.release()
+
+    def _read_or_disconnect(
+        self, link: Link, region: Region, ranges: Sequence[tuple[int, int]]
+    ) -> memoryview:
+        """Runs on the plug-in's thread, which also sees the failure of an abandoned read."""
+        if self.link is not link:  # such a read failed while this one was queued
+            raise UnavailableError(f"transport {self.name} is disconnected")
+        try:
+            return _read(link.reader, region, ranges, self._timeout_s)
+        except Exception as error:
+            self.disconnect(link, error)
+            raise
 
     def _call(self, function: Callable[[], None], timeout_s: float) -> None:
         with self._lock:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
 from kvorum.core.checksum import FrameSums
+from kvorum.offload.transports import Region
 
 
 def test_a_deadline_ends_a_read_and_keeps_the_link():
@@ -27,3 +29,26 @@ def test_a_deadline_ends_a_read_and_keeps_the_link():
     assert arena.link is link
     arena.close()
     assert target == bytes(4)
+
+
+def test_a_reader_is_not_used_after_an_abandoned_read_failed():
+    """Method: the first read fails once its caller has left and the second one is queued."""
+    reads, arrived = [], threading.Event()
+
+    def read(*arguments):
+        reads.append(arguments)
+        arrived.wait()
+        raise OSError("link down")
+
+    def fetch(timeout_s):
+        return arena.read(link, Region.ARENA, [(0, 4)], bytes, time.monotonic() + timeout_s)
+
+    with ThreadPoolExecutor(1) as background:
+        arena = RemoteArena("failing", "n", 3_600.0, background.submit)
+        arena.link = link = Link(SimpleNamespace(read=read), 1, 100, 1)
+        while not reads:
+            assert not fetch(0.01)
+        threading.Timer(0.02, arrived.set).start()
+        assert not fetch(3_600.0)
+        assert (len(reads), arena.link) == (1, None)
+        arena.close()
