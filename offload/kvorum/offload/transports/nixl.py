@@ -9,6 +9,7 @@ This uses NIXL's bindings directly, because its Python wrapper makes an idle nod
 from __future__ import annotations
 
 import contextlib
+import logging
 import mmap
 import os
 import secrets
@@ -30,6 +31,8 @@ except ImportError as error:
         field="one_sided_transport",
         hint=install_hint("nixl"),
     ) from error
+
+_LOG: Final = logging.getLogger(__name__)
 
 _ADDRESSES: Final = struct.Struct(f"<{len(Region)}Q")
 _IDLE_WAIT_US: Final = 100_000  # an event wakes the progress thread earlier
@@ -131,12 +134,39 @@ def _agent(regions: Sequence[memoryview], *, loopback: bool) -> Any:  # noqa: AN
     config.pthrDelay = _IDLE_WAIT_US
     config.useListenThread = False
     agent = nixl.nixlAgent(f"kvorum-{secrets.token_hex(8)}", config)
+    _warn_about_overrides(loopback=loopback)
     links = _LOOPBACK if loopback else _RDMA_ONLY
     chosen = [f"{key}={value}" for key, value in links.items() if f"UCX_{key}" not in os.environ]
     agent.createBackend("UCX", {"engine_config": ",".join(chosen)})
     memory = [(_address(region), region.nbytes, 0, "") for region in regions]
     agent.registerMem(nixl.nixlRegDList(nixl.DRAM_SEG, memory))
     return agent
+
+
+def _warn_about_overrides(*, loopback: bool) -> None:
+    """Log inherited variables that widen access; they may have been set for another library."""
+    if loopback:
+        name, effect = "UCX_NET_DEVICES", "allows devices other than loopback"
+        is_unsafe = os.environ.get(name, "lo") != "lo"
+    else:
+        name, effect = "UCX_TLS", "allows TCP"
+        is_unsafe = _allows_tcp(os.environ.get(name, "ib"))
+    if is_unsafe:
+        _LOG.warning(
+            "%s=%s %s: other hosts may be able to read and write this process's memory without "
+            "authentication; unset the variable for this process",
+            name,
+            os.environ[name],
+            effect,
+        )
+
+
+def _allows_tcp(value: str) -> bool:
+    """Parse a `UCX_TLS`: a list of transports, which a leading `^` turns into exclusions."""
+    names = {name.strip().lstrip("\\") for name in value.lower().removeprefix("^").split(",")}
+    if value.startswith("^"):
+        return "tcp" not in names
+    return not names.isdisjoint({"all", "tcp", "tcp:aux"})
 
 
 def _address(region: memoryview) -> int:
