@@ -56,7 +56,7 @@ class Pair:
     async def fetch(self, shard: int, slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
         end = time.monotonic() + 30.0
         return [
-            await zone.tier.migration_fetcher.fetch(slots, bytes_per_s, end)
+            await zone.tier.migration_fetcher.fetch(slots, lambda: bytes_per_s, end)
             for zone in self._shards[shard].zones
         ]
 
@@ -147,3 +147,23 @@ def test_a_slot_moves_with_all_that_it_has(tmp_path: Path) -> None:
             await check_end(source, target)
 
     asyncio.run(asyncio.wait_for(scenario(), 120.0))
+
+
+async def test_a_fetch_follows_the_throttle_while_it_waits(tmp_path: Path) -> None:
+    """Method: one batch, whose wait outlasts the call unless the rate is read a third time."""
+    rates = [1 << 30, 4, 4]
+    async with (
+        Zones(tmp_path / "source") as source,
+        Zones(tmp_path / "target", shard=1, slots=()) as target,
+    ):
+        target.know(source)
+        await put(source[0], (item(DATA), DATA))
+        await Moving(source, target).act(Action.IMPORT)
+        service = PassageService(
+            cast("Any", SimpleNamespace(peer=lambda *_: None)),
+            cast("Any", target[0]),
+            cast("Any", SimpleNamespace(rate=lambda _: rates.pop())),
+        )
+        request = strong_pb2.FetchSlotsRequest(slots=[SLOT], bytes_per_s=1 << 30)
+        response = await service.FetchSlots(request, cast("Any", None))
+        assert (response.missing, len(target[0].store), rates) == (0, 1, [])

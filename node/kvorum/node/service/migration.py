@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable
+from functools import partial
 from typing import Final
 
 from kvorum.consensus.machines import ShardMachine
@@ -177,7 +178,8 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
         check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
         tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
         await tier.context.group.barrier(min(remaining_s(), BARRIER_S))
-        rate = self._throttle.rate(request.bytes_per_s)
+        # Each call also records that this node is still migrating.
+        rate = partial(self._throttle.rate, request.bytes_per_s)
         missing = await tier.migration_fetcher.fetch(set(request.slots), rate, end)
         return strong_pb2.FetchSlotsResponse(missing=missing)
 

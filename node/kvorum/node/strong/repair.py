@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import aclosing
@@ -68,6 +69,8 @@ FETCH_CONCURRENCY: Final = 8
 STEP_ENTRIES: Final = 4_096
 """Entries scanned between yields to the event loop."""
 _PROBE_S: Final = 5.0
+_PACE_S: Final = 0.25
+"""The longest wait of a migration before it reads its rate limit again."""
 
 SCRUB_INTERVAL_S: Final = 1_800.0
 """Delay before the first scrub and between scrubs."""
@@ -341,14 +344,16 @@ class MigrationFetcher:
         self._context = context
         self._repair = repair
 
-    async def fetch(self, slots: Collection[int], bytes_per_s: int, end: float) -> int:
+    async def fetch(self, slots: Collection[int], rate: Callable[[], int], end: float) -> int:
         """Fetch the missing payloads of `slots` until the monotonic deadline `end`.
+
+        `rate` returns the current limit in bytes per second.
 
         Returns:
             The number of entries that still lack a payload, excluding those lost everywhere.
         """
         machine, bits = self._context.group.machine, slot_export.encode_slot_set(slots)
-        limiter, left, scanned = RateLimiter(bytes_per_s), 0, 0
+        limiter, left, scanned = RateLimiter(rate()), 0, 0
         for number in range(slot_export.SECTIONS):
             kind, rows = slot_export.read_section(machine, number, bits)
             found = ((key, named_payload(kind, record)) for key, record in rows)
@@ -360,8 +365,7 @@ class MigrationFetcher:
                     continue
                 done = await asyncio.gather(*(self._fetch(kind, *one, end) for one in batch))
                 left += done.count(False)
-                due = begun + limiter.reserve(sum(one.size_bytes for _, one in batch), begun)
-                await asyncio.sleep(max(min(due, end) - time.monotonic(), 0))
+                await _pace(limiter, rate, sum(one.size_bytes for _, one in batch), begun, end)
             scanned += slot_export.section_size(machine, number)
             if scanned >= STEP_ENTRIES:
                 scanned = 0
@@ -388,6 +392,18 @@ class MigrationFetcher:
         missing = self._repair.missing(named)
         lacking_by_peer = [await _lacks(peer, missing[0]) for peer in peers if missing]
         return bool(lacking_by_peer) and all(lacking_by_peer)
+
+
+async def _pace(
+    limiter: RateLimiter, rate: Callable[[], int], size_bytes: int, begun: float, end: float
+) -> None:
+    """Wait until a batch is within the rate limit, in steps, because the limit may change."""
+    while size_bytes and time.monotonic() < end:
+        limiter.bytes_per_s = rate()
+        step_bytes = min(size_bytes, math.ceil(limiter.bytes_per_s * _PACE_S))
+        size_bytes -= step_bytes
+        due = begun + limiter.reserve(step_bytes, begun)
+        await asyncio.sleep(max(min(due, end) - time.monotonic(), 0))
 
 
 async def _lacks(peer: PeerClient, payload_id: PayloadId) -> bool:
