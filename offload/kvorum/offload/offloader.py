@@ -37,15 +37,23 @@ class Offloader:
         self._settings = OffloadSettings(engine=engine)
         self._lock = threading.Lock()
         self._engine: FallbackEngine | None = None
-        self._closed = False
+        self._is_starting = False
+        self._closed = threading.Event()
 
     def __bool__(self) -> bool:
         """Whether an engine other than software is configured."""
         return self._settings.engine != SOFTWARE
 
+    @property
+    def is_started(self) -> bool:
+        """Whether the engine was accepted or rejected, so that no work waits for its start."""
+        return self._engine is not None
+
     def start(self) -> None:
         """Start the engine in the background, so that a rejection is logged before any work."""
-        threading.Thread(target=self._started, name="kvorum-offload-start", daemon=True).start()
+        if not (self._is_starting or self.is_started):
+            self._is_starting = True
+            threading.Thread(target=self._started, name="kvorum-offload-start", daemon=True).start()
 
     def is_intact(
         self, data: memoryview, frame_sizes: Sequence[int], checksums: Sequence[int]
@@ -146,11 +154,10 @@ class Offloader:
         return counts
 
     def close(self) -> None:
-        """Stop the engine, if it was started. Later work runs in software."""
-        with self._lock:
-            self._closed = True
-            if self._engine is not None:
-                self._engine.close()
+        """Stop the engine, without waiting for its start. Later work runs in software."""
+        self._closed.set()
+        if self._engine is not None:
+            self._engine.close()
 
     def _engine_for(self, algorithm: Algorithm) -> FallbackEngine | None:
         engine = self._started()
@@ -160,10 +167,13 @@ class Offloader:
 
     def _started(self) -> FallbackEngine | None:
         with self._lock:
-            if self._closed or not self:
+            if self._closed.is_set() or not self:
                 return None
             if self._engine is None:
                 self._engine = engine = choose(self._settings)
+                if self._closed.is_set():  # during the start
+                    engine.close()
+                    return None
                 if engine.refusal is None and _USED.isdisjoint(engine.offloaded):
                     _LOG.warning(
                         "offload engine supports neither crc32c nor zstd: engine=%s", engine.name

@@ -132,7 +132,7 @@ class DecodingDestination:
     """Passes raw blocks to `inner`, and buffers encoded ones until they are decoded into it.
 
     `codec_class` names the only lossy codec that is accepted. With an `executor`, decoding starts
-    as soon as a block arrives. With an `offloader`, its engine decompresses.
+    as soon as a block arrives. With an `offloader`, its engine decompresses once it has started.
     """
 
     def __init__(
@@ -246,7 +246,11 @@ class DecodingDestination:
             self._scatter(coded.codec, frames, runs)
 
     def _decode_frames(self, codec: Codec, frames: Sequence[memoryview], into: memoryview) -> None:
-        decode = decode_frames if self.offloader is None else self.offloader.decode_frames
+        decode = decode_frames
+        if self.offloader is not None:
+            self.offloader.start()  # may take longer than the fetch's deadline
+            if self.offloader.is_started:
+                decode = self.offloader.decode_frames
         decode(codec, frames, into, self.shape)
 
     def _discard(self, position: int) -> None:

@@ -7,6 +7,7 @@ announced wrongly, spoiled, or of a codec that the reader does not allow.
 from __future__ import annotations
 
 import dataclasses
+import threading
 from concurrent.futures import wait
 from typing import Any
 
@@ -26,6 +27,8 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.miss_reason import MissReason
+from kvorum.offload import registry
+from tests.unit.offload import engines
 
 BLOCKS = 3
 FINGERPRINT = Fingerprint(
@@ -178,3 +181,37 @@ def test_a_block_that_comes_anew_is_decoded_anew() -> None:
     receive(source, target, 0)
     target.start_decoding(0)
     assert one.decode(target, 1) == []
+
+
+@pytest.mark.parametrize("closes_early", [False, True])
+def test_decoding_does_not_wait_for_the_engine_to_start(monkeypatch, closes_early) -> None:
+    """Method: the engine's start hangs until the first block is decoded."""
+    is_starting, may_start = threading.Event(), threading.Event()
+    starts, engine = [], engines.started(engines.Stub())
+
+    def start(*_):
+        starts.append(threading.current_thread())
+        is_starting.set()
+        may_start.wait(10)
+        return engine
+
+    def decode() -> int:
+        one.attach(target := destination())
+        receive(encoded(), target, 0)
+        assert one.decode(target, 1) == []
+        return stats.offload_items["decompress"]
+
+    monkeypatch.setattr(registry, "start", start)
+    one = BlockCodec(FINGERPRINT, None, 2, stats := ClientStats(), "stub")
+    one.attach(destination())
+    assert not starts
+    assert decode() == decode() == 0
+    assert is_starting.wait(10)
+    if closes_early:
+        one.close()
+    may_start.set()
+    starts[0].join()
+    if not closes_early:
+        assert decode() > 0
+        one.close()
+    assert (len(starts), engine.thread.is_closed) == (1, True)
