@@ -181,5 +181,19 @@ class Offloader:
             return self._engine
 
 
-ZstdStep: Final = Offloader
-"""The name in 0.1.0."""
+class ZstdStep(Offloader):
+    """The compressor of 0.1.0, with that version's counters."""
+
+    def __call__(self, plane: memoryview) -> bytes:
+        """Return a plane as one zstd frame, also with `software`; b"" if the engine is rejected."""
+        if self:
+            return super().__call__(plane)
+        with self._lock:
+            self._engine = engine = self._engine or choose(self._settings)
+        return engine.compress(Algorithm.ZSTD, [plane])[0]
+
+    def counts(self) -> dict[str, int]:
+        """Return `software`, `moved` and `refused`, which is also 1 for an engine without zstd."""
+        counts, engine = super().counts(), self._engine
+        refused = bool(self) and engine is not None and Algorithm.ZSTD not in engine.offloaded
+        return {"software": counts["software"], "moved": counts["moved"], "refused": int(refused)}

@@ -9,7 +9,7 @@ import zstandard
 from kvorum.core.checksum import crc32c, frame_checksums
 from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame, zstd
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
-from kvorum.offload import Algorithm, Offloader
+from kvorum.offload import Algorithm, Offloader, ZstdStep
 from tests.unit.offload import engines
 
 SHAPE = FrameShape(4, 64, 64, "bfloat16")
@@ -120,3 +120,18 @@ def test_software_is_the_codecs_own() -> None:
     assert not Offloader("software")
     with pytest.raises(InvalidArgumentError):
         Offloader("")
+
+
+def test_zstd_step_keeps_its_released_counters() -> None:
+    step = ZstdStep("not-installed")
+    assert step.counts() == {"software": 0, "moved": 0, "refused": 0}
+    assert encode(step) == encode(None)
+    assert step.counts() == {"software": 0, "moved": 0, "refused": 1}
+    step.close()
+
+
+def test_zstd_step_compresses_in_software_when_it_is_called() -> None:
+    step = ZstdStep("software")
+    assert zstandard.decompress(step(RAW)) == RAW
+    assert step.counts() == {"software": 1, "moved": 0, "refused": 0}
+    step.close()
