@@ -13,9 +13,11 @@ from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration
+from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
 from kvorum.node.engine.settings import default_index_bytes
+from kvorum.node.ipc.calls import AREA_BYTES
 from tests.helm.support import NEEDS_HELM, PRODUCTION, ZONES, environment, helm, pods, render
 
 pytestmark = NEEDS_HELM
@@ -131,9 +133,19 @@ def test_the_arena_takes_what_the_limit_leaves(quantity, limit, settings):
     buffers = 3_000_000 * (config.concurrent_gets_max + config.concurrent_puts_max)
     page_tables, processes = config.memory // 256, 250_000_000
     used = config.memory + index + config.staging_max + buffers + page_tables + processes
-    assert limit - 2 * MIB < used <= limit
+    bulk = min(AREA_BYTES + BulkSettings().connections_max * (240 << 10), config.memory // 3)
+    # The index and the page tables are sized before the arena is reduced by `bulk`.
+    assert limit - 2 * MIB - bulk * 17 // 256 < used + bulk <= limit + 2 * MIB
     resources = pods(objects)[FIRST]["spec"]["containers"][0]["resources"]
     assert resources["requests"]["memory"] == resources["limits"]["memory"] == quantity
+
+
+@pytest.mark.parametrize(
+    "settings", [{"memory": "1525Mi"}, {"pinned_max": "1525Mi"}], ids=["memory", "pinned_max"]
+)
+def test_settings_may_claim_the_memory_of_bulk_transfers(settings):
+    objects = render({"node.resources.limits.memory": "2Gi", "node.settings": settings})
+    assert load_config({}, environment(objects[FIRST])).memory == 1525 * MIB
 
 
 def test_a_smaller_arena_can_be_set_and_a_setting_removed():

@@ -36,6 +36,14 @@ docs/guides/kubernetes.md.
 {{- fail (printf "%s.settings.memory is %s: %s.resources.limits.memory leaves room for %dMi" .component (include "kvorum.text" $settings.memory) .component (div $arena $mib)) -}}
 {{- end -}}
 {{- $arena = include "kvorum.bytes" $settings.memory -}}
+{{- else -}}
+{{- /*
+The call area, and a TLS buffer for each of 1,024 bulk connections. Both are allocated only under
+load, so they take at most a quarter of the arena, and nothing that its settings require.
+*/ -}}
+{{- $bulk := min (add (mul 66 $mib) (mul 1024 240 1024)) (div $arena 4) -}}
+{{- $required := max (mul 64 $mib) (include "kvorum.bytes" ($settings.pinned_max | default 0)) (mul 4 (include "kvorum.bytes" ($settings.part_max | default 0))) -}}
+{{- $arena = min $arena (mul (div (add (max (sub $arena $bulk) $required) (sub $mib 1)) $mib) $mib) -}}
 {{- end -}}
 {{- $arena -}}
 {{- end -}}
