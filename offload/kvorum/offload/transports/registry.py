@@ -26,11 +26,18 @@ def load(name: str) -> Transport:
     """
     known = (*_BUILT_IN, *metadata.entry_points(group=GROUP))
     found = [point for point in known if point.name == name]
-    if len(found) != 1:
+    if not found:
         raise UnavailableError(
-            f"{len(found)} transports have the name {shown(name)}",
+            f"unknown transport {shown(name)}",
             field="one_sided_transport",
-            limit="one of " + ", ".join(sorted(point.name for point in known)),
+            limit="one of " + ", ".join(sorted({point.name for point in known})),
+        )
+    if len(found) > 1:
+        targets = ", ".join(sorted(point.value for point in found))
+        raise UnavailableError(
+            f"ambiguous transport {shown(name)}: registered by {targets}",
+            field="one_sided_transport",
+            hint="uninstall the packages that are not needed",
         )
     transport: Transport = found[0].load()()
     if transport.interface_version != INTERFACE_VERSION:
