@@ -94,10 +94,10 @@ class FallbackEngine:
                 self._software_items, self._moved_items, plugin, dict(self._plugin_items)
             )
 
-    def distrust(self, why: str) -> None:
+    def disable(self, reason: str) -> None:
         """Disable the plug-in, because the caller found one of its results to be wrong."""
         if self._plugin is not None:
-            self._plugin.record_wrong_result(why)
+            self._plugin.record_wrong_result(reason)
 
     def crc32c(self, views: Sequence[Octets]) -> list[int]:
         """Return the CRC-32C of each view; see `OffloadEngine`."""

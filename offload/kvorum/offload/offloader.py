@@ -69,7 +69,7 @@ class Offloader:
         for frame, actual, expected in zip(frames, found, checksums, strict=True):
             if actual != expected:
                 if actual != checksum.crc32c(frame):
-                    engine.distrust("CRC-32C differs from software's")
+                    engine.disable("CRC-32C differs from software's")
                 return False
         return True
 
@@ -106,7 +106,7 @@ class Offloader:
             scratch = memoryview(bytearray(shape.raw_bytes))
             self.decode_frames(Codec.LOSSLESS, [memoryview(frame)], scratch, shape)
         except ChecksumError:
-            engine.distrust("compressed data does not decode")
+            engine.disable("compressed data does not decode")
             return encode_frame(Codec.LOSSLESS, raw, shape)
         return frame
 
@@ -132,7 +132,7 @@ class Offloader:
                 decode_frames(codec, frames, into, shape)
         except ChecksumError:
             decode_frames(codec, frames, into, shape)  # raises if the input is corrupt
-            engine.distrust("decompressed bytes differ from software's")
+            engine.disable("decompressed bytes differ from software's")
 
     def counts(self) -> dict[str, int]:
         """Return the counters.

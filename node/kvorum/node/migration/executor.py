@@ -179,7 +179,7 @@ class Backfill:
     def __init__(
         self, context: MigrationContext, streams: MigrationStreams, throttle: MigrationThrottle
     ) -> None:
-        self._adaptive = throttle
+        self._migration_throttle = throttle
         self._context = context
         self._served_slots = context.standing
         self._driver = context.driver
@@ -226,7 +226,9 @@ class Backfill:
         missing_blocks, more = self._passes.pop(name, None) or self._pass(members, request), False
         try:
             async for member, block in missing_blocks:
-                limiter.bytes_per_s = await self._adaptive.rate_to(member, request.bytes_per_s)
+                limiter.bytes_per_s = await self._migration_throttle.rate_to(
+                    member, request.bytes_per_s
+                )
                 request.check()
                 due_s = loop.time() + limiter.reserve(block.size_bytes, loop.time())
                 await throttle.offer(self._streams.stream_to(member), block)

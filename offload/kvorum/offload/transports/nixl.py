@@ -40,7 +40,7 @@ _POLL_S: Final = 20e-6
 _DRAIN_POLL_S: Final = 0.01
 _DRAIN_S: Final = 30.0  # longer than a node tolerates a silent data process
 _LOOPBACK: Final = {"TLS": "tcp", "NET_DEVICES": "lo"}
-# Over TCP, UCX lets whoever connects read and write any address of the process.
+# Over TCP, UCX lets any peer that connects read and write any address of the process.
 _RDMA_ONLY: Final = {"TLS": "ib"}
 
 
@@ -112,7 +112,7 @@ class NixlReader:
         """
         try:
             if self._request:
-                with contextlib.suppress(Exception):  # the read has failed, so it is over
+                with contextlib.suppress(Exception):  # a failed read needs no more waiting
                     self._wait(time.monotonic() + _DRAIN_S, _DRAIN_POLL_S)
                 self._agent.releaseXferReq(self._request)
         finally:

@@ -1,4 +1,4 @@
-"""The part that the clients of the raw socket, Redis and memcached share.
+"""Base class of the raw socket, Redis and memcached clients.
 
 Every request, and every response except for its payload, is known in advance. They are encoded
 outside the timed section, and payload moves directly between the socket and the caller's buffers.

@@ -77,7 +77,7 @@ class RemoteArena:
             self._submit(partial(self._call, partial(self._close_reader, link.reader), CLOSE_S))
 
     def close(self) -> None:
-        """Disconnect in the background, for good."""
+        """Disconnect permanently, in the background."""
 
         def close() -> None:
             self._call(lambda: self._close_reader(self._reader), CLOSE_S)

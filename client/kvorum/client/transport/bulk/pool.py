@@ -553,9 +553,9 @@ class BulkTransport:
                     member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
                 )
                 if self.enabled and (name := self._settings.one_sided_transport):
-                    # Half of `stall_s` leaves time for a GET before the node counts as stalled.
                     from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
 
+                    # Half of `stall_s` leaves time for a GET before the node counts as stalled.
                     self._pools[key].remote = RemoteArena(
                         name, member.name, self.stall_s / 2, self.executor.submit
                     )
