@@ -246,12 +246,12 @@ class DecodingDestination:
             self._scatter(coded.codec, frames, runs)
 
     def _decode_frames(self, codec: Codec, frames: Sequence[memoryview], into: memoryview) -> None:
-        decode = decode_frames
         if self.offloader is not None:
             self.offloader.start()  # may take longer than the fetch's deadline
             if self.offloader.is_started:
-                decode = self.offloader.decode_frames
-        decode(codec, frames, into, self.shape)
+                self.offloader.decode_frames(codec, frames, into, self.shape)
+                return
+        decode_frames(codec, frames, into, self.shape)
 
     def _discard(self, position: int) -> None:
         """Drop a buffered block and make sure that no job still writes to its position."""
