@@ -10,11 +10,18 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 # Path prefixes of tests that run one after the other in one process, even in a parallel run.
 SERIAL_GROUPS = {
     "share clusters": ("tests/integration/classes/",),
+    "share a billing cluster": ("tests/integration/billing/",),
+    "share a cluster and the import of transformers": (
+        "tests/integration/prompts/",
+        "tests/unit/cli/demo/test_model.py",
+        "tests/unit/client/engines/test_",
+    ),
     "saturate the CPU": (
         "tests/chaos/",
         "tests/integration/cli/test_chaos.py",
@@ -33,6 +40,9 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("kvorum")
+# Hypothesis also draws literals from the source of all loaded modules, and has no setting for it.
+# Parsing them takes seconds per process, and a test's examples would depend on which tests ran.
+providers.is_local_module_file = lambda _: False
 
 # Tests start hundreds of processes. Without cached bytecode a node takes twice as long to start.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
