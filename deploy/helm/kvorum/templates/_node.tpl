@@ -42,8 +42,11 @@ The call area, and a TLS buffer for each of 1,024 bulk connections. Both are all
 load, so they take at most a quarter of the arena, and nothing that its settings require.
 */ -}}
 {{- $bulk := min (add (mul 66 $mib) (mul 1024 240 1024)) (div $arena 4) -}}
-{{- $required := max (mul 64 $mib) (include "kvorum.bytes" ($settings.pinned_max | default 0)) (mul 4 (include "kvorum.bytes" ($settings.part_max | default 0))) -}}
-{{- $arena = min $arena (mul (div (add (max (sub $arena $bulk) $required) (sub $mib 1)) $mib) $mib) -}}
+{{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
+{{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
+{{- $left := max (sub $arena $bulk) (mul 64 $mib) $pinned (mul 4 $part) -}}
+{{- $leftMib := div (add $left (sub $mib 1)) $mib -}}
+{{- $arena = min $arena (mul $leftMib $mib) -}}
 {{- end -}}
 {{- $arena -}}
 {{- end -}}
