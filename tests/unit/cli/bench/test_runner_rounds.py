@@ -25,14 +25,12 @@ class FakeWorker:
 
     def send(self, do: str, **_: Any) -> None:
         TOLD.append((self._subject, do))
-        self._ordered.append(do)
+        self._ordered += [do] * (2 if do == "load" else 1)  # it responds at its start and end
 
     def receive(self) -> Any:
         do = self._ordered.pop(0)
         if do == self._fails_at:
             raise SubjectError("broken")
-        if do == "load":
-            return 1
         return {"taken_ns": [1_000, 2_000], "begin_ns": 0, "end_ns": 3_000, "cpu_ns": 1}
 
     def call(self, do: str, **arguments: Any) -> Any:
