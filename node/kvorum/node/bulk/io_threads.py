@@ -65,7 +65,8 @@ class IoThreads:
     def should_use(self, fd: int, size: int) -> bool:
         """Return whether a thread should transfer the next of a connection's `size` bytes.
 
-        A single connection gains nothing from a thread, and would pay for the handoff.
+        A single connection gains nothing from a thread, and would pay for the handoff. Neither
+        does a process that was restricted to fewer CPUs after it started.
         """
         if size < TRANSFER_BYTES_MIN or not self._count:
             return False
@@ -73,7 +74,7 @@ class IoThreads:
         if fd != self._last_fd and now_s - self._last_s < _CONCURRENT_S:
             self._concurrent_until_s = now_s + _CONCURRENT_S
         self._last_fd, self._last_s = fd, now_s
-        return self._busy < self._count and now_s < self._concurrent_until_s
+        return now_s < self._concurrent_until_s and self._busy < min(self._count, usable_cpus() - 1)
 
     def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
         """Run `transfer` in a thread, and then `on_done` on the event loop."""

@@ -29,6 +29,8 @@ def always(monkeypatch):
 async def test_only_concurrent_large_transfers_get_a_free_thread(monkeypatch):
     now, go_on, done = [1.0], threading.Event(), asyncio.Event()
     monkeypatch.setattr("kvorum.node.bulk.io_threads.monotonic", lambda: now[0])
+    cpus = [4]
+    monkeypatch.setattr("kvorum.node.bulk.io_threads.usable_cpus", lambda: cpus[0])
     threads = IoThreads(asyncio.get_running_loop(), 1, Counters())
     assert [threads.should_use(7, MIB) for _ in range(2)] == [False, False]
     assert not threads.should_use(8, TRANSFER_BYTES_MIN - 1)
@@ -38,6 +40,9 @@ async def test_only_concurrent_large_transfers_get_a_free_thread(monkeypatch):
     go_on.set()
     await done.wait()
     assert threads.should_use(7, MIB)
+    cpus[0] = 1
+    assert not threads.should_use(7, MIB)
+    cpus[0] = 4
     now[0] += 1.0
     assert not threads.should_use(8, MIB)
     threads.close()
