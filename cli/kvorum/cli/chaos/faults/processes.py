@@ -12,6 +12,7 @@ from typing import Final
 from kvorum.cli.errors import UnsupportedError
 
 _LISTEN: Final = "0A"
+_ARENA_FILES: Final = frozenset({"/memfd:kvorum-arena", "/dev/zero"})  # 0.1.0 may have no memfd
 _SCAN_BYTES: Final = 16 << 20
 
 
@@ -75,7 +76,7 @@ def _open(process: Path) -> set[str]:
 
 
 def flip_in_arena(pid: int, marker: bytes) -> int:
-    """Flip one bit of every `marker` in a running process's shared memory; return the count.
+    """Flip one bit of every `marker` in a running node's arena; return the count.
 
     Raises:
         UnsupportedError: its memory is not writable.
@@ -83,7 +84,7 @@ def flip_in_arena(pid: int, marker: bytes) -> int:
     flipped = 0
     try:
         with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
-            for start, end in _shared_ranges(pid):
+            for start, end in _arena_ranges(pid):
                 for address in _find(memory.fileno(), start, end, marker):
                     memory.seek(address)
                     first = memory.read(1)
@@ -95,12 +96,12 @@ def flip_in_arena(pid: int, marker: bytes) -> int:
     return flipped
 
 
-def _shared_ranges(pid: int) -> list[tuple[int, int]]:
-    """Return the writable shared mappings: the arena is one."""
+def _arena_ranges(pid: int) -> list[tuple[int, int]]:
+    """Return the arena's mappings. Reading other shared memory would allocate its pages."""
     ranges = []
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
-        span, mode, *_ = line.split()
-        if mode.startswith("rw") and mode.endswith("s"):
+        span, mode, *rest = line.split()
+        if mode == "rw-s" and not _ARENA_FILES.isdisjoint(rest):
             start, end = span.split("-")
             ranges.append((int(start, 16), int(end, 16)))
     return ranges

@@ -1,4 +1,4 @@
-"""Nodes are found by their ports and with all their processes."""
+"""Finding a node's processes, and corrupting its arena."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import sys
 
 import pytest
 
-from kvorum.cli.chaos.faults.processes import family, server_at
+from kvorum.cli.chaos.faults.processes import family, flip_in_arena, server_at
 from kvorum.cli.errors import UnsupportedError
 from kvorum.cli.local.ports import LOOPBACK
+from kvorum.node.arena import Arena
+from kvorum.node.bulk.shm import shared_file
 
 
 def test_a_server_is_found_by_its_port_until_it_is_gone() -> None:
@@ -26,3 +28,14 @@ def test_a_child_belongs_to_the_family_whichever_thread_started_it() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert {os.getpid(), child.pid} <= set(family(os.getpid()))
         child.communicate(b"\n")
+
+
+def test_a_bit_is_flipped_only_in_the_arena() -> None:
+    marker, arena = os.urandom(32), Arena(1 << 16)
+    descriptor, other = shared_file("kvorum-calls", 1 << 16, writable=True)
+    os.close(descriptor)
+    arena.view(100, 32)[:] = other[:32] = marker
+    assert flip_in_arena(os.getpid(), marker) == 1
+    assert bytes(arena.view(100, 32)) == bytes([marker[0] ^ 1]) + marker[1:]
+    assert other[:32] == marker
+    arena.close()
