@@ -34,9 +34,9 @@ def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
             assert len(answer["taken_ns"]) == Cell(**CELL).calls
             assert answer["begin_ns"] < answer["end_ns"]
         subject.call(2, "check", slots=4)
-        subject.workers[0].send("load", kind="bulk")
+        subject.workers[0].call("load", kind="bulk")
         subject.workers[0].send("stop_load")
-        assert subject.workers[0].receive() >= 0
+        assert subject.workers[0].receive() >= 1
         subject.workers[0].receive()
     assert [worker._process.returncode for worker in subject.workers] == [0, 0]
 
