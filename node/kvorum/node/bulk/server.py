@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
+import fcntl
 import logging
 import os
 import shutil
@@ -82,7 +84,31 @@ def _is_stale(directory: Path, node: str) -> bool:
         )
     except OSError:
         return False  # owned by another user, or being removed
-    return is_ours and not any(map(_is_served, found))
+    # Nodes of 0.1.0 take no lock, so their sockets are probed.
+    return is_ours and not _is_locked(directory) and not any(map(_is_served, found))
+
+
+def _lock(directory: str) -> int:
+    """Mark a directory as in use until the returned descriptor is closed.
+
+    A probe cannot tell a socket that is bound but not yet listening from a stale one.
+    """
+    descriptor = os.open(directory, os.O_RDONLY)
+    with contextlib.suppress(OSError):  # the file system has no locks
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    return descriptor
+
+
+def _is_locked(directory: Path) -> bool:
+    try:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _is_served(path: Path) -> bool:
@@ -144,6 +170,7 @@ class BulkServer:
         self._registration: ArenaRegistration | None = None
         self._listeners: list[socket.socket] = []
         self._directory: str = ""
+        self._directory_lock: int | None = None
         self._path: str = ""
         self._connections: set[Connection] = set()
         self._sweep: asyncio.TimerHandle | None = None
@@ -262,6 +289,9 @@ class BulkServer:
             Path(self._path).unlink(missing_ok=True)
         if self._directory:
             shutil.rmtree(self._directory, ignore_errors=True)
+        if self._directory_lock is not None:
+            os.close(self._directory_lock)
+            self._directory_lock = None
 
     def status(self) -> dict[str, int | dict[str, int]]:
         """Return counters and gauges by name; each error count also appears as `errors_<code>`."""
@@ -301,6 +331,7 @@ class BulkServer:
         directory, name = self._settings.unix_dir, self._role.name[:40]
         if not directory:
             directory = self._directory = private_directory(name, self._settings.fallback_dir)
+            self._directory_lock = _lock(directory)
         path = str(Path(directory) / f"{name}-{os.getpid()}.sock")
         if len(path.encode()) > _PATH_BYTES_MAX:
             raise InvalidArgumentError(

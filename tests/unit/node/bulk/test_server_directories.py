@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.bulk.server import private_directory
+from tests.unit.node.bulk.rig import running
 
 
 def bound(folder: Path, name: str) -> socket.socket:
@@ -34,6 +35,24 @@ def test_only_folders_that_nobody_serves_any_more_are_removed(
     assert made.stat().st_mode & 0o777 == 0o700
     left = {folder.name for folder in tmp_path.iterdir()} - {made.name}
     assert left == {"kvorum-other", "strange", "kvorum-mixed", "kvorum-empty", "kvorum-live"}
+
+
+async def test_a_starting_node_does_not_disturb_another_of_the_same_name(monkeypatch) -> None:
+    """Method: clean up just before and after the other node listens."""
+    listen = socket.socket.listen
+
+    def clean_up() -> None:
+        Path(private_directory("rig-a-0")).rmdir()
+
+    def listen_between_cleanups(listener, backlog) -> None:
+        clean_up()
+        listen(listener, backlog)
+        clean_up()
+
+    monkeypatch.setattr(socket.socket, "listen", listen_between_cleanups)
+    async with running() as rig:
+        await rig.client("unix")
+        assert rig.server.status()["accepted"] == 1
 
 
 def test_without_a_temporary_directory_the_fallback_is_used(tmp_path, monkeypatch) -> None:
