@@ -8,8 +8,8 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,8 +17,8 @@ import redis
 from moto.server import ThreadedMotoServer
 
 from kvorum.cli.local.ports import free_ports, taken_ports
+from tests.integration.support.settling import eventually
 
-_START_S = 20.0
 _SLOTS = 16_384
 
 
@@ -61,12 +61,9 @@ class RedisCluster:
 
     def wait(self) -> None:
         """Wait until all of them serve."""
-        deadline = time.monotonic() + _START_S
         for port in self._ports:
             with _client(port) as client:
-                while not _is_ready(client):
-                    assert time.monotonic() < deadline, "the cluster does not form"
-                    time.sleep(0.05)
+                eventually(partial(_is_ready, client), "the cluster forms")
 
     def _signal(self, number: signal.Signals) -> None:
         for child in self._children:
@@ -123,14 +120,7 @@ def redis_cluster(folder: Path) -> Iterator[str]:
 @contextlib.contextmanager
 def _client(port: int) -> Iterator[redis.Redis]:
     client = redis.Redis(port=port)
-    deadline = time.monotonic() + _START_S
-    while True:
-        try:
-            client.ping()
-            break
-        except redis.ConnectionError:
-            assert time.monotonic() < deadline, "redis-server does not start"
-            time.sleep(0.02)
+    eventually(client.ping, "redis-server starts", tolerate=redis.ConnectionError)
     try:
         yield client
     finally:

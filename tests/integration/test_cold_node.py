@@ -13,6 +13,7 @@ import pytest
 from kvorum.v1 import common_pb2
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -33,9 +34,7 @@ async def count(caller: Caller, name: str) -> int:
 
 
 async def reaches(caller: Caller, name: str, want: int) -> None:
-    async with asyncio.timeout(20):
-        while await count(caller, name) < want:
-            await asyncio.sleep(0.05)
+    await eventually_async(lambda: count(caller, name), name, holds=lambda value: value >= want)
 
 
 @pytest.mark.smoke

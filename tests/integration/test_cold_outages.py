@@ -25,6 +25,7 @@ from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import open_store
 from tests.integration.cold_servers import running_redis, running_s3
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.shelves import EAGER, SIZE, Shelves
@@ -80,12 +81,6 @@ async def node(folder: Path, url: str) -> AsyncIterator[Shelves]:
             await tiers.close()
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(40):
-        while not holds():
-            await asyncio.sleep(0.02)
-
-
 def here(shelves: Shelves, number: int) -> bool:
     answer = shelves.ask(number)
     assert not isinstance(answer, Cold)
@@ -100,23 +95,23 @@ async def test_a_store_that_goes_away_in_mid_flight(server: Server, tmp_path: Pa
         count = first.tiers.status
         for number in range(BLOCKS):
             first.put(number)
-        await until(lambda: count()["remote_stored_blocks"] >= 5)
+        await eventually_async(lambda: count()["remote_stored_blocks"] >= 5)
         server.leave()
         for number in range(BLOCKS, 2 * BLOCKS):
             first.put(number)
             await asyncio.sleep(0)
-        await until(lambda: count()["remote_failed"] > 0)
+        await eventually_async(lambda: count()["remote_failed"] > 0)
         assert all(here(first, number) for number in range(2 * BLOCKS)), "all of it is local, too"
         async with node(tmp_path / "b", server.url) as second:
             assert not second.is_present(0)
-            await until(lambda: second.tiers.status()["remote_recall_misses"] > 0)
+            await eventually_async(lambda: second.tiers.status()["remote_recall_misses"] > 0)
             assert not here(second, 0)
             left = count()["remote_stored_blocks"]
             assert left < 2 * BLOCKS
             server.come()
-            await until(lambda: count()["remote_stored_blocks"] == 2 * BLOCKS)
+            await eventually_async(lambda: count()["remote_stored_blocks"] == 2 * BLOCKS)
             last = 2 * BLOCKS - 1  # it was stored after the server came back
-            await until(lambda: second.is_present(last) or _waits(second))
+            await eventually_async(lambda: second.is_present(last) or _waits(second))
             assert here(second, last)
             assert second.tiers.status()["remote_corrupt"] == 0
 

@@ -14,7 +14,7 @@ import traceback
 from pathlib import Path
 
 from tests.k8s import sandbox
-from tests.k8s.cluster import NAMESPACE, CheckError, Cluster
+from tests.k8s.cluster import NAMESPACE, Cluster
 from tests.k8s.kubelet.agent import ZONES
 from tests.k8s.scenario import NEEDS, STEPS, Scenario
 
@@ -100,7 +100,7 @@ def _run_step(cluster: Cluster, scenario: Scenario, name: str, *, is_last: bool)
     try:
         scenario.run(name, is_last=is_last)
     except Exception as error:  # noqa: BLE001  # whatever went wrong, show the cluster's state
-        is_expected = isinstance(error, CheckError | sandbox.CommandError)
+        is_expected = isinstance(error, AssertionError | sandbox.CommandError)
         reason = str(error) if is_expected else traceback.format_exc()
         _say(f"{cluster.describe()}\n\n{name} FAILED: {reason}")
         return False

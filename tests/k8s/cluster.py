@@ -6,11 +6,11 @@ import json
 import os
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from tests.integration.support.settling import eventually
 from tests.k8s.api import Object
 from tests.k8s.control_plane import ControlPlane
 from tests.k8s.kubelet import image, network
@@ -27,7 +27,7 @@ _LOG_LINES = 25
 T = TypeVar("T")
 
 
-class CheckError(Exception):
+class CheckError(AssertionError):
     """Something that must hold does not."""
 
 
@@ -73,16 +73,14 @@ class Cluster:
         self.until("the controllers run", lambda: self.api.get(accounts)["items"])
 
     def until(self, what: str, condition: Callable[[], T], limit_s: float = WAIT_S) -> T:
-        """Return the first true result of `condition`."""
-        end_s = time.monotonic() + limit_s
-        while True:
+        """Return the first true result of `condition`; fail early if the cluster has failed."""
+
+        def checked() -> T:
             if failures := self.failures():
                 raise CheckError("\n".join(failures))
-            if result := condition():
-                return result
-            if time.monotonic() > end_s:
-                raise CheckError(f"timed out after {limit_s:g} s waiting until {what}")
-            time.sleep(_POLL_S)
+            return condition()
+
+        return eventually(checked, what, deadline_s=limit_s, poll_s=_POLL_S)
 
     def failures(self) -> list[str]:
         return [failure for monitor in self.monitors for failure in monitor()]

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from kvorum.cli.local.ports import free_ports
 from tests.engines.environments import MODEL, engine_environment, python_of
+from tests.integration.support.settling import eventually
 
 START_S = 600
 REQUEST_S = 600
@@ -137,7 +138,9 @@ class VllmServer:
 
     def reset_prefix_cache(self):
         """Empty vLLM's own prefix cache. That succeeds only once pending saves have finished."""
-        deadline = time.monotonic() + REQUEST_S
-        while not json.loads(read_url(f"{self.url}/reset_prefix_cache", b""))["success"]:
-            assert time.monotonic() < deadline, "vLLM still holds blocks"
-            time.sleep(0.05)
+        eventually(
+            lambda: json.loads(read_url(f"{self.url}/reset_prefix_cache", b""))["success"],
+            "vLLM releases its blocks",
+            deadline_s=REQUEST_S,
+            poll_s=0.05,
+        )

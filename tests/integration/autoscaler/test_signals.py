@@ -15,6 +15,7 @@ from kvorum.client import AsyncAdmin, AsyncClient, Client, NamespacePolicy, Tier
 from kvorum.client.settings import Transport
 from kvorum.placement import ClusterFile
 from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -69,11 +70,8 @@ def connect(cluster, name, transport=Transport.AUTO, tier=Tier.EVENTUAL):
     return client
 
 
-async def read_until(source, holds):
-    async with asyncio.timeout(60):
-        while not holds(reading := await source.read(time.time())):
-            await asyncio.sleep(0.2)
-    return reading
+async def first_reading(source, holds):
+    return await eventually_async(lambda: source.read(time.time()), holds=holds, poll_s=0.2)
 
 
 async def client_bytes(admin):
@@ -91,7 +89,7 @@ async def test_an_idle_cluster_is_idle_and_healthy(admin):
     assert first.demand is None
     assert list(first.signals) == [signal.name for signal in SIGNALS]
     # The first readings may include the CPU time of the nodes' start.
-    reading = await read_until(
+    reading = await first_reading(
         source, lambda one: not one.degraded and one.demand is not None and one.demand < 0.02
     )
     assert reading.arena_bytes == 32 << 20

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 
 import numpy as np
@@ -16,6 +15,7 @@ from kvorum.core.tuning import TUNING_POLICY
 from kvorum.placement import ClusterFile
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -54,10 +54,10 @@ def is_intact(client, prompt):
 
 
 async def counter_reaches(admin, name, value=1):
-    async with asyncio.timeout(60):
-        while (node := (await admin.status())[0]).counters.get(name, 0) < value:  # another process
-            await asyncio.sleep(0.1)
-    return node
+    nodes = await eventually_async(
+        admin.status, name, holds=lambda nodes: nodes[0].counters.get(name, 0) >= value, poll_s=0.1
+    )
+    return nodes[0]
 
 
 async def test_a_default_node_compacts_and_switches_eviction_without_losing_a_block():

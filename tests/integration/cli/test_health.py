@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from kvorum.cli import LocalCluster
 from kvorum.client import Client, NamespacePolicy
 from tests.integration.cli.commands import SMALL, Called, call
 from tests.integration.node.rig import OPAQUE
+from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -132,9 +132,7 @@ def test_an_empty_disk_is_readmitted_and_then_replaces_a_lost_zone(cluster: Loca
     assert call("status", "--json", endpoints=cluster.endpoints).value["health"] == "degraded"
 
     cluster.kill(c)
-    end_s = time.monotonic() + PATIENCE_S
-    while (called := health(cluster, a, "--json")).code == 0:
-        assert time.monotonic() < end_s
+    called = eventually(lambda: health(cluster, a, "--json"), holds=lambda done: done.code != 0)
     assert called.value["nodes"][0]["live"]
     assert "has no leader" in called.value["nodes"][0]["reasons"]["ready"][0]
     assert call("status", "--json", endpoints=cluster.endpoints).value["health"] == "down"
@@ -142,9 +140,7 @@ def test_an_empty_disk_is_readmitted_and_then_replaces_a_lost_zone(cluster: Loca
     (data_process,) = psutil.Process(cluster.process(a).pid).children()
     data_process.suspend()
     try:
-        end_s = time.monotonic() + PATIENCE_S
-        while (called := health(cluster, a, "--live")).code == 0:
-            assert time.monotonic() < end_s
+        called = eventually(lambda: health(cluster, a, "--live"), holds=lambda done: done.code != 0)
     finally:
         data_process.kill()
     assert "the data process has not responded" in called.out

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.core.errors import DeadlineError, UnavailableError
 from tests.compat.stored_state import FINGERPRINT
+from tests.integration.support.settling import eventually
 
 KV = np.ones((2, 2, 2, 16, 16), np.float16)
 
@@ -27,13 +27,6 @@ def fails_with(client: Client, hint: str) -> bool:
     with pytest.raises((UnavailableError, DeadlineError)) as raised:
         client.connect(timeout_s=0.2)
     return hint in raised.value.hint
-
-
-def until(holds, timeout_s=30):
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 class NodeProcess:
@@ -47,7 +40,9 @@ class NodeProcess:
         stack.callback(self.kill)
 
     def wait_for(self, text: str) -> None:
-        until(lambda: text in self.log.read_text() or self.process.poll() is not None)
+        eventually(
+            lambda: text in self.log.read_text() or self.process.poll() is not None, poll_s=0.1
+        )
         assert self.process.poll() is None, self.log.read_text()
 
     def kill(self) -> None:
@@ -74,7 +69,7 @@ def replace_ca_under_load(clients: list[Client]) -> list:
     try:
         for step in ("add-ca", "renew", "drop-ca"):
             assert run(["certs", step, "c"]) == 0
-            until(lambda goal=len(results) + 10: len(results) > goal)  # noqa: B008  # per step
+            eventually(lambda goal=len(results) + 10: len(results) > goal, poll_s=0.1)  # noqa: B008  # per step
     finally:
         done.set()
         worker.join()
@@ -117,7 +112,7 @@ def test_the_ca_is_replaced_under_load(tmp_path, monkeypatch, capsys, caplog) ->
             )
             for tier, zone in (("strong", "mars"), ("eventual", "a"))
         )
-        until(lambda: round_trip(strong, 0) and round_trip(eventual, 0) == ["tcp"])
+        eventually(lambda: round_trip(strong, 0) and round_trip(eventual, 0) == ["tcp"], poll_s=0.1)
         assert caplog.text.count("unknown zone") == 1
         assert all(replace_ca_under_load([strong, eventual]))
 
@@ -128,16 +123,16 @@ def test_the_ca_is_replaced_under_load(tmp_path, monkeypatch, capsys, caplog) ->
         nodes[1].kill()
         nodes[2].kill()
         NodeProcess(setup["members"][2], stack).wait_for("ready n")
-        until(lambda: round_trip(strong, 10_000))
+        eventually(lambda: round_trip(strong, 10_000), poll_s=0.1)
         nodes[0].kill()
         numbers = itertools.count(10_000)
-        until(lambda: round_trip(eventual, next(numbers)) == ["tcp"])
+        eventually(lambda: round_trip(eventual, next(numbers)) == ["tcp"], poll_s=0.1)
 
         old = Tls(ca=tls.current().ca, cert=tls.cert, key=tls.key)
         for stale, hint in ((None, "may require TLS"), (old, "TLS client certificate")):
             refused = Client(setup["endpoints"][2], namespace="n", tls=stale, **options)
             with contextlib.closing(refused):
-                until(partial(fails_with, refused, hint))
+                eventually(partial(fails_with, refused, hint), poll_s=0.1)
         flags = [f"--{key.replace('_', '-')}={alpha[key]}" for key in alpha if "tls" in key]
         assert run(["namespace", "list", f"--endpoint={endpoints}", *flags]) == 1
         assert "KVORUM_TOKEN" in capsys.readouterr().err

@@ -9,8 +9,6 @@ import socket
 import stat
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import psutil
@@ -22,24 +20,14 @@ from kvorum.cli.local.node_process import CancelledError
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import ClusterFile
 from tests.integration.cli.commands import MIB, SMALL, environment, gone, nodes_of
+from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
-
-WAIT_S = 30.0
 
 
 def pids(cluster: LocalCluster) -> dict[str, int]:
     found = {member.name: cluster.process(member.name).pid for member in cluster.members}
     return {name: pid for name, pid in found.items() if pid is not None}
-
-
-def eventually(holds: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + WAIT_S
-    while not holds():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True
 
 
 def accepts(address: str) -> bool:
@@ -193,7 +181,7 @@ def test_nodes_end_when_their_parent_is_killed(tmp_path: Path) -> None:
     finally:
         parent.kill()
         parent.communicate()
-    assert eventually(lambda: all(gone(node.pid) for node in nodes))
+    eventually(lambda: all(gone(node.pid) for node in nodes))
 
 
 def test_a_log_stays_bounded(tmp_path: Path) -> None:
@@ -203,6 +191,6 @@ def test_a_log_stays_bounded(tmp_path: Path) -> None:
         log = cluster.process("kvorum-a-0").log
         with log.open("ab") as file:
             file.write(b"x" * 99 + b"\n" + b"y" * 30_000 + b"\n")
-        assert eventually(lambda: log.stat().st_size <= 20_000)
+        eventually(lambda: log.stat().st_size <= 20_000)
         assert cluster.process("kvorum-a-0").running
     assert not re.search(rb"x{99}", log.read_bytes())

@@ -15,6 +15,7 @@ import pytest
 from kvorum.cli import LocalCluster
 from kvorum.client import Client, NamespacePolicy
 from tests.integration.cli.commands import SMALL, Called, call, command, environment
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
@@ -35,20 +36,21 @@ def run(cluster: LocalCluster, *args: str, stdin: bytes = b"", code: int = 0) ->
     return done
 
 
-def eventually(cluster: LocalCluster, *args: str, stdin: bytes = b"") -> Called:
+def run_when_available(cluster: LocalCluster, *args: str, stdin: bytes = b"") -> Called:
     """Call until it works: a new group may be without a leader for a while."""
-    end = time.monotonic() + PATIENCE_S
-    while True:
-        done = call(*args, endpoints=cluster.endpoints, stdin=stdin)
-        if done.code != 4 or time.monotonic() > end:
-            assert done.code == 0, done.err
-            return done
+    done = eventually(
+        lambda: call(*args, endpoints=cluster.endpoints, stdin=stdin),
+        " ".join(args),
+        holds=lambda called: called.code != 4,
+    )
+    assert done.code == 0, done.err
+    return done
 
 
 def test_named_values_are_written_under_conditions_read_listed_and_deleted(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    first = eventually(cluster, "named", "put", "head", "-", "--json", stdin=b"one").value
+    first = run_when_available(cluster, "named", "put", "head", "-", "--json", stdin=b"one").value
     assert (first["name"], first["bytes"]) == ("head", 3)
     late = run(cluster, "named", "put", "head", "-", "--if-absent", stdin=b"two", code=1)
     assert f"is at version {first['version']}" in late.err
@@ -72,7 +74,7 @@ def test_named_values_are_written_under_conditions_read_listed_and_deleted(
 
 
 def test_a_watch_tells_of_changes_until_ctrl_c(cluster: LocalCluster) -> None:
-    eventually(cluster, "named", "put", "watched/0", "-", stdin=b"x")
+    run_when_available(cluster, "named", "put", "watched/0", "-", stdin=b"x")
     process = subprocess.Popen(
         command("named", "watch", "watched/", "--json"),
         stdout=subprocess.PIPE,
@@ -139,7 +141,7 @@ def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
     file = ("--cluster", str(cluster.cluster_file))
     size = 64 << 10
     quota = 2 * size + 1_000  # the named values of other tests count too
-    told = eventually(cluster, "quota", "set", "default", str(quota), *file, "--json").value
+    told = run_when_available(cluster, "quota", "set", "default", str(quota), *file, "--json").value
     assert told == {"tenant": "default", "quota_bytes": quota, "behind": []}
     try:
         assert run(cluster, "quota", "list", *file, "--json").value["quotas"] == {"default": quota}
@@ -162,7 +164,7 @@ def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
 def test_a_node_is_drained_by_whoever_has_the_operators_token() -> None:
     with LocalCluster(SMALL) as cluster:
         name = cluster.members[1].name
-        eventually(cluster, "named", "put", "x", "-", stdin=b"x")  # the groups have leaders
+        run_when_available(cluster, "named", "put", "x", "-", stdin=b"x")  # the groups have leaders
         assert "--admin-token" in run(cluster, "drain", name, code=2).err
         refused = run(cluster, "drain", name, "--admin-token", "wrong" * 8, code=1)
         assert "kvorum: UNAUTHENTICATED" in refused.err
@@ -181,7 +183,7 @@ def test_a_node_is_drained_by_whoever_has_the_operators_token() -> None:
 
 def test_an_operator_readmits_a_lost_disk(tmp_path: Path) -> None:
     with LocalCluster(SMALL) as cluster:
-        eventually(cluster, "named", "put", "x", "-", stdin=b"kept")
+        run_when_available(cluster, "named", "put", "x", "-", stdin=b"kept")
         name = cluster.members[2].name
         process = cluster.process(name)
         process.kill()
@@ -194,10 +196,8 @@ def test_an_operator_readmits_a_lost_disk(tmp_path: Path) -> None:
         for group in ("control", "shard-0"):
             number = _refused_incarnation(cluster, group, name)
             flags = ("--group", group, "--incarnation", number)
-            eventually(cluster, "readmit", name, *flags, *file)
-        end = time.monotonic() + PATIENCE_S
-        while not all(_votes(cluster, name)):
-            assert time.monotonic() < end
+            run_when_available(cluster, "readmit", name, *flags, *file)
+        eventually(lambda: _votes(cluster, name), f"{name} votes", holds=all)
         assert run(cluster, "named", "get", "x").out == "kept"
 
 
@@ -207,14 +207,17 @@ def _groups(cluster: LocalCluster) -> list[dict[str, Any]]:
 
 
 def _refused_incarnation(cluster: LocalCluster, group: str, name: str) -> str:
-    end = time.monotonic() + PATIENCE_S
-    while time.monotonic() < end:
-        for one in _groups(cluster):
-            for replica in one["replicas"] if one["group"] == group else ():
-                why = str(replica["refused"].get(name, ""))
-                if "incarnation" in why:
-                    return why.split("incarnation ")[1].split(",", maxsplit=1)[0]
-    raise AssertionError("nobody refused it")
+    def refusals() -> list[str]:
+        return [
+            why
+            for one in _groups(cluster)
+            if one["group"] == group
+            for replica in one["replicas"]
+            if "incarnation" in (why := str(replica["refused"].get(name, "")))
+        ]
+
+    why = eventually(refusals, f"{group} refuses {name}")[0]
+    return why.split("incarnation ")[1].split(",", maxsplit=1)[0]
 
 
 def _votes(cluster: LocalCluster, name: str) -> list[bool]:

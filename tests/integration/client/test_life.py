@@ -7,7 +7,6 @@ import gc
 import subprocess
 import sys
 import threading
-import time
 import warnings
 import weakref
 from collections.abc import AsyncIterator
@@ -22,6 +21,7 @@ from kvorum.client import AsyncClient, Client, ClientSettings, Fetched, MissReas
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from tests.integration.client.conftest import PATIENT, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
 SOON_S = 20.0
@@ -90,10 +90,7 @@ async def test_closing_ends_the_calls_of_other_threads(cluster: LyingCluster) ->
         asked = cluster.calls("Get")
         worker = threading.Thread(target=lambda: fetched.append(client.fetch(hit)))
         worker.start()
-        end = time.monotonic() + SOON_S
-        while cluster.calls("Get") == asked:
-            assert time.monotonic() < end
-            time.sleep(0.005)
+        eventually(lambda: cluster.calls("Get") != asked, "the request arrives", poll_s=0.005)
         client.close()
         client.close()
         worker.join(SOON_S)

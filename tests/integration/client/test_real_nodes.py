@@ -83,7 +83,6 @@ def further(workers: list[Worker], what: str) -> None:
             full >= goal[0] and stored >= goal[1]
             for (full, stored), goal in zip(now, goals, strict=True)
         ),
-        deadline_s=40.0,
     )
 
 

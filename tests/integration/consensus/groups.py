@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import abc
 import asyncio
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from kvorum.consensus.interface import Consensus, Event
 from kvorum.core.errors import KvorumError
 from kvorum.v1 import raft_pb2_grpc
 from tests.integration.consensus.etcd_server import EtcdServer
+from tests.integration.support.settling import eventually_async
 from tests.unit.consensus.embedded.world import Kv
 
 NAMES = ("n0", "n1", "n2")
@@ -73,7 +73,7 @@ class Group(abc.ABC):
             ]
             return bool(found)
 
-        await until(led)
+        await eventually_async(led)
         return found[0]
 
     async def write(self, *commands: str) -> None:
@@ -144,10 +144,3 @@ class EtcdGroup(Group):
 
     async def shut(self) -> None:
         self.server.close()
-
-
-async def until(check: Callable[[], bool]) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not check():
-            await asyncio.sleep(0.01)

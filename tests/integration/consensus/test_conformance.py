@@ -20,7 +20,8 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from tests.integration.consensus.groups import NAMES, EmbeddedGroup, EtcdGroup, Group, until
+from tests.integration.consensus.groups import NAMES, EmbeddedGroup, EtcdGroup, Group
+from tests.integration.support.settling import eventually_async
 
 
 @pytest.fixture(
@@ -37,7 +38,9 @@ async def group(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
 
 async def agree(group: Group) -> None:
     """Wait until all replicas that run have applied the same."""
-    await until(lambda: len({each.status().applied_index for each in group.replicas.values()}) == 1)
+    await eventually_async(
+        lambda: len({each.status().applied_index for each in group.replicas.values()}) == 1
+    )
     machines = [group.machines[name] for name in group.replicas]
     assert all(machine.values == machines[0].values for machine in machines)
 
@@ -75,7 +78,7 @@ async def test_a_barrier_waits_for_what_was_acknowledged(group: Group) -> None:
         assert min(barriers) >= applied.index
         assert leader.status().applied_index >= applied.index
     other, name = group.replicas[group.other(leader)], leader.status().node
-    await until(lambda: other.status().leader == name)  # it may not have heard yet
+    await eventually_async(lambda: other.status().leader == name)  # it may not have heard yet
     with pytest.raises(NotLeaderError) as caught:
         await other.read_barrier(5.0)
     assert caught.value.leader == name
@@ -87,7 +90,7 @@ async def test_only_the_leader_proposes_and_the_others_say_who_it_is(group: Grou
     name = leader.status().node
     await leader.propose(b"a=1", 10.0)
     other = group.replicas[group.other(leader)]
-    await until(lambda: other.leader() == name)
+    await eventually_async(lambda: other.leader() == name)
     with pytest.raises(NotLeaderError) as caught:
         await other.propose(b"b=2", 5.0)
     assert caught.value.leader == name
@@ -142,17 +145,17 @@ async def test_leadership_moves_to_whom_it_is_sent(group: Group) -> None:
     await group.write("a=1")
     leader = await group.leader()
     name, target = leader.status().node, group.other(leader)
-    await until(lambda: leader.status().peers[target].connected)
+    await eventually_async(lambda: leader.status().peers[target].connected)
     await leader.transfer(target, 10.0)
     assert leader.leader() == target
     assert not leader.is_leader
-    await until(lambda: group.replicas[target].is_leader)
+    await eventually_async(lambda: group.replicas[target].is_leader)
     with pytest.raises(NotLeaderError):
         await leader.propose(b"b=2", 1.0)
     await group.write("c=3")
     assert group.machines[target].values == {"a": "1", "c": "3"}
     await group.replicas[target].transfer(name, 10.0)
-    await until(lambda: leader.is_leader)
+    await eventually_async(lambda: leader.is_leader)
 
 
 async def test_leadership_is_not_sent_to_whom_nobody_knows_or_hears(group: Group) -> None:
@@ -166,7 +169,7 @@ async def test_leadership_is_not_sent_to_whom_nobody_knows_or_hears(group: Group
     with pytest.raises(NotLeaderError):
         await group.replicas[other].transfer(name, 5.0)
     await group.stop(other)
-    await until(lambda: not leader.status().peers[other].connected)
+    await eventually_async(lambda: not leader.status().peers[other].connected)
     with pytest.raises(UnavailableError):
         await leader.transfer(other, 5.0)
     await leader.propose(b"b=2", 10.0)
@@ -179,7 +182,7 @@ async def test_a_replica_that_comes_back_has_what_it_had_and_what_it_missed(grou
     await group.stop(name)
     await group.write("b=2")
     await group.start(name)
-    await until(lambda: group.machines[name].values == {"a": "1", "b": "2"})
+    await eventually_async(lambda: group.machines[name].values == {"a": "1", "b": "2"})
     assert [command for _, command in group.machines[name].applied] == [b"a=1", b"b=2"]
 
 
@@ -201,10 +204,10 @@ async def test_a_late_replica_begins_with_a_snapshot(group: Group) -> None:
     await group.stop(late)
     group.events[late].clear()
     await asyncio.gather(*(leader.propose(f"k{n % 30}={n}".encode(), 20.0) for n in range(300)))
-    await until(lambda: leader.status().snapshot_index > 200)
-    await until(lambda: leader.status().first_index > 100)
+    await eventually_async(lambda: leader.status().snapshot_index > 200)
+    await eventually_async(lambda: leader.status().first_index > 100)
     await group.start(late, **sizes)
-    await until(
+    await eventually_async(
         lambda: leader.status().applied_index == group.replicas[late].status().applied_index
     )
     machine = group.machines[late]
@@ -243,7 +246,7 @@ async def test_a_command_of_a_later_version_halts_every_replica(group: Group) ->
     with pytest.raises(ReplicaStoppedError):
         await leader.read_barrier(5.0)
     halted = [True, True, False]  # one that never learns that it is committed goes on alone
-    await until(
+    await eventually_async(
         lambda: (
             sorted((bool(r.status().halted) for r in group.replicas.values()), reverse=True)
             >= halted
@@ -267,5 +270,5 @@ async def test_a_subscriber_that_fails_halts_the_replica(group: Group) -> None:
     leader.subscribe(fail)
     name = leader.status().node
     await asyncio.gather(leader.propose(b"c=3", 5.0), return_exceptions=True)
-    await until(lambda: "subscriber" in leader.status().halted)
+    await eventually_async(lambda: "subscriber" in leader.status().halted)
     assert (await group.leader(but=name)).status().node != name

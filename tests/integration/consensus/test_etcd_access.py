@@ -19,7 +19,8 @@ from kvorum.consensus.etcd.connection import CallFailedError, Connection, get, p
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from kvorum.v1.tls_files import TlsFiles
 from tests.integration.consensus.etcd_server import EtcdServer
-from tests.integration.consensus.groups import EtcdGroup, until
+from tests.integration.consensus.groups import EtcdGroup
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +96,7 @@ async def failure(settings: EtcdSettings) -> grpc.StatusCode:
 async def test_replicas_work_over_mutual_tls(group: TlsGroup) -> None:
     await group.start(tls=group.tls())
     await group.write("a=1", "b=2")
-    await until(lambda: all(len(each.values) == 2 for each in group.machines.values()))
+    await eventually_async(lambda: all(len(each.values) == 2 for each in group.machines.values()))
 
 
 async def test_without_the_right_certificate_there_is_no_answer(group: TlsGroup) -> None:
@@ -118,7 +119,7 @@ async def test_passwords_are_shown_to_etcd_and_to_nobody_else(
     access = {"tls": group.tls(), "username": "root", "password": PASSWORD}
     await group.start(**access)
     await group.write("a=1", "b=2")
-    await until(lambda: all(len(each.values) == 2 for each in group.machines.values()))
+    await eventually_async(lambda: all(len(each.values) == 2 for each in group.machines.values()))
     wrong = group.settings(**(access | {"password": "wrong horse"}))
     assert await failure(wrong) is grpc.StatusCode.INVALID_ARGUMENT
     missing = group.settings(tls=group.tls())

@@ -13,7 +13,8 @@ from kvorum.consensus.etcd.connection import Connection, delete, get, put
 from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.core.errors import OutcomeUnknownError
-from tests.integration.consensus.groups import NAMES, EtcdGroup, until
+from tests.integration.consensus.groups import NAMES, EtcdGroup
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -40,12 +41,14 @@ async def meddler(group: EtcdGroup) -> AsyncIterator[Connection]:
 
 async def all_have(group: EtcdGroup, count: int) -> None:
     """Wait until all follow: what is written behind the head is seen only by who watches."""
-    await until(lambda: all(each._state.synced for each in group.replicas.values()))  # type: ignore[attr-defined]
-    await until(lambda: all(len(each.values) == count for each in group.machines.values()))
+    await eventually_async(lambda: all(each._state.synced for each in group.replicas.values()))  # type: ignore[attr-defined]
+    await eventually_async(
+        lambda: all(len(each.values) == count for each in group.machines.values())
+    )
 
 
 async def all_halt(group: EtcdGroup, why: str) -> None:
-    await until(lambda: all(each.status().halted for each in group.replicas.values()))
+    await eventually_async(lambda: all(each.status().halted for each in group.replicas.values()))
     assert all(why in each.status().halted for each in group.replicas.values())
 
 
@@ -103,7 +106,7 @@ async def test_keys_of_another_cluster_halt(group: EtcdGroup) -> None:
     await group.start("n0")
     await group.write("a=1")
     await group.start("n1", cluster="another")
-    await until(lambda: bool(group.replicas["n1"].status().halted))
+    await eventually_async(lambda: bool(group.replicas["n1"].status().halted))
     assert (
         "the etcd keys belong to GroupIdentity(cluster='c'" in group.replicas["n1"].status().halted
     )
@@ -116,7 +119,7 @@ async def test_of_two_processes_under_one_name_the_older_one_halts(group: EtcdGr
     await group.write("a=1")
     older = group.replicas.pop("n0")
     await group.start("n0")
-    await until(lambda: bool(older.status().halted))
+    await eventually_async(lambda: bool(older.status().halted))
     assert "another process is running as n0" in older.status().halted
     await group.write("b=2")
     assert group.machines["n0"].values == {"a": "1", "b": "2"}
@@ -133,7 +136,7 @@ async def snapshot_made(group: EtcdGroup) -> None:
         grown = status.applied_index - status.snapshot_index
         return grown < 20 and status.first_index == status.snapshot_index + 1
 
-    await until(rests)
+    await eventually_async(rests)
 
 
 @pytest.mark.parametrize("harm", ["missing", "damaged", "misplaced", "fewer"])
@@ -156,7 +159,7 @@ async def test_a_snapshot_that_is_not_the_one_that_was_made_is_not_restored(
             chunk = schema.unpack_chunk(other, two.value)
             await meddler.txn((), [put(key, schema.pack_chunk(key, chunk))])
     await group.start("n1", **SIZES)
-    await until(lambda: bool(group.replicas["n1"].status().halted))
+    await eventually_async(lambda: bool(group.replicas["n1"].status().halted))
     assert "snapshot" in group.replicas["n1"].status().halted
     assert group.machines["n1"].values == {}
     assert not group.replicas["n0"].status().halted
@@ -170,6 +173,6 @@ async def test_a_log_with_a_hole_that_no_snapshot_fills_halts(
     await meddler.txn((), [delete(KEYS.entry(2))])
     await group.start(*NAMES[1:])
     for name in NAMES[1:]:
-        await until(lambda name=name: bool(group.replicas[name].status().halted))  # type: ignore[misc]
+        await eventually_async(lambda name=name: bool(group.replicas[name].status().halted))  # type: ignore[misc]
         assert "neither in etcd nor in a snapshot" in group.replicas[name].status().halted
         assert group.machines[name].values in ({}, {"a": "1"})

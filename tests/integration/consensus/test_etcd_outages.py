@@ -21,8 +21,9 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from tests.integration.consensus.groups import NAMES, EtcdGroup, until
+from tests.integration.consensus.groups import NAMES, EtcdGroup
 from tests.integration.support.proxy import BlackHole, Cut, Delay, Direction, FaultProxy
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,7 @@ async def proxy(group: EtcdGroup) -> AsyncIterator[FaultProxy]:
     await group.start("n0", lease_s=20)
     await group.leader()
     await group.start("n1", "n2")
-    await until(lambda: all(each.connected for each in peers(group)))
+    await eventually_async(lambda: all(each.connected for each in peers(group)))
     yield proxy
     proxy.heal()
     await group.stop(*group.replicas)
@@ -64,7 +65,7 @@ async def caught_up(group: EtcdGroup, *names: str) -> None:
     """Wait until replicas have applied one more command, and so all before it."""
     await group.write("last=1")
     for name in names:
-        await until(lambda name=name: "last" in group.machines[name].values)  # type: ignore[misc]
+        await eventually_async(lambda name=name: "last" in group.machines[name].values)  # type: ignore[misc]
 
 
 async def slowed(group: EtcdGroup, proxy: FaultProxy) -> Consensus:
@@ -75,7 +76,7 @@ async def slowed(group: EtcdGroup, proxy: FaultProxy) -> Consensus:
     """
     leader = group.replicas["n0"]
     await leader.propose(b"a=1", 5.0)
-    await until(lambda: leader._proposer.is_empty)  # type: ignore[attr-defined]
+    await eventually_async(lambda: leader._proposer.is_empty)  # type: ignore[attr-defined]
     proxy.arm(Delay(Direction.TO_CLIENT, 3.0))
     return leader
 
@@ -96,7 +97,7 @@ async def start_writes(group: EtcdGroup, batches: list[asyncio.Task]) -> bool:
     target = leader.status().applied_index + 100
     batch = asyncio.create_task(outcomes_over(leader, 1_500, f"c{len(batches)}-"))
     batches.append(batch)
-    await until(lambda: batch.done() or leader.status().applied_index > target)
+    await eventually_async(lambda: batch.done() or leader.status().applied_index > target)
     return leader.status().applied_index > target
 
 
@@ -129,7 +130,7 @@ async def test_etcd_is_killed_amid_writes_and_nothing_acknowledged_is_lost(
                 assert outcome.retryable
                 assert applied[command] == 0, outcome
     first, second, third = group.machines.values()
-    await until(lambda: first.applied == second.applied == third.applied)
+    await eventually_async(lambda: first.applied == second.applied == third.applied)
 
 
 async def test_an_answer_that_is_lost_is_unknown_at_the_deadline_and_the_command_stays_one(
@@ -138,7 +139,7 @@ async def test_an_answer_that_is_lost_is_unknown_at_the_deadline_and_the_command
     leader = await slowed(group, proxy)
     with pytest.raises(OutcomeUnknownError):
         await leader.propose(b"lost=1", 0.8)
-    await until(lambda: "lost" in group.machines["n1"].values)
+    await eventually_async(lambda: "lost" in group.machines["n1"].values)
     proxy.heal()
     await caught_up(group, *NAMES)
     assert all(counted(group, name)[b"lost=1"] == 1 for name in NAMES)
@@ -149,7 +150,7 @@ async def test_an_answer_that_is_lost_is_found_out_within_the_deadline(
 ) -> None:
     leader = await slowed(group, proxy)
     proposing = asyncio.create_task(leader.propose(b"lost=1", 20.0))
-    await until(lambda: "lost" in group.machines["n1"].values)
+    await eventually_async(lambda: "lost" in group.machines["n1"].values)
     assert not proposing.done()
     proxy.heal()
     applied = await proposing
@@ -166,7 +167,7 @@ async def test_a_connection_that_breaks_around_a_command_does_not_double_it(
     leader = group.replicas["n0"]
     proxy.arm(Cut(direction, b"marked", after))
     proposing = asyncio.create_task(leader.propose(b"marked=1", 20.0))
-    await until(lambda: proxy.trips > 0)
+    await eventually_async(lambda: proxy.trips > 0)
     proxy.heal()
     applied = await proposing
     await caught_up(group, *NAMES)
@@ -183,7 +184,7 @@ async def test_who_was_deposed_while_cut_off_writes_nothing_and_says_so(group: E
     old = await group.leader()
     await group.start("n1", "n2")
     await old.propose(b"a=1", 5.0)
-    await until(lambda: len(group.machines["n1"].values) == 1)
+    await eventually_async(lambda: len(group.machines["n1"].values) == 1)
     proxy.arm(BlackHole())
     proposing = asyncio.create_task(old.propose(b"late=1", 25.0))
     with pytest.raises((DeadlineError, NotLeaderError)):
@@ -199,7 +200,7 @@ async def test_who_was_deposed_while_cut_off_writes_nothing_and_says_so(group: E
     await new.propose(b"b=2", 5.0)
     await caught_up(group, *NAMES)
     assert all(set(m.values) == {"a", "b", "last"} for m in group.machines.values())
-    await until(lambda: old.leader() == new.status().node)
+    await eventually_async(lambda: old.leader() == new.status().node)
     await group.stop(*NAMES)
     await proxy.stop()
 
@@ -217,7 +218,7 @@ async def test_when_a_leader_dies_without_a_word_another_one_leads_after_its_lea
     second = await group.leader(but=name)
     await second.propose(b"b=2", 5.0)
     await group.start(name)
-    await until(lambda: group.machines[name].values == {"a": "1", "b": "2"})
+    await eventually_async(lambda: group.machines[name].values == {"a": "1", "b": "2"})
 
 
 async def test_a_replica_that_was_cut_off_while_etcd_forgot_its_history_catches_up(
@@ -239,16 +240,16 @@ async def test_a_replica_that_was_cut_off_while_etcd_forgot_its_history_catches_
 
 async def test_a_transfer_does_not_wait_for_whoever_stopped_waiting(group: EtcdGroup) -> None:
     await group.start(lease_s=20)
-    await until(lambda: all(each.connected for each in peers(group)))
+    await eventually_async(lambda: all(each.connected for each in peers(group)))
     await group.write("a=1")
     leader = await group.leader()
     group.server.kill()
-    await until(lambda: not leader._state.synced)  # type: ignore[attr-defined]
+    await eventually_async(lambda: not leader._state.synced)  # type: ignore[attr-defined]
     with pytest.raises(DeadlineError):
         await leader.propose(b"never=1", 0.1)
     await group.server.start()
     target = group.other(leader)
-    await until(lambda: leader._state.synced)  # type: ignore[attr-defined]
+    await eventually_async(lambda: leader._state.synced)  # type: ignore[attr-defined]
     await leader.transfer(target, 5.0)
     assert leader.leader() == target
 
@@ -257,11 +258,11 @@ async def test_nothing_is_proposed_while_etcd_is_away_and_deadlines_are_kept(
     group: EtcdGroup,
 ) -> None:
     await group.start(lease_s=20)
-    await until(lambda: all(each.connected for each in peers(group)))
+    await eventually_async(lambda: all(each.connected for each in peers(group)))
     await group.write("a=1")
     leader = await group.leader()
     group.server.kill()
-    await until(lambda: not leader._state.synced)  # type: ignore[attr-defined]
+    await eventually_async(lambda: not leader._state.synced)  # type: ignore[attr-defined]
     with pytest.raises(DeadlineError):
         await leader.propose(b"never=1", 0.3)
     with pytest.raises(DeadlineError):

@@ -17,6 +17,7 @@ import pytest
 import trustme
 
 from kvorum.cli.local.ports import free_ports
+from tests.integration.support.settling import eventually
 
 ROOT = Path(__file__).parents[3]
 NAMES = ("n0", "n1", "n2")
@@ -58,6 +59,13 @@ class Member:
     def ask(self, **order: object) -> dict[str, Any]:
         self.tell(**order)
         return self._said.get(timeout=30)
+
+    def wait_for_keys(self, keys: list[str]) -> None:
+        eventually(
+            lambda: self.ask(op="lost", keys=keys)["lost"],
+            "no key is lost",
+            holds=lambda lost: not lost,
+        )
 
     def wait_done(self) -> None:
         assert "done" in self._said.get(timeout=30)
@@ -103,15 +111,15 @@ class Group:
             self.acknowledged += member.acknowledged
 
     def leader(self) -> str:
-        deadline = time.monotonic() + 30
-        while time.monotonic() < deadline:
+        def find() -> str | None:
             for name, member in self.members.items():
                 status = member.ask(op="status")
                 assert not status["halted"]
                 if status["leads"]:
                     return name
-            time.sleep(0.02)
-        raise AssertionError("no leader")
+            return None
+
+        return eventually(find, "a leader")
 
 
 @pytest.fixture
@@ -140,11 +148,8 @@ def test_no_acknowledged_command_is_lost_to_a_kill(group: Group, victims: str) -
     acknowledged = [*group.acknowledged, *group.members[last].acknowledged]
     assert "last-0" in acknowledged
     assert len(acknowledged) > 100
-    for name, member in group.members.items():
-        deadline = time.monotonic() + 30
-        while (found := member.ask(op="lost", keys=acknowledged))["lost"]:
-            assert time.monotonic() < deadline, (name, found)
-            time.sleep(0.05)
+    for member in group.members.values():
+        member.wait_for_keys(acknowledged)
 
 
 @pytest.mark.smoke
@@ -170,8 +175,5 @@ def test_a_deposed_leader_acknowledges_nothing_that_only_it_has(group: Group) ->
     assert len(group.members[leader].acknowledged) == 600
     # On a busy machine it steps down before the writes arrive, and forwards them to the new leader.
     acknowledged = group.members[leader].acknowledged + old.acknowledged[before:]
-    deadline = time.monotonic() + 30
-    while (found := old.ask(op="lost", keys=acknowledged))["lost"]:
-        assert time.monotonic() < deadline, found
-        time.sleep(0.05)
+    old.wait_for_keys(acknowledged)
     assert group.members[leader].ask(op="lost", keys=acknowledged)["lost"] == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from dataclasses import replace
 
@@ -12,7 +11,6 @@ from kvorum.core.keys import chain, slot_of
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.node.conftest import Process
 from tests.integration.node.rig import (
-    CALL_S,
     MIB,
     OPAQUE,
     TENSORS,
@@ -22,6 +20,7 @@ from tests.integration.node.rig import (
     part,
     put_frame,
 )
+from tests.integration.support.settling import eventually_async
 
 STORED = cache_pb2.PUT_OUTCOME_STORED
 ALREADY = cache_pb2.PUT_OUTCOME_ALREADY_STORED
@@ -245,6 +244,7 @@ async def test_hits_and_misses_add_up(caller: Caller, process: Process) -> None:
     assert after.arena_bytes == 64 * MIB
     assert after.resident_bytes > 64 * MIB
     assert after.answerer.node == process.file.map.members[0].name
-    async with asyncio.timeout(CALL_S):  # reads are counted after their answer
-        while not (await caller.status()).hot_slots[slot_of(parts[0].key)]:
-            await asyncio.sleep(0.02)
+    # Reads are counted after their response.
+    await eventually_async(
+        caller.status, holds=lambda status: status.hot_slots[slot_of(parts[0].key)]
+    )

@@ -1,6 +1,5 @@
 """CALL on a real node: the gRPC handlers, their authentication, and the limits of the relay."""
 
-import asyncio
 import random
 import time
 from contextlib import ExitStack
@@ -26,6 +25,7 @@ from kvorum.v1 import bulk, bulk_pb2, bulk_pb2_grpc, cache_pb2, replication_pb2,
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, Method, pack_call
 from kvorum.v1.frames import Frame, decode_get_response, serialize
 from tests.integration.node.rig import CALL_S, MIB, Caller, chunks, part
+from tests.integration.support.settling import eventually_async
 
 PEER_REQUESTS = {
     Method.REPLICATE: replication_pb2.ReplicateRequest(open={}),
@@ -58,9 +58,9 @@ async def connect(process, caller):
 
 
 async def calls_become(caller, count):
-    async with asyncio.timeout(CALL_S):
-        while (await caller.status()).counters["bulk_calls"] != count:
-            await asyncio.sleep(0.01)
+    await eventually_async(
+        caller.status, holds=lambda status: status.counters["bulk_calls"] == count
+    )
 
 
 def start(conn, method, frames, metadata=()):

@@ -11,7 +11,8 @@ from kvorum.node.replication import wire_codec
 from kvorum.node.replication.wire_codec import CodedPart
 from kvorum.node.service import replication
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
-from tests.integration.node.test_replication import NAMES, eventually, holds
+from tests.integration.node.test_replication import NAMES, holds
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -31,11 +32,11 @@ async def carried(**settings: Any) -> tuple[int, int, int]:
         async def are_ready() -> bool:  # the refill at startup could send the blocks again
             return not any(node.health.checks().not_ready for node in nodes)
 
-        await eventually(are_ready)
+        await eventually_async(are_ready)
         for one in (caller, other):
             one.use()
         results = await caller.put(PARTS)
-        await eventually(partial(holds, other, PARTS))
+        await eventually_async(partial(holds, other, PARTS))
         there = await other.get_parts(PARTS)
         assert [one.group for one in there] == [one.group for one in results]
         state = await caller.status()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -18,16 +17,11 @@ from kvorum.node import Node
 from kvorum.node.groups import control_client, host
 from kvorum.v1 import cluster_pb2, common_pb2, group_pb2, group_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, running
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
-
-
-async def until(check: Callable[[], bool]) -> None:
-    async with asyncio.timeout(CALL_S):
-        while not check():
-            await asyncio.sleep(0.02)
 
 
 def leader_of(nodes: list[Node]) -> Node | None:
@@ -55,7 +49,7 @@ async def test_a_leader_that_ends_leaves_the_group_to_the_others() -> None:
     """Goal: commands under way when the leader ends take effect once, and the next ones go on."""
     file = local_file(3)
     async with running(file, NAMES) as nodes:
-        await until(lambda: leader_of(nodes) is not None)
+        await eventually_async(lambda: leader_of(nodes) is not None)
         leader = leader_of(nodes)
         assert leader is not None
         others = [node for node in nodes if node is not leader]
@@ -88,12 +82,14 @@ async def test_nodes_are_registered_in_their_latest_life_and_marked_when_they_en
             return None if entry is None else (entry.incarnation, entry.state)
 
         async with running(file, NAMES[2:]):
-            await until(lambda: all(state(name) == (1_000, NodeState.UP) for name in NAMES))
+            await eventually_async(
+                lambda: all(state(name) == (1_000, NodeState.UP) for name in NAMES)
+            )
             assert set(view.leaders) <= {0}
-            await until(lambda: 0 in view.leaders)
-        await until(lambda: state(NAMES[2]) == (1_000, NodeState.DOWN))
+            await eventually_async(lambda: 0 in view.leaders)
+        await eventually_async(lambda: state(NAMES[2]) == (1_000, NodeState.DOWN))
         async with running(file, NAMES[2:], incarnation=2_000):
-            await until(lambda: state(NAMES[2]) == (2_000, NodeState.UP))
+            await eventually_async(lambda: state(NAMES[2]) == (2_000, NodeState.UP))
 
 
 async def test_nodes_of_other_shards_follow_and_change_what_the_control_group_decided(
@@ -133,7 +129,7 @@ async def test_a_member_cut_off_from_the_others_refuses_in_time() -> None:
     file = local_file(3)
     async with running(file, NAMES[:1]) as [node]:
         async with running(file, NAMES[1:]) as others:
-            await until(lambda: leader_of([node, *others]) is not None)
+            await eventually_async(lambda: leader_of([node, *others]) is not None)
         control = node._groups.control
         assert control is not None
         with pytest.raises(errors.UnavailableError) as refused:
@@ -185,14 +181,16 @@ async def test_a_drain_hands_leadership_on(monkeypatch: pytest.MonkeyPatch) -> N
     """Goal: when a drain returns, its node leads nothing: nobody has to wait to find out."""
     monkeypatch.setattr(host, "TRANSFER_TIMEOUT_S", CALL_S)  # on a machine however slow
     async with running(local_file(3), NAMES) as nodes:
-        await until(lambda: leader_of(nodes) is not None)
+        await eventually_async(lambda: leader_of(nodes) is not None)
         leader = leader_of(nodes)
         assert leader is not None
         led = [group for group in leader._groups.all() if group.is_leader]
         terms = {group.name: group.status().term for group in led}
         await leader.drain()
-        await until(lambda: all(group.status().term > terms[group.name] for group in led))
-        await until(lambda: leader_of(nodes) not in (None, leader))
+        await eventually_async(
+            lambda: all(group.status().term > terms[group.name] for group in led)
+        )
+        await eventually_async(lambda: leader_of(nodes) not in (None, leader))
 
 
 async def groups_of(caller: Caller) -> dict[str, cluster_pb2.GroupStatus]:
@@ -212,7 +210,9 @@ async def test_a_node_that_lost_its_disk_is_refused_until_it_is_readmitted(
             await group.submit(Kind.SET_QUOTA, set_quota("kept", 5), CALL_S)
             # Whom the others never met they would not refuse.
             groups = [each for node in nodes for each in node._groups.all()]
-            await until(lambda: all(each.status().peers[lost].connected for each in groups))
+            await eventually_async(
+                lambda: all(each.status().peers[lost].connected for each in groups)
+            )
         new = {"state_dir": str(tmp_path / "new"), "rejoin": True, "auto_readmit": False}
         [back] = await stack.enter_async_context(running(file, [lost], incarnation=2_000, **new))
         admins = [
@@ -227,9 +227,7 @@ async def test_a_node_that_lost_its_disk_is_refused_until_it_is_readmitted(
                 found = (await groups_of(own)).get(name)
                 return found is not None and found.is_voter and bool(found.leader)
 
-            async with asyncio.timeout(CALL_S):
-                while not await is_voter():
-                    await asyncio.sleep(0.02)
+            await eventually_async(is_voter)
         control = back._groups.control
         assert control is not None
         await control.barrier(CALL_S)

@@ -26,7 +26,8 @@ from tests.integration.node.rig import (
     with_namespace,
 )
 from tests.integration.node.test_repair import reads
-from tests.integration.node.test_replication import NAMES, eventually, holds
+from tests.integration.node.test_replication import NAMES, holds
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import SPACE
 
 pytestmark = pytest.mark.slow
@@ -83,18 +84,18 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
         assert await has_none(others, parts)
 
         for zone, client in clients.items():
-            await eventually(partial(reads_near, client, zone))
+            await eventually_async(partial(reads_near, client, zone))
         for caller in callers:
             assert await holds(caller, parts)
 
         await clients["a"].delete(PROMPT)
-        await eventually(partial(has_none, callers, parts))
+        await eventually_async(partial(has_none, callers, parts))
 
         await clients["a"].store(PROMPT, BLOCKS, deadline_s=5.0)
         for zone, client in clients.items():
-            await eventually(partial(reads_near, client, zone))
+            await eventually_async(partial(reads_near, client, zone))
         monkeypatch.setattr(membership, "READS_MIN", 1 << 30)
-        await eventually(partial(has_none, others, parts))
+        await eventually_async(partial(has_none, others, parts))
         assert await holds(callers[home], parts)
 
 
@@ -121,22 +122,22 @@ async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
             return slot in hot.slots
 
         nodes[home]._membership.hot.measure([(slot, 1 << 30)], 1, 1)
-        await eventually(is_hot)
+        await eventually_async(is_hot)
         await callers[home].put([one])
         replicator = nodes[home]._replicator
         await replicator.resend(NAMES[other], SPACE, {one.key: slot})
-        await eventually(partial(holds, callers[other], [one]))
+        await eventually_async(partial(holds, callers[other], [one]))
 
         anew = replace(one, data=BLOCKS[1])
         with monkeypatch.context() as patched:
             patched.setattr(replicator, "_holders", lambda _: ())
             await callers[home].put([anew], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
-        await eventually(partial(reads, callers[other], [one], [anew.data]))
+        await eventually_async(partial(reads, callers[other], [one], [anew.data]))
 
         link, lost = replicator.streams[NAMES[other]], list[object]()
         with monkeypatch.context() as patched:
             patched.setattr(link, "offer", lost.append)
             await callers[home].on_blocks("Delete", [one])
         assert lost
-        await eventually(partial(has_none, callers, [one]))
+        await eventually_async(partial(has_none, callers, [one]))
         assert await is_hot()

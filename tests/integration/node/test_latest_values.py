@@ -13,7 +13,8 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node import Node
 from kvorum.placement import ClusterFile
 from tests.integration.node.rig import OPAQUE, local_file, running, with_namespace
-from tests.integration.node.test_replication import NAMES, eventually
+from tests.integration.node.test_replication import NAMES
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -48,12 +49,12 @@ async def test_a_value_is_read_in_every_zone_and_the_latest_write_stays() -> Non
                 assert (await there.put("empty", b"")).applied
             for one, zone in zip((node, *others), "abc", strict=True):
                 async with values_at(one, zone) as seen:
-                    await eventually(partial(reads, seen, "head", b"new"))
-                    await eventually(partial(reads, seen, "empty", b""))
+                    await eventually_async(partial(reads, seen, "head", b"new"))
+                    await eventually_async(partial(reads, seen, "empty", b""))
             assert (await values.delete("head")).applied
             for one, zone in zip((node, *others), "abc", strict=True):
                 async with values_at(one, zone) as seen:
-                    await eventually(partial(reads, seen, "head", None))
+                    await eventually_async(partial(reads, seen, "head", None))
 
 
 async def test_what_needs_agreement_is_refused() -> None:

@@ -38,6 +38,7 @@ from tests.integration.node.rig import (
     running,
     with_namespace,
 )
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -184,9 +185,7 @@ async def test_more_reads_than_may_be_served_are_refused_at_once() -> None:
 
 async def until_inside(node: Node, count: int) -> None:
     """Wait until so many stores are being served."""
-    async with asyncio.timeout(CALL_S):
-        while node._admission.puts.active != count:
-            await asyncio.sleep(0.01)
+    await eventually_async(lambda: node._admission.puts.active == count)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -259,9 +258,7 @@ async def test_what_a_node_acknowledged_until_its_end_is_elsewhere_then(
         load = Load(client)
         async with AsyncExitStack() as stack, running(file, names[:1]) as [ending]:
             links = [*ending._replicator.streams.values(), *other._replicator.streams.values()]
-            async with asyncio.timeout(CALL_S):
-                while not all(link.connected for link in links):
-                    await asyncio.sleep(0.02)
+            await eventually_async(lambda: all(link.connected for link in links))
             await client.connect(CALL_S)
             await stack.enter_async_context(working(load))
             await asyncio.sleep(0.1)

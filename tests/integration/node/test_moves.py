@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -52,8 +52,9 @@ from tests.integration.node.rig import (
     state_of,
     with_namespace,
 )
+from tests.integration.support.settling import eventually_async
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.alone]
 
 PATIENCE_S = 300.0
 STRONG = NamespacePolicy(tier=Tier.STRONG)
@@ -137,14 +138,11 @@ class Rig:
         self.nodes.remove(node)
         node.stop()
 
-    async def until(self, check: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
-            while not check():
-                await asyncio.sleep(0.02)
-
     async def over(self) -> None:
         await self.control.barrier(PATIENCE_S)  # else it may not have heard of the plan yet
-        await self.until(lambda: not any(self.control.machine.moves.active()))
+        await eventually_async(
+            lambda: not any(self.control.machine.moves.active()), deadline_s=PATIENCE_S
+        )
 
     def steps(self) -> list[MoveStep]:
         return [entry.step for entry in self.control.machine.moves.table.records()]
@@ -162,9 +160,7 @@ class Rig:
 
     async def check_places(self) -> None:
         """Check that each block is at all members of the shard that owns its slot, and no other."""
-        async with asyncio.timeout(PATIENCE_S):
-            while not await self._are_in_place():  # what is in pipes arrives
-                await asyncio.sleep(0.1)
+        await eventually_async(self._are_in_place, deadline_s=PATIENCE_S, poll_s=0.1)
 
     async def _are_in_place(self) -> bool:
         for owner in (0, 1):
@@ -194,9 +190,11 @@ async def cluster(file: ClusterFile) -> AsyncIterator[tuple[Rig, Load]]:
         for _ in range(30):
             await load.store()
         rig = Rig(nodes, admin.shards)
-        await rig.until(lambda: rig.control.machine.slots is not None)  # its first map
+        await eventually_async(
+            lambda: rig.control.machine.slots is not None, "the first map", deadline_s=PATIENCE_S
+        )
         links = [link for node in nodes for link in node._replicator.streams.values()]
-        await rig.until(lambda: all(link.connected for link in links))
+        await eventually_async(lambda: all(link.connected for link in links), deadline_s=PATIENCE_S)
         yield rig, load
 
 
@@ -208,6 +206,7 @@ def large_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.smoke
 async def test_slots_come_and_go_while_clients_work() -> None:
     async with cluster(founding()) as (rig, load):
         async with working(load):
@@ -222,7 +221,7 @@ async def test_slots_come_and_go_while_clients_work() -> None:
 
         async with working(load):  # so slowly that it cannot be over before it is cancelled
             await rig.shards.rebalance(remove=[1], bytes_per_s=1_000)
-            await rig.until(lambda: MoveStep.COPY in rig.steps())
+            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=PATIENCE_S)
             assert await rig.shards.cancel() == 2
             await rig.over()
         assert rig.owned(1) == half
@@ -245,13 +244,21 @@ async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard
         throttles = [node._migration.throttle for node in rig.nodes]
         sources = [node._lifecycle.identity.member.shard == 0 for node in rig.nodes]
         await asyncio.sleep(IDLE_S)  # since the stores
-        await rig.until(lambda: all(one._rate.share == 1 for one in throttles))
+        await eventually_async(
+            lambda: all(one._rate.share == 1 for one in throttles), deadline_s=PATIENCE_S
+        )
         busy = [m.address for m in file.map.members if m.shard == busy_shard]
         async with working(Lookups(busy)):
-            await rig.until(lambda: sum(one._rate.share < 1 for one in throttles) == len(busy))
+            await eventually_async(
+                lambda: sum(one._rate.share < 1 for one in throttles) == len(busy),
+                deadline_s=PATIENCE_S,
+            )
             await rig.shards.rebalance(add=[1], bytes_per_s=limit)
             senders = list(itertools.compress(throttles, sources))
-            await rig.until(lambda: all(one.counters()["move_bytes_per_s"] for one in senders))
+            await eventually_async(
+                lambda: all(one.counters()["move_bytes_per_s"] for one in senders),
+                deadline_s=PATIENCE_S,
+            )
             rates = [one.counters()["move_bytes_per_s"] for one in senders]
             await rig.over()
         assert all((rate < limit // 2) == bool(busy) for rate in rates), rates
@@ -266,7 +273,7 @@ async def test_another_node_goes_on_when_the_one_that_drives_is_gone() -> None:
         assert len(rig.owned(1)) == limits.SLOTS // 2
         async with working(load):
             await rig.shards.rebalance(remove=[1], bytes_per_s=1_000)
-            await rig.until(lambda: MoveStep.COPY in rig.steps())
+            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=PATIENCE_S)
             driver = (await rig.shards.moves()).driver
             rig.stop(driver)
             await rig.shards.throttle(1 << 30)
@@ -296,7 +303,7 @@ async def test_values_of_the_strong_tier_move_while_they_are_counted_up(tmp_path
                 await rig.shards.rebalance(add=add, remove=remove)
                 await rig.over()
                 goal = min(counting.counts.values()) + 2
-                await rig.until(partial(counting.has_reached, goal))
+                await eventually_async(partial(counting.has_reached, goal), deadline_s=PATIENCE_S)
         machine = rig.nodes[-1]._groups.shard.machine
         assert rig.owned(1) == ()
         assert len(machine.named) == 0

@@ -16,6 +16,7 @@ from kvorum.node.groups import control_client
 from kvorum.placement import NamespaceSpec
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.node.rig import CALL_S, OPAQUE, Caller, local_file, part, running
+from tests.integration.support.settling import eventually_async
 
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 
@@ -50,14 +51,14 @@ def policy(**fields: Any) -> namespace_pb2.NamespacePolicy:
 
 async def all_up(nodes: list[Node]) -> None:
     """Wait until every node has heard every other."""
-    async with asyncio.timeout(CALL_S):
-        while not all(
+    await eventually_async(
+        lambda: all(
             node._membership.incarnation(name)
             for node in nodes
             for name in NAMES
             if node._membership.is_peer(name)
-        ):
-            await asyncio.sleep(0.02)
+        )
+    )
 
 
 async def test_make_read_list_change_and_delete(caller: Caller) -> None:
@@ -206,9 +207,7 @@ async def test_without_a_majority_of_zones_nothing_changes() -> None:
             await caller.put([one])
         group = node._groups.control
         assert group is not None
-        async with asyncio.timeout(CALL_S):
-            while group.leader() is not None:  # it may be this node, for a moment
-                await asyncio.sleep(0.02)
+        await eventually_async(lambda: group.leader() is None)  # this node may lead for a moment
         for change in (partial(caller.create, "alone"), partial(delete, caller, "here")):
             with pytest.raises(errors.UnavailableError) as caught:
                 await change()
@@ -217,9 +216,9 @@ async def test_without_a_majority_of_zones_nothing_changes() -> None:
         assert (await caller.lookup([one.key])).present_blocks == 1
         async with running(file, NAMES[1:2], incarnation=2_000) as [other]:
             await caller.create("alone")
-            async with asyncio.timeout(CALL_S):
-                while other._driver.record(NamespaceId("default", "alone")) is None:
-                    await asyncio.sleep(0.02)
+            await eventually_async(
+                lambda: other._driver.record(NamespaceId("default", "alone")) is not None
+            )
 
 
 @pytest.mark.slow
@@ -232,9 +231,7 @@ async def test_a_node_that_has_heard_nothing_yet_does_not_say_what_there_is_not(
         assert caught.value.retryable
         assert "somewhere" in caught.value.message
         async with running(file, NAMES[1:]):
-            async with asyncio.timeout(CALL_S):
-                while not alone._groups.view.revision:
-                    await asyncio.sleep(0.02)
+            await eventually_async(lambda: alone._groups.view.revision)
             with pytest.raises(errors.NamespaceNotFoundError):
                 await get(caller, "somewhere")
 

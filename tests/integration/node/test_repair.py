@@ -12,7 +12,8 @@ import pytest
 
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
-from tests.integration.node.test_replication import NAMES, callers, eventually, holds
+from tests.integration.node.test_replication import NAMES, callers, holds
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +33,7 @@ async def test_what_a_pipe_let_go_is_found_and_brought() -> None:
             running(file, NAMES[1:2], **settings) as [second],
             Caller(second.address) as other,
         ):
-            await eventually(lambda: holds(other, parts))
+            await eventually_async(lambda: holds(other, parts))
             # Repair waits for room: it pushes nothing out itself.
             assert (await caller.status()).peers[0].overflowed_entries == lost
 
@@ -47,7 +48,7 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
         async def are_refilled() -> bool:  # a start refills even a full member
             return not any(node.health.checks().not_ready for node in nodes)
 
-        await eventually(are_refilled)
+        await eventually_async(are_refilled)
         deleted, overwritten, contested = (part(b"first") for _ in range(3))
         later = replace(overwritten, data=b"later")
         own = [[part(DATA) for _ in range(15)] for _ in nodes]
@@ -58,15 +59,15 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
             await other.put([*own[1], deleted, overwritten, replace(contested, data=b"later")])
             await other.put([later], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
             await other.on_blocks("Delete", [deleted])
-            await eventually(lambda: reads(one, [deleted], [b""]))  # that needs no pipe
+            await eventually_async(lambda: reads(one, [deleted], [b""]))  # that needs no pipe
             # Repair is past what it found while there was room: it audits after that.
             last = part(b"last")
             await other.put([last])
             await asyncio.sleep(0.01)  # hybrid times of two nodes are ordered by milliseconds
             await one.on_blocks("Delete", [last])
-            await eventually(lambda: reads(other, [last], [b""]))
+            await eventually_async(lambda: reads(other, [last], [b""]))
         for caller in (one, other):
-            await eventually(partial(reads, caller, [later, contested], [b"later", b"first"]))
+            await eventually_async(partial(reads, caller, [later, contested], [b"later", b"first"]))
         assert await reads(one, own[1], [b""] * 15)
         assert await reads(other, own[0], [b""] * 15)
 

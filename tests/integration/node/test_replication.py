@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -16,7 +15,9 @@ import grpc.aio
 import pytest
 
 from kvorum.core import errors
+from kvorum.core.errors import MapMismatchError
 from kvorum.node import Node
+from kvorum.node.service.context import Authorizer
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, frames, replication_pb2
 from kvorum.v1.frames import Frame
@@ -32,17 +33,11 @@ from tests.integration.node.rig import (
     running,
     with_namespace,
 )
+from tests.integration.support.settling import eventually_async
 
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 DATA = random.Random(12).randbytes(3 * MIB)
 STORED = cache_pb2.PUT_OUTCOME_STORED
-
-
-async def eventually(check: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until `check` holds."""
-    async with asyncio.timeout(CALL_S):
-        while not await check():
-            await asyncio.sleep(0.02)
 
 
 @asynccontextmanager
@@ -65,7 +60,7 @@ async def open_on(made: list[Caller], replicas: int = 3) -> None:
         states = [await caller.status() for caller in made]
         return all(peer.connected for state in states for peer in state.peers)
 
-    await eventually(connected)
+    await eventually_async(connected)
 
 
 async def holds(caller: Caller, parts: Sequence[Part]) -> bool:
@@ -84,7 +79,7 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
         assert [r.outcome for r in results] == [STORED] * 5
         assert {r.replicas for r in results} == {3}
         for caller in made:
-            await eventually(partial(holds, caller, parts))
+            await eventually_async(partial(holds, caller, parts))
             assert [g.group for g in await caller.get_parts(parts)] == [r.group for r in results]
         states = [await caller.status() for caller in made]
         assert [state.counters["replica_blocks"] for state in states] == [0, 5, 5]
@@ -99,7 +94,7 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
                 one.miss == common_pb2.MISS_REASON_INVALIDATED for some in got for one in some
             )
 
-        await eventually(gone)
+        await eventually_async(gone)
         assert await holds(made[2], parts[2:])
         # An operator sees how close deletes are to being forgotten, and that nothing is left open.
         for state in [await caller.status() for caller in made]:
@@ -125,7 +120,7 @@ async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
             states = [await caller.status() for caller in made]
             return not any(peer.lag_entries for state in states for peer in state.peers)
 
-        await eventually(settled)
+        await eventually_async(settled)
         for name, caller in zip(NAMES, made, strict=True):
             got = await caller.get_parts(parts)
             assert [not g.miss for g in got] == [name in home for home in homes]
@@ -143,7 +138,7 @@ async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
         async with running(file, NAMES[1:2]) as [second], Caller(second.address) as other:
             await open_on([caller, other], replicas=2)
             await caller.put([one])
-            await eventually(lambda: holds(other, [one]))
+            await eventually_async(lambda: holds(other, [one]))
 
         async def down() -> bool:
             topology = await caller.call(
@@ -152,7 +147,7 @@ async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
             [peer] = [m for m in topology.members if m.name == NAMES[1]]
             return bool(peer.state == cluster_pb2.MEMBER_STATE_DOWN)
 
-        await eventually(down)
+        await eventually_async(down)
         assert (await caller.put([two]))[0].outcome == STORED
         await caller.on_blocks("Delete", [one])
         [peer] = (await caller.status()).peers
@@ -164,8 +159,8 @@ async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
             Caller(second.address) as other,
         ):
             other.namespace = caller.namespace
-            await eventually(lambda: known(other))
-            await eventually(lambda: holds(other, [two]))
+            await eventually_async(lambda: known(other))
+            await eventually_async(lambda: holds(other, [two]))
             [got] = await other.get_parts([one])
             assert got.miss
 
@@ -173,7 +168,7 @@ async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
                 [peer] = (await caller.status()).peers
                 return (peer.connected, peer.lag_entries, peer.overflowed_entries) == (True, 0, 0)
 
-            await eventually(acknowledged)
+            await eventually_async(acknowledged)
 
 
 async def known(caller: Caller) -> bool:
@@ -216,15 +211,26 @@ async def test_a_drain_passes_on_what_the_peers_lack() -> None:
             )
             return bool(topology.members[0].state == cluster_pb2.MEMBER_STATE_DRAINING)
 
-        await eventually(seen_draining)
+        await eventually_async(seen_draining)
 
 
 @pytest.mark.slow
-async def test_members_of_another_map_refuse_one_another() -> None:
+async def test_members_of_another_map_refuse_one_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: two members whose files differ never exchange a block.
 
-    Method: the second member's file has another epoch; both see each other go down.
+    Method: the second member's file has another epoch; each refuses a request of the other.
     """
+    refused: set[bytes] = set()
+    check_context = Authorizer.check_context
+
+    def record(self: Authorizer, context: common_pb2.RequestContext, **options: bool) -> None:
+        try:
+            check_context(self, context, **options)
+        except MapMismatchError:
+            refused.add(context.map_digest)
+            raise
+
+    monkeypatch.setattr(Authorizer, "check_context", record)
     file = with_namespace(local_file(2), 2)
     other_file = replace(file, map=replace(file.map, epoch=2))
     async with (
@@ -237,7 +243,12 @@ async def test_members_of_another_map_refuse_one_another() -> None:
         other.use()
         lone = part(b"x")
         await caller.put([lone])
-        await asyncio.sleep(0.3)
+        await eventually_async(lambda: refused == {file.digest(), other_file.digest()})
+        await eventually_async(
+            caller.status,
+            "the block is queued",
+            holds=lambda status: status.peers[0].lag_entries == 1,
+        )
         for one in (caller, other):
             [peer] = (await one.status()).peers
             assert not peer.connected
@@ -360,7 +371,7 @@ async def test_a_peer_that_breaks_off_in_mid_block_leaves_nothing() -> None:
         async def ended() -> bool:
             return (await status()).open_writes == 0
 
-        await eventually(ended)
+        await eventually_async(ended)
         assert (await status()).used_bytes == 0
         assert (await tenant.status()).answerer.staleness_ms == 0
 
@@ -384,8 +395,8 @@ async def test_what_was_under_way_when_a_peer_died_is_sent_to_its_next_life(
         with node_process(tmp_path, file, flags, name=NAMES[1]) as second:
             async with Caller(second.address) as other:
                 other.namespace = caller.namespace
-                await eventually(partial(known, other))
-                await eventually(partial(holds, other, [one]))
+                await eventually_async(partial(known, other))
+                await eventually_async(partial(holds, other, [one]))
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ the change, the other one hears nothing and finds out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -21,6 +20,7 @@ from kvorum.core import limits
 from kvorum.node import Node
 from kvorum.placement import SlotMap
 from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running, with_namespace
+from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import draw_tokens
 from tests.unit.consensus.machines.manual_commands import (
     set_slots,
@@ -36,24 +36,18 @@ async def silence(*_: object) -> None:
     await asyncio.Event().wait()
 
 
-async def until(check: Callable[[], bool]) -> None:
-    async with asyncio.timeout(CALL_S):
-        while not check():
-            await asyncio.sleep(0.01)
-
-
 async def give_all(nodes: list[Node], shard: int) -> None:
     """Have the control group give every slot to one shard, and wait until both shards know."""
     control = nodes[0]._groups.control
     assert control is not None
-    await until(lambda: control.machine.slots is not None)
+    await eventually_async(lambda: control.machine.slots is not None)
     body = set_slots(control.machine.epoch, SlotMap((shard,) * limits.SLOTS))
     result = await control.submit(Kind.SET_SLOTS, body, CALL_S)
     assert result.outcome is Outcome.OK
     await nodes[0]._control.wait_applied(control.machine.revision, CALL_S)
     epoch = control.machine.epoch
     shards = [node._groups.shard.machine for node in nodes]
-    await until(lambda: all(machine.ownership.epoch == epoch for machine in shards))
+    await eventually_async(lambda: all(machine.ownership.epoch == epoch for machine in shards))
 
 
 def goes_by(client: AsyncClient, shard: int) -> bool:
@@ -96,7 +90,7 @@ async def test_a_running_client_stores_where_the_control_group_says(
         for shard in (1, 0):
             before = await blocks_at(nodes)
             await give_all(nodes, shard)
-            await until(partial(goes_by, client, shard))
+            await eventually_async(partial(goes_by, client, shard))
             for seed in range(4):
                 await store(client, 10 * shard + seed)
             grown = [now - then for now, then in zip(await blocks_at(nodes), before, strict=True)]

@@ -23,7 +23,8 @@ from tests.integration.node.rig import (
     running,
     with_namespace,
 )
-from tests.integration.node.test_replication import NAMES, eventually, holds
+from tests.integration.node.test_replication import NAMES, holds
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -53,11 +54,11 @@ async def test_the_third_zone_takes_copies_until_the_first_is_back() -> None:
     ):
         await second.put(own[NAMES[1]])
         await third.put(foreign[NAMES[1]])
-        await eventually(partial(holds, second, parts))
-        await eventually(partial(holds, third, parts))
+        await eventually_async(partial(holds, second, parts))
+        await eventually_async(partial(holds, third, parts))
         async with running(file, NAMES[:1], **SETTINGS) as [back], Caller(back.address) as first:
             for caller, name in zip((first, second, third), NAMES, strict=True):
-                await eventually(partial(has_exactly, caller, own[name], foreign[name]))
+                await eventually_async(partial(has_exactly, caller, own[name], foreign[name]))
 
 
 async def test_clients_find_and_store_blocks_where_others_stand_in() -> None:
@@ -75,7 +76,7 @@ async def test_clients_find_and_store_blocks_where_others_stand_in() -> None:
             return (await client.lookup(prompt, budget_s=5.0)).tokens == 16
 
         for prompt in prompts:
-            await eventually(partial(serves, prompt))
+            await eventually_async(partial(serves, prompt))
 
 
 async def test_blocks_that_stay_at_their_writer_are_found_from_everywhere() -> None:
@@ -93,7 +94,7 @@ async def test_blocks_that_stay_at_their_writer_are_found_from_everywhere() -> N
             for node, zone in zip(nodes, "abc", strict=True)
         }
         for zone, client in clients.items():
-            await eventually(partial(is_stored, client, prompts[zone], data))
+            await eventually_async(partial(is_stored, client, prompts[zone], data))
         for client in clients.values():
             for prompt in prompts.values():
                 assert (await client.lookup(prompt, budget_s=5.0)).tokens == 16

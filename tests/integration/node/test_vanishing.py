@@ -6,7 +6,7 @@ import asyncio
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc
@@ -27,18 +27,12 @@ from tests.integration.node.rig import (
     put_frame,
     running,
 )
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
 DATA = random.Random(11).randbytes(3 * MIB)
 SIZE = 2 * MIB + 5
-
-
-async def eventually(check: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until `check` holds."""
-    async with asyncio.timeout(CALL_S):
-        while not await check():
-            await asyncio.sleep(0.02)
 
 
 async def holds_nothing(caller: Caller) -> bool:
@@ -68,10 +62,10 @@ async def test_a_writer_that_hangs_up_at_any_byte(caller: Caller, sent: int) -> 
         async def arrived() -> bool:
             return (await caller.status()).staged_bytes > 0
 
-        await eventually(arrived)
+        await eventually_async(arrived)
     call.cancel()
     await other.channel.close()
-    await eventually(lambda: holds_nothing(caller))
+    await eventually_async(lambda: holds_nothing(caller))
     assert (await caller.lookup([one.key])).present_blocks == 0
     [stored] = await caller.put([one])
     assert stored.outcome == cache_pb2.PUT_OUTCOME_STORED
@@ -99,12 +93,12 @@ async def test_a_writer_whose_connection_breaks(
         async def arrived() -> bool:
             return (await caller.status()).staged_bytes > 0
 
-        await eventually(arrived)
+        await eventually_async(arrived)
         drop()
         with pytest.raises(grpc.aio.AioRpcError):
             await call
         await other.channel.close()
-    await eventually(lambda: holds_nothing(caller))
+    await eventually_async(lambda: holds_nothing(caller))
     assert (await caller.lookup([one.key])).present_blocks == 0
 
 
@@ -134,7 +128,7 @@ async def test_a_reader_that_vanishes_holds_no_block() -> None:
         async with Caller(node.address) as caller:
             await begin_to_read(caller)
             assert not await no_open_reads(node)
-        await eventually(lambda: no_open_reads(node))
+        await eventually_async(lambda: no_open_reads(node))
 
 
 async def test_a_store_that_is_too_slow_ends_at_its_deadline() -> None:
@@ -164,7 +158,7 @@ async def test_a_reader_that_stops_reading_ends_at_the_deadline() -> None:
         Caller(node.address) as caller,
     ):
         call = await begin_to_read(caller)
-        await eventually(lambda: no_open_reads(node))
+        await eventually_async(lambda: no_open_reads(node))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await read_all(call)
         assert type(caller.error(caught.value)) is DeadlineError

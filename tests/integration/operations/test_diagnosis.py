@@ -107,7 +107,6 @@ def test_status_names_a_node_that_is_paused_most_of_the_time(observed, kvorum):
             lambda: kvorum("status")[1],
             "the slow node is named",
             holds=lambda text: re.search(r"slow: .*kvorum-b-0(?s:.*)\nkvorum-b-0 .* ms slow", text),
-            deadline_s=60,
         )
     finally:
         done.set()

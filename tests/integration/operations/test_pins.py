@@ -46,7 +46,6 @@ def wait_pinned(cluster, copies):
         lambda: [one.pinned_bytes for one in administer(cluster, lambda it: it.status())],
         f"{copies} pinned copies",
         holds=lambda sizes: sum(sizes) == copies * BLOCKS * BLOCK_BYTES,
-        deadline_s=60,
     )
 
 

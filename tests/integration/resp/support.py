@@ -136,7 +136,7 @@ def wait_ready(cluster):
     def problems():
         return [why for one in administer(cluster, AsyncAdmin.health) for why in one.not_ready]
 
-    eventually(problems, "every node is ready", holds=lambda found: not found, deadline_s=WAIT_S)
+    eventually(problems, "every node is ready", holds=lambda found: not found)
 
 
 def metric(cluster, name, member=0):
@@ -177,7 +177,7 @@ def redis_server():
         command = [shutil.which("redis-server"), *flags]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
             try:
-                eventually(is_up, "Redis responds", deadline_s=WAIT_S)
+                eventually(is_up, "Redis responds")
                 yield f"{LOOPBACK}:{port}"
             finally:
                 process.kill()

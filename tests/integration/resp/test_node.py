@@ -16,7 +16,7 @@ from kvorum.node.config import load_config
 from kvorum.node.resp import buffers, session
 from kvorum.node.resp.server import PORT_OFFSET
 from tests.integration.node.rig import local_file, running
-from tests.integration.resp.support import MIB, WAIT_S, Wire, client, in_ci, port_of, request
+from tests.integration.resp.support import MIB, Wire, client, in_ci, port_of, request
 from tests.integration.support.settling import eventually
 
 
@@ -159,7 +159,7 @@ async def test_keys_in_the_cold_tier_are_found_although_they_do_not_fit_at_once(
                 assert wire.call("SET", key, values[key]) == "OK"
                 return wire.call("DBSIZE") >= 28
 
-            eventually(write_another, "the cold tier has keys", deadline_s=WAIT_S)
+            eventually(write_another, "the cold tier has keys")
             keys = wire.scan()
             found = zip(keys, wire.call("MGET", *keys), strict=True)
             assert sum(value == values[key] for key, value in found) >= 20  # the arena holds 7

@@ -23,7 +23,7 @@ from kvorum.node.strong.payload import PayloadId
 from kvorum.v1 import common_pb2, strong_pb2
 from kvorum.v1.frames import Frame, encode, stage_frames
 from kvorum.v1.status import from_detail
-from tests.integration.strong.test_real_nodes import block, client_of, eventually, holds, stored
+from tests.integration.strong.test_real_nodes import block, client_of, holds, retry, stored
 from tests.integration.strong.zones import Zones
 from tests.unit.node.strong.payloads import octets, payload_of
 
@@ -135,7 +135,7 @@ def test_only_members_stage_and_one_zone_alone_is_enough_for_itself(tmp_path: Pa
     with LocalCluster(settings) as cluster:
         with client_of(cluster) as client:
             assert stored(client, 1, block(1)).zones == (cluster.members[0].zone,)
-            eventually(lambda: holds(client, 1, block(1)), "read")
+            retry(lambda: holds(client, 1, block(1)), "read")
 
         async def stage() -> Any:  # a status
             async with grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:

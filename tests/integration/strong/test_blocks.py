@@ -26,7 +26,8 @@ from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.put import STAGE_MS, Stored
 from kvorum.node.strong.store.segments import PayloadDiskError
 from kvorum.v1 import cache_pb2, common_pb2
-from tests.integration.strong.zones import KEY, NAMESPACE, Zone, Zones, get, item, put, until
+from tests.integration.strong.zones import KEY, NAMESPACE, Zone, Zones, get, item, put
+from tests.integration.support.settling import eventually_async
 
 DATA = random.Random(1).randbytes(3 << 20)
 
@@ -154,7 +155,7 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
         async with Zones(tmp_path) as zones:
             await stored(zones[0])
             tasks = [asyncio.create_task(zone.tier.run()) for zone in zones.zones]
-            await until(lambda: zones.log.machines[0].manifests.under_replicated == 0)
+            await eventually_async(lambda: zones.log.machines[0].manifests.under_replicated == 0)
             place = zones[0].store.find(next(zones[0].store.index.ids()))
             assert place is not None
             with next((tmp_path / "z0").glob("*.seg")).open("r+b") as file:
@@ -162,7 +163,7 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
                 file.write(b"wrong")
             assert (await get(zones[0]))[0] == DATA
             assert zones[0].store.corrupt == 1
-            await until(lambda: len(zones[0].store) == 1)
+            await eventually_async(lambda: len(zones[0].store) == 1)
             payload_id = next(zones[0].store.index.ids())
             assert bytes((await zones[0].store.load(payload_id))[1]) == DATA
             for task in tasks:
@@ -180,7 +181,7 @@ def test_a_zone_that_missed_a_block_fetches_it_and_says_so(tmp_path: Path) -> No
             assert result.zones == 0b011
             assert len(zones[2].store) == 0
             tasks = [asyncio.create_task(zone.tier.run()) for zone in zones.zones]
-            await until(lambda: zones.log.machines[0].manifests.under_replicated == 0)
+            await eventually_async(lambda: zones.log.machines[0].manifests.under_replicated == 0)
             assert len(zones[2].store) == 1
             for task in tasks:
                 task.cancel()
@@ -194,7 +195,7 @@ def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
             peers = zones[0].context.peers
 
             async def calls() -> list[Any]:
-                await until(lambda: all(peer._idle for peer in peers))
+                await eventually_async(lambda: all(peer._idle for peer in peers))
                 return [call for peer in peers for call, _ in peer._idle]
 
             await stored(zones[0])
@@ -202,7 +203,7 @@ def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
             await stored(zones[0], overwrite=True)
             assert await calls() == first
             zones[1].service.end()  # the node goes, and waits for no staging that never comes
-            await until(first[0].done)
+            await eventually_async(first[0].done)
             assert (await stored(zones[0], overwrite=True)).zones.bit_count() >= 2
 
     run(scenario())
@@ -292,7 +293,7 @@ def test_a_payload_that_the_manifest_does_not_name_is_never_served(tmp_path: Pat
         async with Zones(tmp_path) as zones:
             await stored(zones[0])
             store = zones[0].store
-            await until(lambda: len(store) == 1)  # the other zones may have been first
+            await eventually_async(lambda: len(store) == 1)  # the other zones may have been first
             payload_id = next(store.index.ids())
             head = await store.read_header(payload_id)
             other = b"other"

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -22,9 +23,10 @@ from kvorum.client.history import check, read_histories
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
+from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.alone]
 
 PATIENCE_S: Final = 300.0
 SIZE: Final = 100_000
@@ -46,6 +48,9 @@ eventual.GRACE_S = 0.5
 main()
 """
 
+# A group may be without a leader for a while.
+retry = partial(eventually_async, tolerate=KvorumError, deadline_s=PATIENCE_S, poll_s=0.05)
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
@@ -64,18 +69,6 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     )
     with LocalCluster(settings) as running:
         yield running
-
-
-async def eventually(attempt: Callable[[], Awaitable[object]]) -> None:
-    """Try until it holds: on a busy machine groups may be without a leader for a while."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            try:
-                if await attempt():
-                    return
-            except KvorumError:
-                pass
-            await asyncio.sleep(0.05)
 
 
 class Worker:
@@ -104,7 +97,7 @@ class Worker:
         async def attempt() -> bool:
             return bool(await self.client.store(tokens, [data]))
 
-        await eventually(attempt)
+        await retry(attempt)
         self.kept.append((tokens, data))
 
     async def _share(self) -> None:
@@ -163,10 +156,10 @@ async def move_all(admin: AsyncAdmin, working: list[Worker]) -> None:
         async def is_over() -> bool:
             return (await admin.shards.moves()).is_over
 
-        await eventually(has_worked)
+        await retry(has_worked)
         (planned,) = await admin.shards.rebalance(add=add, remove=remove, bytes_per_s=1 << 30)
         assert planned.slots == limits.SLOTS // 2
-        await eventually(is_over)
+        await retry(is_over)
         assert (await admin.shards.moves()).moved == planned.slots
 
 
@@ -189,10 +182,10 @@ async def test_strong_blocks_go_there_and_back_between_real_nodes(
                 task.cancel()
             ended = await asyncio.gather(*running, return_exceptions=True)
         assert all(isinstance(one, asyncio.CancelledError) for one in ended), ended
-        await eventually(working[0].are_whole)
+        await retry(working[0].are_whole)
         for worker in working:
             for tokens, data in (kept for one in working for kept in one.kept):
-                await eventually(lambda: worker.holds(tokens, data))  # noqa: B023
+                await retry(lambda: worker.holds(tokens, data))  # noqa: B023
     report = check(read_histories([history]).by_key)
     assert report.operations > 100
     assert report.ok, report.violations

@@ -18,13 +18,7 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from tests.integration.strong.test_real_nodes import (
-    PATIENCE_S,
-    POLICY,
-    client_of,
-    cluster,
-    eventually,
-)
+from tests.integration.strong.test_real_nodes import PATIENCE_S, POLICY, client_of, cluster, retry
 from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
@@ -45,7 +39,7 @@ def shared() -> Iterator[LocalCluster]:
 def values(shared: LocalCluster) -> Iterator[NamedValues]:
     with client_of(shared, call_deadline_s=PATIENCE_S) as client:
         made = NamedValues(client)
-        eventually(lambda: made.put("first", b"").applied, "a shard that serves")
+        retry(lambda: made.put("first", b"").applied, "a shard that serves")
         yield made
 
 
@@ -98,7 +92,7 @@ def test_a_list_has_every_shard_in_the_order_of_names(values: NamedValues) -> No
 def test_a_value_ends_when_its_time_is_over(values: NamedValues) -> None:
     assert values.put("mortal", b"soon gone", ttl_s=0.2).applied
     assert values.put("immortal", b"stays", ttl_s=3_600).applied
-    eventually(lambda: values.get("mortal") is None, "the end of the value")
+    retry(lambda: values.get("mortal") is None, "the end of the value")
     assert values.get("immortal") is not None
 
 
@@ -201,7 +195,7 @@ def test_what_was_acknowledged_survives_kills(cluster: LocalCluster) -> None:
     with ExitStack() as stack:
         client = stack.enter_context(client_of(cluster, call_deadline_s=20.0))
         values = NamedValues(client)
-        eventually(lambda: values.put("first", b"").applied, "a shard that serves")
+        retry(lambda: values.put("first", b"").applied, "a shard that serves")
         kept: dict[str, bytes] = {}
 
         def write(name: str, value: bytes) -> None:
@@ -229,7 +223,7 @@ def test_what_was_acknowledged_survives_kills(cluster: LocalCluster) -> None:
         assert caught.value.retryable
         for member in cluster.members[1:]:
             cluster.restart(member.name)
-        eventually(lambda: values.get("first") is not None, "the shard")
+        retry(lambda: values.get("first") is not None, "the shard")
         for name, value in kept.items():
             found = values.get(name)
             assert found is not None, name

@@ -16,8 +16,8 @@ from tests.integration.strong.test_real_nodes import (
     PATIENCE_S,
     block,
     client_of,
-    eventually,
     holds,
+    retry,
     stored,
 )
 
@@ -48,7 +48,7 @@ def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
         values = NamedValues(client)
         (result,) = stored(client, 1, block(1)).blocks
         assert len(result.zones) >= 2
-        eventually(lambda: values.put("head", b"one").applied, "a value")
+        retry(lambda: values.put("head", b"one").applied, "a value")
     with client_of(cluster, cluster.members[2].zone, call_deadline_s=10.0) as other:
         assert holds(other, 1, block(1))
     names = [member.name for member in cluster.members]
@@ -61,7 +61,7 @@ def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
     for name in names:
         cluster.process(name).wait_ready(time.monotonic() + PATIENCE_S)
     with client_of(cluster, call_deadline_s=10.0) as client:
-        eventually(lambda: holds(client, 1, block(1)), "the block after the kill")
+        retry(lambda: holds(client, 1, block(1)), "the block after the kill")
         found = NamedValues(client).get("head")
         assert found is not None
         assert found.value == b"one"
@@ -85,5 +85,5 @@ def test_a_leader_that_is_gone_is_no_hindrance(cluster: LocalCluster) -> None:
     zone = next(member.zone for member in cluster.members if member.name != leader)
     with client_of(cluster, zone, call_deadline_s=10.0) as client:
         values = NamedValues(client)
-        eventually(lambda: values.put("after", b"x").applied, "a write without the leader")
+        retry(lambda: values.put("after", b"x").applied, "a write without the leader")
         assert holds(client, 1, block(1))

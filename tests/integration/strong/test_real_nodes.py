@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, 
 from kvorum.client.history.check import check
 from kvorum.client.history.files import read_histories
 from kvorum.core.errors import KvorumError
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
@@ -25,6 +27,9 @@ POLICY: Final = NamespacePolicy(tier="strong")
 PATIENCE_S: Final = 60.0
 TOKENS: Final = OPAQUE.block_tokens
 SIZE: Final = 200_000
+
+# A group may be without a leader for a while.
+retry = partial(eventually, tolerate=KvorumError, poll_s=0.1)
 
 
 @pytest.fixture
@@ -57,19 +62,6 @@ def block(number: int, size: int = SIZE) -> bytes:
     return random.Random(number).randbytes(size)
 
 
-def eventually(attempt: Callable[[], object], what: str) -> None:
-    """Try until it holds: a group may be without a leader for a while."""
-    end, last = time.monotonic() + PATIENCE_S, "nothing"
-    while time.monotonic() < end:
-        try:
-            if attempt():
-                return
-        except KvorumError as error:
-            last = str(error)
-        time.sleep(0.1)
-    raise AssertionError(f"{what}: {last}")
-
-
 def stored(client: Client, number: int, data: bytes, *, overwrite: bool = False) -> StoreResult:
     results: list[StoreResult] = []
 
@@ -78,7 +70,7 @@ def stored(client: Client, number: int, data: bytes, *, overwrite: bool = False)
         results.append(result)
         return bool(result)
 
-    eventually(attempt, "stored")
+    retry(attempt, "stored")
     return results[-1]
 
 
@@ -105,14 +97,14 @@ def test_every_acknowledged_block_outlives_the_kill_of_all_nodes(cluster: LocalC
         with client_of(cluster, member.zone) as client:
             for number in range(20):
                 data = block(number)
-                eventually(lambda: holds(client, number, data), f"{number} in {member.zone}")  # noqa: B023
+                retry(lambda: holds(client, number, data), f"{number} in {member.zone}")  # noqa: B023
 
 
 def test_a_zone_that_is_gone_costs_nothing_that_was_acknowledged(cluster: LocalCluster) -> None:
     with client_of(cluster) as client:
         stored(client, 1, block(1))
         cluster.process(cluster.members[0].name).kill()
-        eventually(lambda: holds(client, 1, block(1)), "read without a zone")
+        retry(lambda: holds(client, 1, block(1)), "read without a zone")
         result = stored(client, 2, block(2))
         assert cluster.members[0].zone not in result.zones
         cluster.process(cluster.members[0].name).start()
@@ -123,7 +115,7 @@ def test_a_zone_that_is_gone_costs_nothing_that_was_acknowledged(cluster: LocalC
             counts = [node.counters.get("strong_under_replicated") for node in nodes]
             return counts == [0, 0, 0] and all(n.counters["strong_payloads"] == 2 for n in nodes)
 
-        eventually(whole, "the zone that came back has everything")
+        retry(whole, "the zone that came back has everything")
 
 
 def test_the_minority_refuses_and_its_replica_says_how_old_it_is(cluster: LocalCluster) -> None:
@@ -131,7 +123,7 @@ def test_the_minority_refuses_and_its_replica_says_how_old_it_is(cluster: LocalC
         stored(client, 1, block(1))
         assert holds(client, 1, block(1))
         zone = cluster.members[0].zone
-        eventually(lambda: bool(client.lookup(prompt(1), consistency="replica")), "applied here")
+        retry(lambda: bool(client.lookup(prompt(1), consistency="replica")), "applied here")
         for member in cluster.members[1:]:
             cluster.process(member.name).kill()
         result = client.store(prompt(2), [block(2)], deadline_s=3.0)
@@ -161,7 +153,7 @@ def test_deletions_and_versions_reach_every_zone(cluster: LocalCluster) -> None:
             stored(client, 2, block(2), overwrite=True)
             return client.stats.stored_bytes_by_transport["shm"]
 
-        eventually(through_memory, "stored through memory that the node shares")
+        retry(through_memory, "stored through memory that the node shares")
         assert holds(other, 2, block(2))
 
 
@@ -203,11 +195,11 @@ def test_a_zone_that_is_cut_off_is_no_dead_end(cluster: LocalCluster) -> None:
         stored(client, 1, block(1))
         cluster.process(cluster.members[0].name).pause()
         try:
-            eventually(lambda: holds(client, 1, block(1)), "read beside a zone that hangs")
+            retry(lambda: holds(client, 1, block(1)), "read beside a zone that hangs")
             assert len(stored(client, 2, block(2)).zones) == 2
         finally:
             cluster.process(cluster.members[0].name).resume()
-        eventually(lambda: holds(client, 2, block(2)), "read after it woke up")
+        retry(lambda: holds(client, 2, block(2)), "read after it woke up")
 
 
 def test_ranks_meet_and_their_parts_show_together(cluster: LocalCluster) -> None:
@@ -227,12 +219,12 @@ def test_ranks_meet_and_their_parts_show_together(cluster: LocalCluster) -> None
     for client in clients:
         client.connect(PATIENCE_S)
     try:
-        eventually(lambda: clients[0].store(prompt(1), [block(1)]), "the first part")
+        retry(lambda: clients[0].store(prompt(1), [block(1)]), "the first part")
         assert not clients[0].lookup(prompt(1))
-        eventually(lambda: clients[1].store(prompt(1), [block(2)]), "the second part")
+        retry(lambda: clients[1].store(prompt(1), [block(2)]), "the second part")
         for client, number in zip(clients, (1, 2), strict=True):
             data = block(number)
-            eventually(lambda: holds(client, 1, data), f"part of {number}")  # noqa: B023
+            retry(lambda: holds(client, 1, data), f"part of {number}")  # noqa: B023
     finally:
         for client in clients:
             client.close()

@@ -14,7 +14,8 @@ from kvorum.core.errors import KvorumError, TooLargeError
 from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.named_values import load_value, stage_value
 from kvorum.node.strong.put import STAGE_MS
-from tests.integration.strong.zones import Zones, until
+from tests.integration.strong.zones import Zones
+from tests.integration.support.settling import eventually_async
 
 VALUE = random.Random(3).randbytes((2 << 20) + 3)
 
@@ -27,7 +28,7 @@ def test_a_large_value_is_staged_read_everywhere_and_collected(tmp_path: Path) -
             result = zones.log.run(Kind.PUT_NAMED, body, staged.until_ms)
             assert result.outcome is Outcome.OK
             tasks = [asyncio.create_task(zone.tier.run()) for zone in zones.zones]
-            await until(lambda: all(len(zone.store) == 1 for zone in zones.zones))
+            await eventually_async(lambda: all(len(zone.store) == 1 for zone in zones.zones))
             for zone in zones.zones:
                 value = zone.context.group.machine.value(7, "a")
                 assert value is not None

@@ -293,9 +293,3 @@ async def get(
     await zone.tier.get(NAMESPACE, send, end, staleness).run([wanted], [True])
     assert len(headers) == 1
     return bytes(data), headers[0]
-
-
-async def until(check: Callable[[], bool], deadline_s: float = 30.0) -> None:
-    async with asyncio.timeout(deadline_s):
-        while not check():
-            await asyncio.sleep(0.01)

@@ -14,6 +14,7 @@ from kvorum.consensus.embedded.transport import grpc_streams
 from kvorum.node.cluster import channels
 from kvorum.node.service import server
 from kvorum.v1.channels import ReopeningChannel, open_channel
+from tests.integration.support.settling import eventually_async
 
 
 @pytest.mark.parametrize(
@@ -89,9 +90,7 @@ async def test_a_replaced_channel_is_closed_when_its_last_call_ends() -> None:
     assert not watch.done()
     assert old.closing is None
     watch.cancel()
-    async with asyncio.timeout(10):
-        while not old.is_closed:
-            await asyncio.sleep(0.001)
+    await eventually_async(lambda: old.is_closed)
     async with channel:
         await stub.Check(health_pb2.HealthCheckRequest())
     await node.stop(None)

@@ -18,6 +18,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InternalError, NotOwnerError
 from kvorum.core.keys import SALT_BYTES
 from kvorum.v1 import cluster_pb2
+from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE, draw_tokens
 from tests.unit.client.samples import build, build_map
 
@@ -127,9 +128,7 @@ async def test_a_block_of_a_slot_that_moved_makes_it_ask(monkeypatch: pytest.Mon
         await asyncio.sleep(0)
         assert not refresher._refresh_requested.is_set()
         await asyncio.to_thread(refresher.on_miss, MissReason.STALE_EPOCH)
-        async with asyncio.timeout(10.0):
-            while found.times == times:
-                await asyncio.sleep(0.01)
+        await eventually_async(lambda: found.times != times)
 
 
 async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:

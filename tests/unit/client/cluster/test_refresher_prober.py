@@ -20,6 +20,7 @@ from kvorum.client.cluster.refresher import HealthProber
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.v1 import cluster_pb2, common_pb2
+from tests.integration.support.settling import eventually_async
 from tests.unit.client.samples import build_map
 
 SETTINGS = ClientSettings(breaker_failures=1, breaker_timeouts=1, breaker_open_s=0.05)
@@ -82,12 +83,6 @@ async def calls() -> AsyncIterator[Calls]:
         await task
 
 
-async def until(check: Any) -> None:
-    async with asyncio.timeout(10):
-        while not check():  # what is waited for has no event
-            await asyncio.sleep(0.005)
-
-
 async def test_without_doubt_nobody_looks(calls: Calls) -> None:
     before = calls.health.looks
     await asyncio.sleep(0.2)
@@ -97,27 +92,27 @@ async def test_without_doubt_nobody_looks(calls: Calls) -> None:
 
 async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
     await asyncio.to_thread(calls.health.record_timeout, "n-a-0")
-    await until(lambda: calls.asked)
-    await until(lambda: calls.health.of("n-a-0").breaker.healthy)
+    await eventually_async(lambda: calls.asked)
+    await eventually_async(lambda: calls.health.of("n-a-0").breaker.healthy)
     assert calls.asked == ["n-a-0"]
 
 
 async def test_a_node_that_is_down_is_probed_until_it_answers(calls: Calls) -> None:
     calls.error = UnavailableError("down")
     calls.health.record_failure("n-b-0", calls.error, time.monotonic())
-    await until(lambda: len(calls.asked) >= 2)
+    await eventually_async(lambda: len(calls.asked) >= 2)
     assert not calls.health.allows("n-b-0")
     calls.error = None
-    await until(lambda: calls.health.allows("n-b-0"))
+    await eventually_async(lambda: calls.health.allows("n-b-0"))
 
 
 async def test_a_connection_to_another_node_is_dropped(calls: Calls) -> None:
     calls.answerer = "n-a-0"
     calls.health.record_timeout("n-b-0")
-    await until(lambda: calls.dropped)
+    await eventually_async(lambda: calls.dropped)
     assert not calls.recovered
     calls.answerer = ""
-    await until(lambda: calls.recovered)
+    await eventually_async(lambda: calls.recovered)
 
 
 async def test_a_node_that_is_no_member_is_no_reason_to_spin(calls: Calls) -> None:

@@ -24,6 +24,7 @@ from kvorum.consensus.embedded.transport.grpc_streams import (
 from kvorum.consensus.errors import DiskFailedError
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NotLeaderError
 from kvorum.v1 import raft_pb2_grpc
+from tests.integration.support.settling import eventually_async
 from tests.unit.consensus.embedded.world import Kv
 
 TOKEN = "a token of the peers"  # noqa: S105 - of this test
@@ -128,9 +129,9 @@ async def test_three_replicas_agree_over_streams_and_files(site: Site) -> None:
     )
     assert sorted(a.index for a in applied) == list(range(applied[0].index, applied[0].index + 100))
     assert await leader.read_barrier(10.0) >= applied[-1].index
-    async with asyncio.timeout(10):
-        while any(len(machine.values) < 100 for machine in site.machines.values()):
-            await asyncio.sleep(0.02)
+    await eventually_async(
+        lambda: not any(len(machine.values) < 100 for machine in site.machines.values())
+    )
 
 
 async def test_a_replica_that_stopped_comes_back_with_all_it_had(site: Site) -> None:
@@ -142,9 +143,7 @@ async def test_a_replica_that_stopped_comes_back_with_all_it_had(site: Site) -> 
     second = await site.leader()
     await second.propose(b"b=2", 10.0)
     await site.boot(name)
-    async with asyncio.timeout(10):
-        while site.machines[name].values != {"a": "1", "b": "2"}:
-            await asyncio.sleep(0.02)
+    await eventually_async(lambda: site.machines[name].values == {"a": "1", "b": "2"})
 
 
 async def test_leadership_moves_to_whom_it_is_sent(site: Site) -> None:

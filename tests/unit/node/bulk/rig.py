@@ -236,18 +236,6 @@ class Rig:
             await asyncio.sleep(0.01)
         raise AssertionError((self.server.status(), self.stand.open_grants))
 
-    async def until(self, holds: Callable[[], bool]) -> None:
-        """Wait until something holds.
-
-        Raises:
-            AssertionError: it does not.
-        """
-        for _ in range(1_000):
-            if holds():
-                return
-            await asyncio.sleep(0.01)
-        raise AssertionError(self.server.status())
-
     def flip(self, data: bytes) -> None:
         """Flip a bit of these bytes in the arena."""
         arena = self.stand.arena

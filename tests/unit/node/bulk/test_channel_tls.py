@@ -16,6 +16,7 @@ import trustme
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, TIMEOUT_S, Client, Rig, item, refused, running, wanted
 
 DATA = random.Random(12).randbytes(6 * MIB)
@@ -80,7 +81,7 @@ async def test_without_a_certificate_of_the_authority_there_is_no_way_in(
 
         with pytest.raises((ssl.SSLError, ConnectionError)):
             await rig.call(attempt)
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
 
 
 async def test_plain_bytes_on_a_tls_port_end_the_connection(certificates: Certificates) -> None:
@@ -88,7 +89,7 @@ async def test_plain_bytes_on_a_tls_port_end_the_connection(certificates: Certif
         client = await rig.client(opened=False)
         with pytest.raises(ConnectionError):
             await rig.call(client.open)
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
 
 
 async def test_a_certificate_that_is_none_is_refused_at_start(tmp_path: Path) -> None:
@@ -116,7 +117,7 @@ async def test_requests_in_the_tls_buffer_are_served_after_backpressure(certific
             client.socket.sendall(b"".join(frames))
             while any(fcntl.ioctl(client.socket, termios.TIOCOUTQ, bytes(4))):
                 time.sleep(0.001)  # blocks the node until the kernel has delivered everything
-            await rig.until(lambda: not connection._watch.reads)
+            await eventually_async(lambda: not connection._watch.reads)
         replies = await rig.call(lambda: [client.receive() for _ in frames])
         assert [reply.header.request_id for reply in replies] == list(range(40))
 

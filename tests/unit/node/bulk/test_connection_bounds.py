@@ -13,6 +13,7 @@ import pytest
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.outbox import UNACKED_BYTES_MAX
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, running, wanted
 
 DATA = random.Random(10).randbytes(4 * MIB)
@@ -43,7 +44,7 @@ async def test_a_writer_that_dies_at_any_byte_leaves_nothing(where: str, share: 
         await rig.call(client.socket.sendall, frame[: int(len(frame) * share)])
         await asyncio.sleep(0.02)
         abandon(client)
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         await rig.settled()
 
 
@@ -57,7 +58,7 @@ async def test_a_reader_that_dies_at_any_byte_leaves_nothing(where: str, taken: 
         client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one) for one in items] * 8), count=32)
         await rig.call(client._exactly, taken)
         abandon(client)
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         await rig.settled()
 
 
@@ -77,7 +78,7 @@ async def test_a_reader_that_stops_holds_little_and_is_cut_off(where: str) -> No
             held.append(rig.server.status()["granted_bytes"])
             return rig.server.status()["cut_off"] == 1
 
-        await rig.until(is_cut_off)
+        await eventually_async(is_cut_off)
         assert 0 < max(held) <= UNACKED_BYTES_MAX + 16 * MIB  # type: ignore[type-var,operator]
         await rig.settled()
 
@@ -104,7 +105,7 @@ async def test_a_late_reader_sees_nothing_of_what_came_later_where_tcp_has_copie
         one = item(DATA[: 256 << 10])
         await rig.call(client.put, one, payload=DATA[: 256 << 10])
         request = client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
-        await rig.until(lambda: rig.server.status()["items_read"] == 1)
+        await eventually_async(lambda: rig.server.status()["items_read"] == 1)
         await rig.settled()
         rig.flip(DATA[: 256 << 10])  # as another store would
         [(_, data)] = await rig.call(client.parts, request)
@@ -129,8 +130,8 @@ async def test_a_writer_that_stops_is_cut_off() -> None:
         client = await rig.client()
         frame = put_frame(item(DATA[:MIB]), payload=DATA[: MIB // 2], handle=client.handle)
         await rig.call(client.socket.sendall, frame)
-        await rig.until(lambda: rig.server.status()["granted_bytes"] == MIB)
-        await rig.until(lambda: rig.server.status()["cut_off"] == 1)
+        await eventually_async(lambda: rig.server.status()["granted_bytes"] == MIB)
+        await eventually_async(lambda: rig.server.status()["cut_off"] == 1)
         await rig.settled()
 
 
@@ -152,7 +153,7 @@ async def test_connections_are_bounded_and_the_refusal_is_typed() -> None:
                 await rig.call(third.receive)
             assert caught.value.field == "bulk.connections_max"
         first.close()
-        await rig.until(lambda: rig.server.status()["connections"] == 1)
+        await eventually_async(lambda: rig.server.status()["connections"] == 1)
         await rig.client()
 
 
@@ -245,10 +246,10 @@ async def test_a_store_that_is_too_late_keeps_nothing_and_the_connection_lives()
         body = bulk.pack_put([item(DATA[:MIB])], "rig")
         client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=50)
         await rig.call(client.socket.sendall, DATA[: MIB // 2])
-        await rig.until(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.stand.open_grants == 1)
         await asyncio.sleep(0.1)
         await rig.call(client.socket.sendall, DATA[MIB // 2 : MIB - 1])
-        await rig.until(lambda: rig.stand.open_grants == 0)
+        await eventually_async(lambda: rig.stand.open_grants == 0)
         await rig.call(client.socket.sendall, DATA[MIB - 1 : MIB])
         with pytest.raises(DeadlineError):
             await rig.call(client.receive)
@@ -275,7 +276,7 @@ async def test_answers_that_nobody_takes_stop_the_input() -> None:
         assert isinstance(status["bytes_out"], int)
         assert isinstance(status["frames_in"], int)
         assert status["frames_in"] * 6_000 < status["bytes_out"] + 3 * MIB
-        await rig.until(lambda: rig.server.status()["cut_off"] == 1)
+        await eventually_async(lambda: rig.server.status()["cut_off"] == 1)
 
 
 async def test_no_arena_is_shared_while_a_removed_tenant_has_namespaces():

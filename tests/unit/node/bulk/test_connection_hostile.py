@@ -27,6 +27,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.bulk.role import epoch_of
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, TOKEN, Client, Rig, item, running, wanted
 from tests.unit.node.stand import OPAQUE
 
@@ -71,7 +72,7 @@ async def test_first_bytes_that_are_wrong_end_the_connection(
         client = await rig.client(where, opened=False)
         error = await rig.call(after, client, data)
         assert type(error) is (kind or type(None))
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
 
 
 def forged(**fields: int) -> bytes:
@@ -186,7 +187,7 @@ async def test_a_session_that_ended_ends_its_connections() -> None:
             await rig.call(first.ask, bulk.Opcode.PING)
         with pytest.raises(UnauthenticatedError):
             await rig.call(second.receive)  # without asking anything
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         late = await rig.client(opened=False)
         with pytest.raises(UnauthenticatedError):
             await rig.call(late.open)
@@ -223,7 +224,7 @@ async def fuzz(rig: Rig, data: bytes) -> None:
 async def test_random_first_bytes_never_hurt_the_server(data: bytes) -> None:
     async with running(memory=1 << 20) as rig:
         await fuzz(rig, data)
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         await rig.settled()
 
 
@@ -242,7 +243,7 @@ async def test_changed_frames_never_hurt_the_server() -> None:
     async with running() as rig:
         for seed in range(300):
             await fuzz(rig, mutated(frames, seed))
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         await rig.settled()
         client = await rig.client()
         fresh = item(b"fresh")

@@ -13,6 +13,7 @@ from kvorum.node.bulk import context
 from kvorum.node.bulk.io_threads import TRANSFER_BYTES_MIN, IoThreads, usable_cpus
 from kvorum.node.bulk.outbox import Counters
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 from tests.unit.node.bulk.test_channel_tls import Certificates
 
@@ -102,7 +103,7 @@ async def test_memory_is_released_only_after_the_thread_that_writes_to_it(monkey
         client = await rig.client()
         body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
         client.send(bulk.Opcode.PUT, body, DATA[:60_000], count=1, payload_bytes=2 * MIB)
-        await rig.until(started.is_set)
+        await eventually_async(started.is_set)
         threading.Timer(0.05, go_on.set).start()
         (connection,) = rig.server._connections
         connection.close()
@@ -121,7 +122,7 @@ async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode):
             await rig.call(client.put, one, payload=DATA)
             client.send(opcode, bulk.pack_read([wanted(one)]), count=1)
         before = rig.server.status()["thread_transfers"]
-        await rig.until(lambda: rig.server.status()["cut_off"] == 1)
+        await eventually_async(lambda: rig.server.status()["cut_off"] == 1)
         assert 0 < rig.server.status()["thread_transfers"] - before < 20
 
 

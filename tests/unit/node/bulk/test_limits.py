@@ -8,6 +8,7 @@ import pytest
 
 from kvorum.core.errors import OverloadedError
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, running
 
 OTHER = b"\5" * 32
@@ -26,6 +27,6 @@ async def test_a_tenant_gets_no_more_than_seven_of_eight_connections() -> None:
         await rig.call(third.ask, bulk.Opcode.AUTH, body)
         await rig.call(third.ask, bulk.Opcode.AUTH, body)  # shown again, and counted once
         first.close()
-        await rig.until(lambda: rig.server.status()["connections"] == 7)
+        await eventually_async(lambda: rig.server.status()["connections"] == 7)
         await rig.client()
         assert rig.server.status()["errors_overloaded"] == 1

@@ -10,6 +10,7 @@ from kvorum.core.errors import OverloadedError
 from kvorum.node.bulk.limits import GrantLimit
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, refused, running, wanted
 from tests.unit.node.stand import OPAQUE
 
@@ -66,5 +67,5 @@ async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
         assert refused(stored) == [None]
         lease = bulk.ViewLease(shown[0].slot, shown[0].generation)
         clients[0].send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
-        await rig.until(lambda: rig.server.status()["granted_bytes"] == 525 * KIB)
+        await eventually_async(lambda: rig.server.status()["granted_bytes"] == 525 * KIB)
         assert (await rig.call(clients[4].view, wanted(items[4]))).parts[0].size == 175 * KIB

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from kvorum.node.bulk.outbox import READ_BYTES_PER_S_MIN, Counters, Outbox, OutgoingFrame
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, running, wanted
 
 DATA = random.Random(13).randbytes(100_000)
@@ -109,7 +110,7 @@ async def test_what_a_reader_has_not_taken_stays_granted() -> None:
         one = item(DATA)
         await rig.call(client.put, one, payload=DATA)
         client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
-        await rig.until(lambda: rig.server.status()["frames_out"] == 4)
+        await eventually_async(lambda: rig.server.status()["frames_out"] == 4)
         await asyncio.sleep(0.1)
         assert rig.stand.open_grants == 1
         reply = await rig.call(client.receive)

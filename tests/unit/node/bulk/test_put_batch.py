@@ -16,6 +16,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 from tests.unit.node.stand import OPAQUE, SPACE
 
@@ -143,7 +144,9 @@ async def test_the_rest_of_a_corrupt_item_does_not_overwrite_another_block() -> 
         slow.send(
             bulk.Opcode.PUT, body, payload[:4_000], count=len(items), payload_bytes=len(payload)
         )
-        await rig.until(lambda: rig.server.status()["bytes_in"] >= before + len(body) + 4_000)
+        await eventually_async(
+            lambda: rig.server.status()["bytes_in"] >= before + len(body) + 4_000
+        )
         victim = item(third)
         assert refused(await rig.call(other.put, victim, payload=third)) == [None]
         slow.socket.sendall(payload[4_000:])

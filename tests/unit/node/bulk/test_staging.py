@@ -17,6 +17,7 @@ from kvorum.core.errors import (
     OverloadedError,
 )
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, map_file, refused, running, wanted
 
 DATA = random.Random(9).randbytes(6 * MIB)
@@ -120,7 +121,7 @@ async def test_staging_is_bounded_over_all_connections() -> None:
         with pytest.raises(OverloadedError):
             await rig.call(staged, second, MIB // 2 + 1)
         first.close()
-        await rig.until(lambda: rig.server.status()["staged_bytes"] == 0)
+        await eventually_async(lambda: rig.server.status()["staged_bytes"] == 0)
         await rig.call(staged, second, MIB)
         second.close()
 
@@ -142,9 +143,9 @@ async def test_a_client_that_dies_during_the_copy_leaves_nothing(
         monkeypatch.setattr(FrameSums, "copy", slow)
         body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
         client.send(bulk.Opcode.COMMIT, body, count=1)
-        await rig.until(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.stand.open_grants == 1)
         client.close()
-        await rig.until(lambda: rig.server.status()["connections"] == 0)
+        await eventually_async(lambda: rig.server.status()["connections"] == 0)
         assert rig.stand.open_grants == 1
         go_on.set()
         await rig.settled()
@@ -185,9 +186,9 @@ async def test_memory_counts_as_staged_until_nobody_copies_from_it_any_more(
 
         monkeypatch.setattr(FrameSums, "copy", slow)
         client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
-        await rig.until(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.stand.open_grants == 1)
         client.close()
-        await rig.until(lambda: rig.server.status()["connections"] == 1)
+        await eventually_async(lambda: rig.server.status()["connections"] == 1)
         assert rig.server.status()["staged_bytes"] == 3 * MIB
         with pytest.raises(OverloadedError):
             await rig.call(staged, other, 2 * MIB)

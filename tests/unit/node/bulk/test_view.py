@@ -10,6 +10,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.engine.events import Delete, Miss
 from kvorum.v1 import bulk
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running, wanted
 from tests.unit.node.stand import OPAQUE, SPACE
 
@@ -45,7 +46,7 @@ async def test_a_view_shows_the_bytes_until_it_is_released() -> None:
         assert rig.server.status()["granted_bytes"] == 200_000
         lease = bulk.ViewLease(shown.slot, shown.generation)
         client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease, lease]), count=2)
-        await rig.until(lambda: not shared.valid(shown))
+        await eventually_async(lambda: not shared.valid(shown))
         await rig.settled()
 
 
@@ -66,7 +67,7 @@ async def test_a_view_outlives_its_block_but_not_its_lease() -> None:
         assert shared.valid(shown)
         assert shared.bytes_of(shown.parts[0]) == DATA[:5_000]
         rig.stand.time.pass_ms(10_001)
-        await rig.until(lambda: not shared.valid(shown))
+        await eventually_async(lambda: not shared.valid(shown))
         await rig.settled()
         assert rig.server.status()["lease_expiries"] == 1
 
@@ -88,7 +89,7 @@ async def test_the_board_changes_before_the_memory_goes(monkeypatch: pytest.Monk
 
         monkeypatch.setattr(rig.stand.driver, "tell", watch)
         rig.stand.time.pass_ms(1_001)
-        await rig.until(lambda: bool(seen))
+        await eventually_async(lambda: bool(seen))
         assert seen == [("EndRead", False)]
 
 
@@ -105,7 +106,7 @@ async def test_a_client_that_dies_ends_its_views_at_once_and_no_other() -> None:
         await rig.call(first.ask, bulk.Opcode.PING)
         assert shared.valid(living)
         first.close()
-        await rig.until(lambda: not shared.valid(dying))
+        await eventually_async(lambda: not shared.valid(dying))
         assert shared.valid(living)
         assert rig.server.status()["views"] == 1
 

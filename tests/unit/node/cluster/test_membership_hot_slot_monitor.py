@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
@@ -11,6 +10,7 @@ from kvorum.node.cluster import membership as hot_slot_monitor
 from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.placement import ClusterFile, SlotMap
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import stand
 
 FILE = ClusterFile.local(3, 2, range(7000, 7006), bytes(32), "p" * 16, "a" * 16)
@@ -19,12 +19,6 @@ OURS, THEIRS = (FILE.map.slots.owners.index(shard) for shard in (0, 1))
 
 async def _untold(_: SlotMap) -> None:
     """There is no data process."""
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not holds():
-            await asyncio.sleep(0.001)
 
 
 async def test_the_engine_hears_of_this_shards_hot_slots_until_those_who_say_so_are_down(
@@ -39,10 +33,10 @@ async def test_the_engine_hears_of_this_shards_hot_slots_until_those_who_say_so_
         HotSlotMonitor(membership, ServedSlots(0, FILE.map, _untold), made.near).run()
     )
     try:
-        await until(lambda: hot.served == (OURS,))
+        await eventually_async(lambda: hot.served == (OURS,))
         assert made.driver.engine._state.hot_misses.slots == {OURS}
         made.time.pass_ms(3_001)
-        await until(lambda: hot.served == ())
+        await eventually_async(lambda: hot.served == ())
         assert hot.slots == made.driver.engine._state.hot_misses.slots == set()
     finally:
         running.cancel()

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.engine.events import Cold, Effect, Miss, Refetch
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.shelves import SIZE, Shelves, open_shelves
 from tests.unit.offload import engines
@@ -104,9 +105,7 @@ async def test_it_goes_on_by_itself_until_it_is_closed(tmp_path: Path) -> None:
     await shelves.copied()
     scrubber = Scrubber(shelves.driver, shelves.tiers, FAST, rest_s=0.001)
     scrubber.start()
-    async with asyncio.timeout(20):
-        while shelves.driver.engine.status().counters["scrubbed_blocks"] < 3:
-            await asyncio.sleep(0.001)
+    await eventually_async(lambda: shelves.driver.engine.status().counters["scrubbed_blocks"] >= 3)
     await scrubber.close()
     seen = shelves.driver.engine.status().counters["scrubbed_blocks"]
     await asyncio.sleep(0.02)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -33,17 +33,12 @@ from kvorum.node.engine.events import (
 )
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, frames
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.service.test_replication_stream import stored
 from tests.unit.node.stand import MIB, OPAQUE, SPACE, Near, stand
 
 DIGEST = OPAQUE.digest()
 MAP = ClusterMap("test", 1, (Member("core", "a", 0, "127.0.0.1:1"),), SlotMap.even(1))
-
-
-async def until(check: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not check():  # polls the state under test
-            await asyncio.sleep(0.002)
 
 
 class Core(Near):
@@ -130,7 +125,7 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edg
     edge = Edge(core)
     await edge.mirror.renew(time.monotonic() + 600)
     task = asyncio.create_task(edge.mirror.run())
-    await until(lambda: edge.mirror.followed)
+    await eventually_async(lambda: edge.mirror.followed)
     yield core, edge
     task.cancel()
     await asyncio.wait([task])
@@ -139,7 +134,7 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edg
 
 async def filled(core: Core, edge: Edge) -> cache_pb2.PutItem:
     item = await stored(core.stand, b"payload")
-    await until(lambda: edge.has(item))
+    await eventually_async(lambda: edge.has(item))
     return item
 
 
@@ -148,9 +143,9 @@ async def test_a_fill_that_was_read_before_a_delete_is_not_stored(pair: tuple[Co
     doomed = await stored(core.stand, b"payload")
     core.open.clear()
     assert not edge.has(doomed)
-    await until(lambda: core.fills)
+    await eventually_async(lambda: core.fills)
     core.delete(doomed)
-    await until(lambda: edge.mirror.counters["edge_invalidations"])
+    await eventually_async(lambda: edge.mirror.counters["edge_invalidations"])
     core.open.set()
     await filled(core, edge)  # fills from one node run in order
     assert not edge.has(doomed)
@@ -174,7 +169,7 @@ async def test_the_shards_blocks_go_if_a_delete_may_be_missed(
     else:
         members = (*MAP.members, Member("new", "a", 1, "127.0.0.1:3"))
         await edge.mirror.adopt(ClusterMap("test", 2, members, SlotMap((1,) * 16_384)))
-    await until(lambda: not edge.engine.status().blocks)
+    await eventually_async(lambda: not edge.engine.status().blocks)
 
 
 async def test_no_read_path_serves_after_the_lease(pair: tuple[Core, Edge]) -> None:
@@ -206,4 +201,4 @@ async def test_a_block_that_a_peer_replaces_is_dropped(
     grant = handlers[BeginReplica](BeginReplica(new))
     assert isinstance(grant, ReplicaGrant)
     handlers[CommitReplica](CommitReplica(grant.id))
-    await until(lambda: not edge.engine.status().blocks)
+    await eventually_async(lambda: not edge.engine.status().blocks)

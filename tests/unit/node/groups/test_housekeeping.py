@@ -17,11 +17,11 @@ from kvorum.node.groups import housekeeping
 from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, SlotMap
+from tests.integration.support.settling import eventually_async
 from tests.unit.consensus.machines.proposing import block
 from tests.unit.consensus.machines.sharding import Shard
 
 MEMBER = Member("n", "a", 0, "127.0.0.1:7000")
-PATIENCE_S = 60.0
 
 
 class Leader:
@@ -62,9 +62,7 @@ class Decides:
 
 async def _until_looked(leader: Leader, rounds: int) -> None:
     end = leader.rounds + rounds
-    async with asyncio.timeout(PATIENCE_S):
-        while leader.rounds < end:
-            await asyncio.sleep(0)
+    await eventually_async(lambda: leader.rounds >= end, poll_s=0)
 
 
 async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(

@@ -8,6 +8,7 @@ import pytest
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.groups.replica import AppliedIndex, CoalescedCall
+from tests.integration.support.settling import eventually_async
 
 PATIENCE_S = 30.0
 
@@ -43,12 +44,12 @@ async def test_a_round_answers_only_those_who_came_before_it_was_asked() -> None
 
     rounds = CoalescedCall(ask)
     first = asyncio.ensure_future(rounds.join())
-    await _until(lambda: len(answers) == 1)
+    await eventually_async(lambda: len(answers) == 1, poll_s=0)
     late = [asyncio.ensure_future(rounds.join()) for _ in range(3)]
     await asyncio.sleep(0)
     answers[0].set_result(1)
     assert await first == 1
-    await _until(lambda: len(answers) == 2)
+    await eventually_async(lambda: len(answers) == 2, poll_s=0)
     assert not any(one.done() for one in late)
     answers[1].set_result(2)
     assert await asyncio.gather(*late) == [2, 2, 2]
@@ -85,9 +86,3 @@ async def test_one_who_gives_up_does_not_end_the_round_of_the_others() -> None:
         await impatient
     answer.set_result(4)
     assert await patient == 4
-
-
-async def _until(check: object) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not check():  # type: ignore[operator]
-            await asyncio.sleep(0)

@@ -35,6 +35,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.ipc import client, server
 from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.ipc.connected import Connected, connected
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
@@ -245,14 +246,10 @@ async def test_effects_go_on_their_own_when_nothing_follows_and_at_once_when_the
     async with connected() as one:
         store_here(one, 1)
         assert one.effects == []
-        async with asyncio.timeout(10):
-            while not one.effects:
-                await asyncio.sleep(0.001)
+        await eventually_async(lambda: one.effects, poll_s=0.001)
         monkeypatch.setattr(server, "BATCH_MS", 1_000_000)
         store_here(one, *range(2, 2 + server.BATCH_MAX))
-        async with asyncio.timeout(10):
-            while len(one.effects) <= server.BATCH_MAX:
-                await asyncio.sleep(0.001)
+        await eventually_async(lambda: len(one.effects) > server.BATCH_MAX, poll_s=0.001)
     assert [e.key for e in one.effects if isinstance(e, Replicate)] == [
         key(number) for number in range(1, 2 + server.BATCH_MAX)
     ]

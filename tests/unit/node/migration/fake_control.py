@@ -13,9 +13,8 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.migration import MigrationCoordinator, TierMigrator
 from kvorum.placement import Action, MoveStep
 from kvorum.placement.move_driver import Order
+from tests.integration.support.settling import eventually_async
 from tests.unit.consensus.machines.moving import Mover as Log
-
-PATIENCE_S = 60.0
 
 
 class Control:
@@ -48,13 +47,8 @@ class Control:
             callback(AppliedThrough(self.machine.applied))
         return result
 
-    async def until(self, check: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
-            while not check():
-                await asyncio.sleep(0.005)
-
     async def over(self) -> None:
-        await self.until(lambda: not any(self.machine.moves.active()))
+        await eventually_async(lambda: not any(self.machine.moves.active()))
 
 
 class Hands(TierMigrator):

@@ -15,6 +15,7 @@ from kvorum.node.migration import coordinator
 from kvorum.node.migration.coordinator import EVENTUAL, STRONG
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.moves import ACTIONS
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.migration.fake_control import Control, Hands, mover
 
 WAY = (
@@ -48,7 +49,7 @@ async def test_a_plan_is_carried_out_action_by_action_in_both_tiers() -> None:
             way = [(step, one) for step in WAY for one in ACTIONS[step] if one in theirs]
             assert Counter(hands.done) == Counter(way * len(BATCHES))
         assert [control.log.owner(slot) for slot in (3, 4, 9, 9_000)] == [1, 1, 1, 0]
-        await control.until(lambda: control.machine.leases.table.get(b"moves") is None)
+        await eventually_async(lambda: control.machine.leases.table.get(b"moves") is None)
 
 
 async def test_what_is_not_done_is_never_taken_for_done() -> None:
@@ -56,7 +57,7 @@ async def test_what_is_not_done_is_never_taken_for_done() -> None:
     strong.fails = {Action.COMPLETE}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
-        await control.until(lambda: strong.done.count((MoveStep.VERIFY, Action.COMPLETE)) >= 3)
+        await eventually_async(lambda: strong.done.count((MoveStep.VERIFY, Action.COMPLETE)) >= 3)
         assert control.log.owner(3) == 0
         assert strong.done.count((MoveStep.VERIFY, Action.RESUME)) >= 3  # writes go on
         strong.fails.clear()
@@ -69,7 +70,7 @@ async def test_a_cancelled_batch_is_broken_off_and_given_back() -> None:
     eventual.blocks = {Action.CARRY}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
-        await control.until(lambda: eventual.blocked == 1)
+        await eventually_async(lambda: eventual.blocked == 1)
         await control.submit(Kind.CANCEL_MOVES, cancel_moves(), 1.0)
         await control.over()
     assert eventual.broken_off == 1
@@ -84,7 +85,7 @@ async def test_another_node_takes_over_from_one_that_died(monkeypatch: pytest.Mo
     first.blocks = {Action.COMPARE}
     async with driving(control, first, first, "a") as dying:
         control.log.plan(BATCHES[0])
-        await control.until(
+        await eventually_async(
             lambda: bool(first.done) and control.log.entries[0].step is MoveStep.VERIFY
         )
         async with driving(control, second, second, "b"):
@@ -103,9 +104,9 @@ async def test_who_lost_the_lease_stops(monkeypatch: pytest.MonkeyPatch) -> None
     hands.blocks = {Action.CARRY}
     async with driving(control, hands, hands):
         control.log.plan(BATCHES[0])
-        await control.until(lambda: hands.blocked == 1)
+        await eventually_async(lambda: hands.blocked == 1)
         control.is_cut = True
-        await control.until(lambda: hands.broken_off == 1)
+        await eventually_async(lambda: hands.broken_off == 1)
         control.is_cut, hands.blocks = False, set()
         await control.over()
     assert len(hands.tokens) == 2

@@ -26,6 +26,7 @@ from kvorum.node.replication import replicator as module
 from kvorum.node.replication.replicator import Refetcher
 from kvorum.placement import ClusterFile
 from kvorum.v1 import replication_pb2
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.steps import WriteGrant, write_answers
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE, Stand, stand
 
@@ -77,9 +78,7 @@ async def asking(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
 
 
 async def settled(one: Refetcher, count: int) -> tuple[int, int]:
-    async with asyncio.timeout(10):
-        while one.refetched + one.unavailable < count:
-            await asyncio.sleep(0.001)
+    await eventually_async(lambda: one.refetched + one.unavailable >= count)
     return one.refetched, one.unavailable
 
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -34,6 +32,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.offload import Offloader
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 
@@ -99,13 +98,7 @@ class Shelves:
             status = self.driver.engine.status()
             return not status.open_reads and self.tiers.status()["records"] >= status.blocks
 
-        await until(is_copied)
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not holds():  # every state is reached in milliseconds
-            await asyncio.sleep(0.005)
+        await eventually_async(is_copied)
 
 
 async def open_shelves(

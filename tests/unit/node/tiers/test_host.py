@@ -24,10 +24,11 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.tiers.host import build_tiers
 from kvorum.node.tiers.settings import TieringSettings
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import Shop, payload
 from tests.unit.node.tiers.blocks import crash as crash_store
-from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves, until
+from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves
 
 
 def crash(shelves: Shelves) -> None:
@@ -95,7 +96,7 @@ async def test_a_caller_that_waits_in_vain_gets_a_miss_and_the_block_comes(
     assert isinstance(await shelves.get(0), Cold)
     assert shelves.tiers.status()["promotion_late"] == 1
     let_go.set()
-    await until(lambda: shelves.ask(0) == payload(0, SIZE))
+    await eventually_async(lambda: shelves.ask(0) == payload(0, SIZE))
     await shelves.tiers.close()
 
 
@@ -114,7 +115,7 @@ async def test_a_restart_keeps_blocks_and_forgets_the_deleted(tmp_path: Path, ho
     else:
         crash(shelves)
     again = await open_shelves(tmp_path)
-    await until(lambda: again.tiers.status()["restored_records"] == 40)
+    await eventually_async(lambda: again.tiers.status()["restored_records"] == 40)
     for number in range(60):
         found = await again.get(number)
         if number % 3 == 0:
@@ -146,7 +147,7 @@ async def test_a_delete_is_durable_once_it_is_settled(
     assert caught.value.limit == "0.05 s"
     assert shelves.tiers.needs_sync  # it is still under way
     let_go.set()
-    await until(lambda: not shelves.tiers.needs_sync)
+    await eventually_async(lambda: not shelves.tiers.needs_sync)
     assert any(name.endswith(".dead") for name in synced)
     assert str(tmp_path) in synced  # the tombstones' file may be new
     await shelves.tiers.sync()
@@ -188,10 +189,10 @@ async def test_a_disk_that_fails_costs_misses_and_copies(
 
     monkeypatch.setattr(os, "pwritev", fail)
     shelves.put(100)
-    await until(lambda: shelves.tiers.status()["demotion_failed"] > 0)
+    await eventually_async(lambda: shelves.tiers.status()["demotion_failed"] > 0)
     monkeypatch.undo()
     assert shelves.ask(100) == payload(100, SIZE)
-    await until(lambda: not shelves.driver.engine.status().open_reads)
+    await eventually_async(lambda: not shelves.driver.engine.status().open_reads)
     await shelves.tiers.close()
 
 
@@ -201,7 +202,7 @@ async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
     for number in range(200):
         shelves.put(number)
         if number % 10 == 9:
-            await until(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
+            await eventually_async(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
     found = [await shelves.get(number) for number in range(200)]
     kept = [number for number in range(200) if found[number] == payload(number, SIZE)]
@@ -215,15 +216,15 @@ async def test_expired_and_unnamed_blocks_do_not_come_back(tmp_path: Path) -> No
     await fill(shelves, 20)
     await shelves.tiers.close()
     again = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
-    await until(lambda: again.tiers.status()["restored_records"] == 20)
+    await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
     again.time.pass_ms(20_000)
     again.driver.tell(Tick())
     assert not again.is_present(3)
-    await until(lambda: again.tiers.status()["records"] == 0)
+    await eventually_async(lambda: again.tiers.status()["records"] == 0)
     await fill(again, 5)
     again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
     again.driver.tell(Tick())
-    await until(lambda: again.tiers.status()["records"] == 0)
+    await eventually_async(lambda: again.tiers.status()["records"] == 0)
     await again.tiers.close()
 
 
@@ -233,7 +234,7 @@ async def test_blocks_of_a_namespace_that_was_made_again_do_not_come_back(tmp_pa
     await fill(shelves, 20)
     crash(shelves)
     again = await open_shelves(tmp_path, created=3)
-    await until(lambda: again.tiers.status()["refused_records"] == 20)
+    await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
     assert again.tiers.status()["records"] == 0
     await again.tiers.close()
@@ -252,7 +253,7 @@ async def test_peers_are_heard_before_blocks_come_back(tmp_path: Path) -> None:
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
     again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
-    await until(lambda: again.tiers.status()["refused_records"] == 20)
+    await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
     await again.tiers.close()
 
@@ -292,12 +293,12 @@ async def test_a_copy_of_what_was_deleted_meanwhile_goes(
 
     monkeypatch.setattr(store, "write", delete_meanwhile)
     shelves.put(0)
-    await until(lambda: shelves.tiers.status()["demotion_outdated"] == 1)
+    await eventually_async(lambda: shelves.tiers.status()["demotion_outdated"] == 1)
     assert shelves.tiers.status()["records"] == 0
     monkeypatch.undo()
     await shelves.tiers.close()
     again = await open_shelves(tmp_path)
-    await until(lambda: again.tiers._known != set())
+    await eventually_async(lambda: again.tiers._known != set())
     assert again.tiers.status()["records"] == 0
     await again.tiers.close()
 
@@ -310,7 +311,7 @@ async def test_below_the_watermark_nothing_is_copied(tmp_path: Path) -> None:
     assert shelves.tiers.status()["records"] == 0
     for number in range(1, 30):
         shelves.put(number)
-    await until(lambda: shelves.tiers.status()["records"] > 0)
+    await eventually_async(lambda: shelves.tiers.status()["records"] > 0)
     await shelves.tiers.close()
 
 
@@ -320,7 +321,7 @@ async def test_a_node_that_ends_copies_what_has_no_copy_yet(tmp_path: Path) -> N
         shelves.put(number)
     await shelves.tiers.close()
     again = await open_shelves(tmp_path)
-    await until(lambda: again.tiers.status()["restored_records"] == 20)
+    await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
     assert await again.get(7) == payload(7, SIZE)
     await again.tiers.close()
 

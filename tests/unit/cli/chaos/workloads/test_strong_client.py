@@ -7,6 +7,7 @@ from pathlib import Path
 
 from kvorum.cli.chaos.workloads.clients import ClientFactory
 from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
+from tests.integration.support.settling import eventually_async
 
 
 async def test_a_cluster_that_is_gone_answers_nothing(tmp_path: Path) -> None:
@@ -16,9 +17,7 @@ async def test_a_cluster_that_is_gone_answers_nothing(tmp_path: Path) -> None:
     actor = StrongClient(reach, "a", tmp_path / "history.jsonl", tally, seed=1)
     over = asyncio.Event()
     working = [asyncio.create_task(actor.work(lambda: 0, over, 0.0)) for _ in range(8)]
-    async with asyncio.timeout(60):
-        while not any(kind.startswith("lookup") for kind in tally.failed):
-            await asyncio.sleep(0.05)
+    await eventually_async(lambda: any(kind.startswith("lookup") for kind in tally.failed))
     over.set()
     await asyncio.gather(*working)
     await actor.close()

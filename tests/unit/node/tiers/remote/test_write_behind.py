@@ -19,9 +19,10 @@ from kvorum.node.tiers.remote.store import RemoteStore, path_of
 from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores import ColdName, open_store
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves, until
+from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves
 
 
 async def open_persistent(tmp_path: Path, node: str) -> Shelves:
@@ -34,7 +35,7 @@ def delete(shelves: Shelves, *numbers: int) -> None:
 
 
 async def stored(shelves: Shelves, count: int) -> None:
-    await until(lambda: shelves.tiers.status()["remote_stored_blocks"] >= count)
+    await eventually_async(lambda: shelves.tiers.status()["remote_stored_blocks"] >= count)
 
 
 async def objects(tmp_path: Path) -> set[bytes]:
@@ -51,10 +52,10 @@ async def test_another_node_finds_blocks_at_the_second_lookup(tmp_path: Path) ->
 
     second = await open_persistent(tmp_path, "second")
     assert not second.is_present(3)
-    await until(lambda: second.is_present(3))
+    await eventually_async(lambda: second.is_present(3))
     assert second.ask(3) == payload(3, SIZE)
     assert not second.is_present(99)
-    await until(lambda: second.tiers.status()["remote_recall_misses"] == 1)
+    await eventually_async(lambda: second.tiers.status()["remote_recall_misses"] == 1)
     await second.tiers.close()
 
 
@@ -64,13 +65,13 @@ async def test_a_deleted_block_goes_everywhere_and_stays_away(tmp_path: Path) ->
         first.put(number)
     await stored(first, 4)
     delete(first, 0, 1)
-    await until(lambda: first.tiers.status()["remote_deleted"] == 2)
+    await eventually_async(lambda: first.tiers.status()["remote_deleted"] == 2)
     assert await objects(tmp_path) == {key(2), key(3)}
     assert not first.is_present(0)
     persistence = first.tiers._remote
     assert persistence is not None
     persistence.recall_soon(SPACE, [key(0)])
-    await until(lambda: first.tiers.status()["remote_recall_misses"] == 1)
+    await eventually_async(lambda: first.tiers.status()["remote_recall_misses"] == 1)
     assert first.ask(0) is Miss.INVALIDATED
     await first.tiers.close()
     assert not (tmp_path / "first" / "deletes.waiting").exists()
@@ -85,7 +86,7 @@ async def test_an_overwritten_block_is_replaced(tmp_path: Path) -> None:
     await first.tiers.close()
     second = await open_persistent(tmp_path, "second")
     second.is_present(0)
-    await until(lambda: second.is_present(0))
+    await eventually_async(lambda: second.is_present(0))
     assert second.ask(0) == payload(500, SIZE)
     await second.tiers.close()
 
@@ -96,7 +97,7 @@ async def test_a_namespace_that_goes_takes_its_objects_along(tmp_path: Path) -> 
         first.put(number)
     await stored(first, 4)
     first.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
-    await until(lambda: first.tiers.status()["remote_deleted"] == 4)
+    await eventually_async(lambda: first.tiers.status()["remote_deleted"] == 4)
     assert await objects(tmp_path) == set()
     await first.tiers.close()
 
@@ -112,7 +113,7 @@ async def test_what_was_stored_before_lost_deletes_is_not_taken_back(tmp_path: P
     (directory / "deletes.waiting").touch()
     second = await open_persistent(tmp_path, "second")
     assert not second.is_present(0)
-    await until(lambda: second.tiers.status()["remote_recall_refused"] == 1)
+    await eventually_async(lambda: second.tiers.status()["remote_recall_refused"] == 1)
     assert not second.is_present(0)
     await second.tiers.close()
 
@@ -134,7 +135,7 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
     monkeypatch.setattr(persistence._store._breakers["put"], "_wait_s", 0.0)
     first.put(0)
     await first.copied()
-    await until(lambda: first.tiers.status()["remote_failed"] >= 1)
+    await eventually_async(lambda: first.tiers.status()["remote_failed"] >= 1)
     assert first.ask(0) == payload(0, SIZE)
     monkeypatch.undo()
     await stored(first, 1)
@@ -148,7 +149,7 @@ async def test_the_queue_is_bounded_and_lets_the_oldest_go(tmp_path: Path) -> No
     object.__setattr__(persistence._settings, "queue_bytes_max", 2 * SIZE)
     for number in range(6):
         first.put(number)
-    await until(lambda: first.tiers.status()["remote_overflowed"] == 4)
+    await eventually_async(lambda: first.tiers.status()["remote_overflowed"] == 4)
     await stored(first, 2)
     assert await objects(tmp_path) == {key(4), key(5)}
     await first.tiers.close()
@@ -186,7 +187,7 @@ async def test_a_purge_larger_than_the_delete_queue_loses_no_delete(tmp_path: Pa
     for number in range(40):
         await remote._store._backend.put(path_of(ColdName(SPACE, key(number))), b"")
     remote.purge_soon(SPACE)
-    await until(lambda: not (tmp_path / "first" / "deletes.waiting").exists())
+    await eventually_async(lambda: not (tmp_path / "first" / "deletes.waiting").exists())
     assert await objects(tmp_path) == set()
     assert remote.watermark.floor_ms == 0
     await first.tiers.close()
@@ -201,7 +202,7 @@ async def test_refused_deletes_do_not_stop_uploads(tmp_path: Path, monkeypatch, 
 
     monkeypatch.setattr(first.tiers._remote._store._backend, "delete", deny)
     delete(first, 100, 101, 102)
-    await until(lambda: first.tiers.status()["remote_deletes_failed"] >= 3)
+    await eventually_async(lambda: first.tiers.status()["remote_deletes_failed"] >= 3)
     first.put(0)
     await stored(first, 1)
     assert caplog.text.count("remote store failing") == 1
@@ -226,7 +227,7 @@ async def test_downloads_are_batched_by_size(tmp_path: Path, monkeypatch) -> Non
 
     monkeypatch.setattr(remote._store, "get", counted)
     remote.recall_soon(SPACE, [key(number) for number in range(5)])
-    await until(lambda: second.tiers.status()["remote_recalled"] == 5)
+    await eventually_async(lambda: second.tiers.status()["remote_recalled"] == 5)
     assert batches == [1, 2, 2]  # the first shows how large the blocks are
     await second.tiers.close()
 
