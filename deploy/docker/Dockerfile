@@ -1,5 +1,5 @@
 # The image of every pod of the Helm chart. From the repository's root:
-#   docker build -f deploy/docker/Dockerfile -t REGISTRY/kvorum:0.1.0 .
+#   docker build -f deploy/docker/Dockerfile -t REGISTRY/kvorum:TAG .
 
 # Debian 13 has OpenSSL 3.5, whose AES-GCM is much faster than that of 3.0 on CPUs with VAES.
 ARG BASE=python:3.11-slim-trixie

@@ -1,5 +1,6 @@
 """Writes the parts of the Helm chart that follow from other files. Run `make docs`.
 
+- Chart.yaml's `version` and `appVersion` are the version in pyproject.toml.
 - values.schema.json has the names and types of all values, including Kvorum's own settings.
 - files/settings.json has the settings' defaults and ranges. The templates check those, because a
   schema cannot compare "5m" or "1Gi" with a number.
@@ -11,6 +12,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import Field, fields
 from pathlib import Path
@@ -296,6 +298,14 @@ def schema() -> Schema:
     }
 
 
+def chart(version: str) -> str:
+    """Return Chart.yaml for a version of the package. Helm needs SemVer: 1.2.3rc4 is 1.2.3-rc.4."""
+    semver = re.sub(r"\.?(a|b|rc|dev)(\d+)$", r"-\1.\2", version)
+    text = (CHART / "Chart.yaml").read_text(encoding="utf-8")
+    text = re.sub(r"(?m)^version: .*", f"version: {semver}", text)
+    return re.sub(r"(?m)^appVersion: .*", f'appVersion: "{version}"', text)
+
+
 def render() -> dict[Path, str]:
     """Return the text of each generated file."""
     documents = {
@@ -305,8 +315,11 @@ def render() -> dict[Path, str]:
     copies = {CHART / "files/alerts.yml": DEPLOY / "prometheus/alerts.yml"} | {
         CHART / "files/dashboards" / path.name: path for path in DEPLOY.glob("grafana/*.json")
     }
-    return {path: json.dumps(value, indent=1) + "\n" for path, value in documents.items()} | {
-        path: source.read_text(encoding="utf-8") for path, source in copies.items()
+    project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text(encoding="utf-8"))
+    return {
+        CHART / "Chart.yaml": chart(project["project"]["version"]),
+        **{path: json.dumps(value, indent=1) + "\n" for path, value in documents.items()},
+        **{path: source.read_text(encoding="utf-8") for path, source in copies.items()},
     }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 
+import pytest
 import yaml
 
 from deploy.helm import generate
@@ -13,14 +14,19 @@ ROOT = generate.DEPLOY.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
-def test_the_schema_alerts_and_dashboards_are_current():
-    paths = [generate.CHART / "values.schema.json", *(generate.CHART / "files").rglob("*.*")]
+def test_the_versions_schema_alerts_and_dashboards_are_current():
+    paths = [generate.CHART / "Chart.yaml", generate.CHART / "values.schema.json"]
+    paths += (generate.CHART / "files").rglob("*.*")
     assert {path: path.read_text() for path in paths} == generate.render(), "run `make docs`"
 
 
-def test_the_default_image_tag_is_the_version():
-    chart = yaml.safe_load((generate.CHART / "Chart.yaml").read_text())
-    assert chart["appVersion"] == PROJECT["project"]["version"]
+@pytest.mark.parametrize(
+    ("version", "semver"),
+    [("1.2.3", "1.2.3"), ("1.2.3.dev0", "1.2.3-dev.0"), ("1.2.3rc4", "1.2.3-rc.4")],
+)
+def test_the_chart_version_is_semver_and_the_default_image_tag_is_the_version(version, semver):
+    chart = yaml.safe_load(generate.chart(version))
+    assert (chart["version"], chart["appVersion"]) == (semver, version)
 
 
 def test_the_image_is_built_from_every_source_root_and_nothing_else():
