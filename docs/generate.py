@@ -1,7 +1,7 @@
 """Fills the generated sections of the reference pages from the code.
 
 A section lies between `<!-- generated: NAME -->` and `<!-- end -->`, where NAME is a key of
-`SECTIONS`. Run `make docs` after changing a setting, flag or limit.
+`SECTIONS`. Run `make docs` after changing a setting, flag, limit or public docstring.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from __future__ import annotations
 import ast
 import dataclasses
 import enum
+import functools
 import importlib
 import inspect
 import re
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -38,10 +40,39 @@ from kvorum.v1.exposition import Metric
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = [
     ROOT / f"docs/reference/{name}.md"
-    for name in ("cli", "configuration", "limits", "metrics", "signals")
+    for name in ("api", "cli", "configuration", "limits", "metrics", "signals")
 ]
 _SECTION: Final = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _EVERY_COMMAND: Final = {"--json", "--debug"}
+
+SUPPORTED: Final[dict[str, tuple[str, ...]]] = {
+    "kvorum.client": (),
+    "kvorum.core.errors": (),
+    "kvorum.cli": (),
+    "kvorum.client.prompts": (),
+    "kvorum.client.prompts.analysis": (),
+    "kvorum.client.engines": (),
+    "kvorum.client.engines.transformers": (),
+    "kvorum.client.engines.identity": ("weights_checksum",),
+    "kvorum.client.engines.vllm": (),
+    "kvorum.client.engines.lmcache": ("l2.KvorumL2Adapter", "remote.KvorumConnectorAdapter"),
+    "kvorum.client.engines.sglang": (),
+    "kvorum.client.history": (),
+    "kvorum.client.tuning": (),
+    "kvorum.core.codecs": ("Calibration",),
+    "kvorum.core.pricing": ("PriceList",),
+    "kvorum.offload": (),
+    "kvorum.offload.conformance": (),
+    "kvorum.offload.transports": (),
+}
+"""The modules that users may import, with their supported names. An empty tuple means all."""
+
+_ADMIN_PARTS: Final = ("Backups", "Billing", "Credentials", "Edges", "Shards")
+"""Classes that users reach as attributes of `AsyncAdmin` and never import."""
+
+_WIDTH: Final = 120
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+_SPECIAL_METHODS: Final = {"__init__", "__call__", "__enter__", "__aenter__", "__iter__", "__len__"}
 
 
 def table(header: str, rows: Iterable[Iterable[object]]) -> str:
@@ -184,7 +215,116 @@ def metrics(listed: Iterable[Metric[Any]]) -> str:
     )
 
 
+@functools.cache
+def parse(module: str) -> ast.Module:
+    """Return the syntax tree of a module of Kvorum. Importing it might need an engine."""
+    name = module.replace(".", "/")
+    (path,) = [*ROOT.glob(f"*/{name}.py"), *ROOT.glob(f"*/{name}/__init__.py")]
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+def definitions(body: list[ast.stmt]) -> dict[str, tuple[ast.stmt, str]]:
+    """Return the statement and docstring of each name that a module or class body defines."""
+    defined = {}
+    for node, following in pairwise([*body, ast.Pass()]):
+        if isinstance(node, (ast.ClassDef, *_FUNCTIONS)):
+            if not any(ast.unparse(d).endswith(".setter") for d in node.decorator_list):
+                defined[node.name] = (node, ast.get_docstring(node) or "")
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            doc = ast.get_docstring(ast.Module([following], [])) or ""
+            defined[ast.unparse(target)] = (node, doc)
+    return defined
+
+
+def is_public(name: str, doc: str) -> bool:
+    """Return whether a name is for users. A docstring that starts with "Internal:" hides it."""
+    return (name[0] != "_" or name in _SPECIAL_METHODS) and not doc.startswith("Internal:")
+
+
+def exports(module: str) -> list[str]:
+    """Return a module's `__all__`, or else the public names that it defines."""
+    defined = definitions(parse(module).body)
+    if "__all__" in defined:
+        return ast.literal_eval(defined["__all__"][0].value)
+    return [name for name, (_, doc) in defined.items() if is_public(name, doc)]
+
+
+def supported_names(module: str) -> dict[str, str]:
+    """Return the supported names of a module, each with the module in which to look for it."""
+    paths = [f"{module}.{name}".rpartition(".") for name in SUPPORTED[module] or exports(module)]
+    return {name: source for source, _, name in paths}
+
+
+def resolve(module: str, name: str) -> tuple[str, ast.stmt, str] | None:
+    """Follow imports to a name's module, statement and docstring; None if it is not Kvorum's."""
+    if definition := definitions(parse(module).body).get(name):
+        return module, *definition
+    for node in ast.walk(parse(module)):
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("kvorum."):
+            for alias in node.names:
+                if name == (alias.asname or alias.name):
+                    return resolve(node.module, alias.name)
+    return None
+
+
+def members(module: str, cls: ast.ClassDef) -> dict[str, tuple[ast.stmt, str]]:
+    """Return the members of a class, with those of its base classes that no module exports."""
+    inherited = {}
+    for base in cls.bases:
+        found = resolve(module, ast.unparse(base))
+        if found and found[1].name not in {n for m in SUPPORTED for n in exports(m)}:
+            inherited |= members(found[0], found[1])
+    return inherited | definitions(cls.body)
+
+
+def signature(node: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    """Return a `def` line, with one parameter per line if it is long."""
+    start = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}def {node.name}("
+    end = f") -> {ast.unparse(node.returns)}:"
+    parameters = re.sub(r"(: [^=]+?)=", r"\1 = ", ast.unparse(node.args))
+    if len(start + parameters + end) <= _WIDTH:
+        return start + parameters + end
+    return "\n    ".join([start, *re.split(r"(?<=,) (?=[*/]|\w+: )", parameters)]) + f",\n{end}"
+
+
+def stub(module: str, node: ast.stmt, doc: str) -> str:
+    """Return a definition as Python without function bodies and private members."""
+    doc = doc.replace("  # doctest: +SKIP", "")
+    quoted = f'"""{doc}\n"""' if "\n" in doc else doc and f'"""{doc}"""'
+    if isinstance(node, ast.Assign | ast.AnnAssign):
+        text = ast.unparse(node)
+        return f"{text if len(text) <= _WIDTH else text.split(' = ')[0]}\n{quoted}".strip()
+    lines = [f"@{ast.unparse(decorator)}" for decorator in node.decorator_list]
+    body = [quoted] if doc else []
+    if isinstance(node, ast.ClassDef):
+        bases = ", ".join(map(ast.unparse, node.bases))
+        lines.append(f"class {node.name}({bases}):".replace("()", ""))
+        for name, (member, text) in members(module, node).items():
+            if is_public(name, text):
+                body.append("\n" * isinstance(member, _FUNCTIONS) + stub(module, member, text))
+    else:
+        lines.append(signature(node) + " ..." * (not doc))
+    return "\n".join(lines + [textwrap.indent(part, "    ") for part in body])
+
+
+def api() -> str:
+    """Return the table of supported modules, and a section for each."""
+    rows, sections = [], []
+    for module in SUPPORTED:
+        names = supported_names(module)
+        rows.append((f"[`{module}`](#{module.replace('.', '')})", f"`{'`, `'.join(names)}`"))
+        sections.append(f"## `{module}`\n\n{ast.get_docstring(parse(module)).splitlines()[0]}\n")
+        for name, source in names.items():
+            stubs = {name: stub(*resolve(source, name))}
+            for part in _ADMIN_PARTS if name == "AsyncAdmin" else ():
+                stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin", part))
+            sections += (f"### `{key}`\n\n```python\n{text}\n```\n" for key, text in stubs.items())
+    return "\n".join([table("Module, Names", rows), *sections])
+
+
 SECTIONS: Final[dict[str, Callable[[], str]]] = {
+    "api": api,
     "node metrics": lambda: "\n".join(
         f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
     ),

@@ -1,5 +1,6 @@
-"""The `kvorum` command, which owns flags, logging, signals and exit codes.
+"""The `kvorum` command, and `LocalCluster`, which runs a cluster on this machine.
 
+The command owns flags, logging, signals and exit codes.
 Exports are imported lazily to keep every command's startup fast.
 """
 

@@ -122,7 +122,7 @@ class ClientStats:
         return self.fetched_edge_blocks / max(self.fetched_blocks, 1)
 
     def count_lookup(self, hit: Hit, tokens: int, blocks: int) -> None:
-        """Count a lookup of a prompt with this many tokens and full blocks."""
+        """Internal: count a lookup of a prompt with this many tokens and full blocks."""
         found = len(hit.blocks)
         with _LOCK:
             self.lookups += 1
@@ -143,7 +143,7 @@ class ClientStats:
                 self.missing_blocks[reason] += blocks - found
 
     def count_fetch(self, blocks: int, outcome: FetchOutcome) -> None:
-        """Count a fetch that requested `blocks` blocks."""
+        """Internal: count a fetch that requested `blocks` blocks."""
         with _LOCK:
             self.fetches += 1
             self.fetch_blocks += blocks
@@ -156,14 +156,14 @@ class ClientStats:
                 self.fetched_bytes_by_transport[transport] += size
 
     def count_edge_blocks(self, blocks: int) -> None:
-        """Count fetched blocks that came from edge nodes."""
+        """Internal: count fetched blocks that came from edge nodes."""
         with _LOCK:
             self.fetched_edge_blocks += blocks
 
     def count_encoded(
         self, codec: str, blocks: int, raw_bytes: int, coded_bytes: int, seconds: float
     ) -> None:
-        """Count blocks that were encoded for one store."""
+        """Internal: count blocks that were encoded for one store."""
         with _LOCK:
             self.encoded_blocks[codec] += blocks
             self.encoded_raw_bytes += raw_bytes
@@ -171,35 +171,35 @@ class ClientStats:
             self.encode_s += seconds
 
     def count_decoded(self, blocks: Counter[str], raw_bytes: int, seconds: float) -> None:
-        """Count blocks, by codec, that were decoded after one fetch."""
+        """Internal: count blocks, by codec, that were decoded after one fetch."""
         with _LOCK:
             self.decoded_blocks.update(blocks)
             self.decoded_raw_bytes += raw_bytes
             self.decode_s += seconds
 
     def count_choice(self, choice: str) -> None:
-        """Count one choice of the "auto" codec."""
+        """Internal: count one choice of the "auto" codec."""
         with _LOCK:
             self.codec_choices[choice] += 1
 
     def note_offload(self, counts: Mapping[str, int]) -> None:
-        """Replace the offload engine's totals; see `Offloader.counts`."""
+        """Internal: replace the offload engine's totals; see `Offloader.counts`."""
         with _LOCK:
             self.offload_items = Counter(counts)
 
     def count_filtered(self) -> None:
-        """Count a lookup answered from Bloom filters."""
+        """Internal: count a lookup answered from Bloom filters."""
         with _LOCK:
             self.filtered_lookups += 1
 
     def count_filter(self, size: int) -> None:
-        """Count a fetched filter of `size` bytes."""
+        """Internal: count a fetched filter of `size` bytes."""
         with _LOCK:
             self.filters += 1
             self.filter_bytes += size
 
     def count_store(self, blocks: Iterable[StoredBlock]) -> None:
-        """Count one store."""
+        """Internal: count one store."""
         outcomes = [block.outcome for block in blocks]
         with _LOCK:
             self.stores += 1
@@ -210,19 +210,19 @@ class ClientStats:
                 self.stored_blocks[outcome.name] += outcomes.count(outcome)
 
     def count_view(self) -> None:
-        """Count a view of shared memory."""
+        """Internal: count a view of shared memory."""
         with _LOCK:
             self.views += 1
 
     def count_corrupt(self, corrupt: int, reported: int) -> None:
-        """Count corrupt blocks and how many of them were reported."""
+        """Internal: count corrupt blocks and how many of them were reported."""
         if corrupt:
             with _LOCK:
                 self.corrupt_blocks += corrupt
                 self.reported_blocks += reported
 
     def count_stored_bytes(self, zone: str, by_transport: Mapping[str, int]) -> None:
-        """Count payload bytes sent to a zone."""
+        """Internal: count payload bytes sent to a zone."""
         with _LOCK:
             self.stored_bytes_by_zone[zone] += sum(by_transport.values())
             for transport, size in by_transport.items():

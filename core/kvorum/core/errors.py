@@ -280,7 +280,7 @@ ERROR_BY_CODE: dict[ErrorCode, type[KvorumError]] = {
 
 
 def shown(value: object) -> str:
-    """Format an untrusted value for an error message, with bounded length."""
+    """Internal: format an untrusted value for an error message, with bounded length."""
     if isinstance(value, int) and value.bit_length() > _SHOWN_BITS_MAX:
         return f"an integer of {value.bit_length()} bits"
     if isinstance(value, str) and len(value) > _SHOWN_CHARS_MAX:
@@ -291,5 +291,5 @@ def shown(value: object) -> str:
 
 
 def install_hint(extra: str) -> str:
-    """Return how to install an optional dependency group; Kvorum is not on PyPI."""
+    """Internal: return how to install an optional dependency group; Kvorum is not on PyPI."""
     return f"run `pip install '.[{extra}]'` in the Kvorum checkout"

@@ -27,6 +27,7 @@ CASES: Final = tuple(
         lifecycle_cases.the_end_is_final,
     )
 )
+"""Every `Case` of the suite."""
 
 
 def run(factory: Factory) -> list[Outcome]:

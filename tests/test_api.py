@@ -1,0 +1,67 @@
+"""The guides and examples use the supported API, and no new internals are exported."""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from docs import generate
+
+ROOT = generate.ROOT
+SUPPORTED = set(generate.SUPPORTED) | {
+    f"{module}.{name}" for module in generate.SUPPORTED for name in generate.supported_names(module)
+}
+USER_FILES = sorted(
+    path.relative_to(ROOT)
+    for pattern in ("README.md", "docs/guides/*.md", "examples/*.py", "examples/*_plugin/*.py")
+    for path in ROOT.glob(pattern)
+)
+IMPORT = re.compile(r"^ *(?:from kvorum\S* import (?:\([^)]*\)|.*)|import kvorum.*)", re.MULTILINE)
+
+
+def unsupported_imports(text: str) -> list[str]:
+    imported = [
+        f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
+        for statement in IMPORT.findall(text)
+        for node in ast.parse(textwrap.dedent(statement)).body
+        for alias in node.names
+    ]
+    return [n for n in imported if n not in SUPPORTED and not re.match(r"kvorum\.v1\.\w+_pb2", n)]
+
+
+@pytest.mark.parametrize("path", USER_FILES, ids=str)
+def test_guides_and_examples_import_only_supported_names(path: Path) -> None:
+    assert unsupported_imports((ROOT / path).read_text(encoding="utf-8")) == []
+
+
+def test_unsupported_imports_are_found() -> None:
+    text = """
+        import kvorum.node
+        from kvorum.v1 import common_pb2
+        from kvorum.client import (
+            Client,
+            forks,
+        )
+    """
+    assert unsupported_imports(text) == ["kvorum.node", "kvorum.client.forks"]
+
+
+def test_packages_export_only_supported_or_released_names() -> None:
+    released = {
+        line.split()[0]
+        for path in ROOT.glob("tests/compat/v*/api.txt")
+        for line in path.read_text(encoding="utf-8").splitlines()
+    }
+    packages = {
+        ".".join(path.relative_to(ROOT).parts[1:-1])
+        for path in ROOT.glob("*/kvorum/**/__init__.py")
+        if re.search(r"(?m)^__all__", path.read_text(encoding="utf-8"))
+    }
+    exported = {f"{package}:{name}" for package in packages for name in generate.exports(package)}
+    internal = {name for name in exported if name.replace(":", ".") not in SUPPORTED}
+    assert internal
+    assert sorted(internal - released) == [], "import internals from the module that defines them"
