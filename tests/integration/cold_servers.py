@@ -6,9 +6,8 @@ import contextlib
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +15,7 @@ import pytest
 import redis
 from moto.server import ThreadedMotoServer
 
-from kvorum.cli.local.ports import free_ports, taken_ports
+from kvorum.cli.local.ports import free_ports
 from tests.integration.support.settling import eventually
 
 _SLOTS = 16_384
@@ -29,21 +28,24 @@ class RedisCluster:
         url: URL of one of them.
     """
 
-    def __init__(self, server: str, folder: Path, ports: Sequence[int]) -> None:
+    def __init__(self, server: str, folder: Path) -> None:
+        ports = free_ports(3)
         self.url = f"redis://127.0.0.1:{ports[0]}"
         self._server = server
         self._folder = folder
         self._ports = ports
+        self._bus_ports = free_ports(3)
         self._children: list[subprocess.Popen[bytes]] = []
 
     def start(self) -> None:
         """Start all of them; once they know one another, again after `kill`."""
-        for port in self._ports:
+        for port, bus_port in zip(self._ports, self._bus_ports, strict=True):
             home = self._folder / str(port)
             home.mkdir(exist_ok=True)
             command = [
                 self._server, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(home),
-                "--cluster-enabled", "yes", "--save", "", "--appendonly", "no",
+                "--cluster-enabled", "yes", "--cluster-port", str(bus_port),
+                "--save", "", "--appendonly", "no",
                 # A machine that is busy for a while has no dead servers.
                 "--cluster-node-timeout", "20000",
             ]  # fmt: skip
@@ -57,7 +59,7 @@ class RedisCluster:
                 _tell(client, "ADDSLOTSRANGE", first, last)
                 _tell(client, "SET-CONFIG-EPOCH", position + 1)
                 if position:
-                    _tell(client, "MEET", "127.0.0.1", self._ports[0])
+                    _tell(client, "MEET", "127.0.0.1", self._ports[0], self._bus_ports[0])
 
     def wait(self) -> None:
         """Wait until all of them serve."""
@@ -98,9 +100,7 @@ def running_redis(folder: Path) -> Iterator[RedisCluster]:
     server = shutil.which("redis-server")
     if server is None:
         pytest.skip("redis-server is not installed")
-    # The cluster bus listens 10,000 higher; the lowest ports keep it out of the ephemeral range.
-    ports = [port for port in sorted(free_ports(32)) if not taken_ports([port + 10_000])][:3]
-    cluster = RedisCluster(server, folder, ports)
+    cluster = RedisCluster(server, folder)
     try:
         cluster.start()
         cluster.introduce()
@@ -186,11 +186,3 @@ def s3_bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The URL of a bucket; see `running_s3`."""
     with running_s3(monkeypatch) as (_, url):
         yield url
-
-
-def refused_port() -> int:
-    """A port that nobody listens on."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port: int = listener.getsockname()[1]
-    return port

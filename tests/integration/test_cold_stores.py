@@ -8,12 +8,13 @@ from pathlib import Path
 import obstore
 import pytest
 
+from kvorum.cli.local.ports import free_ports
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.tiers.remote.store import path_of
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import ColdName, ColdStore, ColdValue, open_store
-from tests.integration.cold_servers import redis_cluster, refused_port, s3_bucket
+from tests.integration.cold_servers import redis_cluster, s3_bucket
 from tests.unit.node.tiers.blocks import MIB, SPACE, block
 from tests.unit.node.tiers.local_store import LocalStore
 
@@ -89,7 +90,7 @@ async def test_a_store_keeps_its_promises(store: ColdStore) -> None:
 async def test_a_store_that_is_down_returns_a_retryable_error(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port = refused_port()
+    (port,) = free_ports(1)
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "someone")

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvorum.cli.local.ports import free_ports, taken_ports
+from kvorum.cli.local.ports import free_ports
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "operations.md"
 FIRST_PORT, PORTS = 7411, 10
@@ -30,9 +30,7 @@ class Shell:
 
     def __init__(self, directory):
         self.directory = directory
-        while taken_ports(range(first := free_ports(1)[0], first + PORTS)):
-            pass
-        self._offset = first - FIRST_PORT
+        self._offset = free_ports(PORTS)[0] - FIRST_PORT
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KVORUM_")} | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "KVORUM_NODE_MEMORY": "64MiB",  # nine nodes share this machine

@@ -118,8 +118,8 @@ def bound_port(members, **settings):
 
 
 def test_the_default_port_is_used_only_if_nothing_else_needs_it():
-    default, other = free_ports(2)
-    own = default - PORT_OFFSET
+    own, other = free_ports(2)
+    default = own + PORT_OFFSET
     assert bound_port([own, other]) == default
     assert bound_port([own, default]) != default
     assert bound_port([own, other], bulk_port=default + 1) != default
