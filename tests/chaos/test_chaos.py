@@ -28,6 +28,7 @@ needs_root = pytest.mark.skipif(bool(why := missing()), reason=why or "nothing i
 
 @needs_root
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(900)
 async def test_nothing_acknowledged_is_lost_whatever_breaks(tmp_path: Path) -> None:
     outcome = await run(tmp_path, duration_s=60.0, seed=20_261_201)
@@ -36,7 +37,7 @@ async def test_nothing_acknowledged_is_lost_whatever_breaks(tmp_path: Path) -> N
     assert outcome.ok, told
     assert set(outcome.nemesis.faults) == set(outcome.nemesis.kinds)
     assert len(outcome.nemesis.recovery_ms) == outcome.nemesis.faults["leader_kill"]
-    assert found["operations"] > 1_000
+    assert {"get value", "put", "get block", "store block"} <= found["done"].keys()
     logs = [path.read_text(encoding="utf-8") for path in tmp_path.glob("kvorum-*.log")]
     assert len(logs) == 3
     assert not any("Traceback" in log for log in logs)

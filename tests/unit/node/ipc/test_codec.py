@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Collection, Mapping, Sequence
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
+
 import msgspec
 import pytest
 
 from kvorum.core import errors
 from kvorum.core.errors import KvorumError
+from kvorum.core.tuning import Tuning
 from kvorum.node.engine import events
 from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
 from kvorum.node.ipc.codec import ERROR, Codec, reply_type
 from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_codec, request_codec
 from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
+EXAMPLES = {
+    int: 1,
+    float: 0.5,
+    bool: True,
+    str: "text",
+    bytes: bytes(range(32)),
+    NoneType: None,
+    type(OPAQUE): OPAQUE,
+    Tuning: Tuning(),
+    KvorumError: None,  # errors compare by identity, and have a test of their own
+}
 EXTENT = events.Extent(4_096, (5, 6), (7, 2**32 - 1), 3)
 REPLIES = [
     (
@@ -37,10 +55,32 @@ REPLIES = [
 ]
 
 
+def example(kind: Any) -> object:
+    """Build a value of type `kind`, with one item per container and the first type of a union."""
+    origin, args = get_origin(kind), get_args(kind)
+    if kind in EXAMPLES:
+        return EXAMPLES[kind]
+    if origin in (Union, UnionType):
+        return example(args[0])
+    if origin in (dict, Mapping):
+        return {example(args[0]): example(args[1])}
+    if origin is not None:
+        build = list if origin in (Sequence, Collection) else origin
+        return build(example(item) for item in args if item is not ...)
+    if issubclass(kind, Enum):
+        return next(iter(kind))
+    hints = get_type_hints(kind)
+    return kind(**{name: example(hints[name]) for name in inspect.signature(kind).parameters})
+
+
 @pytest.mark.parametrize("request_class", REQUESTS, ids=lambda one: one.__name__)
-def test_every_request_and_reply_can_travel(request_class: type) -> None:
-    request_codec(NUMBERS[request_class])
-    reply_codec(NUMBERS[request_class])
+def test_every_request_and_reply_survives_a_round_trip(request_class: type) -> None:
+    number = NUMBERS[request_class]
+    for codec, value in (
+        (request_codec(number), example(request_class)),
+        (reply_codec(number), example(reply_type(request_class))),
+    ):
+        assert codec.decode(codec.encode(value)) == value
 
 
 @pytest.mark.parametrize(("request_class", "reply"), REPLIES)
