@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +17,7 @@ from kvorum.node.arena import check_memory_limit
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import join
 from kvorum.node.cluster.peer_token import token_reader
-from kvorum.node.config import NodeConfig
+from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.edge.server import EdgeNode, edge_member
 from kvorum.node.engine.settings import default_index_bytes
 from kvorum.node.server import Node
@@ -86,6 +88,8 @@ async def _serve(
     else:
         cluster = await join.prepare(config, cluster, token, incarnation)
         node = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
+        if ready is not None and os.environ.get(AWAIT_READINESS_VARIABLE):
+            node.health.on_ready, ready = partial(ready, config.name, node.address), None
     for number in _SIGNALS:
         loop.add_signal_handler(number, node.shut_down)
     loop.add_signal_handler(signal.SIGHUP, node.reload)

@@ -89,7 +89,6 @@ def probes(cluster: LocalCluster, name: str) -> dict[str, tuple[int, str]]:
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster(SMALL) as running:
-        wait_ready(running)
         yield running
 
 

@@ -16,7 +16,6 @@ from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
 from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
 from kvorum.v1.tls_files import TlsMaterial
-from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
 SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)
@@ -88,7 +87,6 @@ def test_strong_stores_work_without_shared_memory():
         LocalCluster(replace(SMALL, zones=3, tenants=TOKENS)) as cluster,
         Client(cluster.endpoints, token=TOKENS["alpha"], policy=policy, **OPTIONS) as client,
     ):
-        eventually(lambda: client.store(range(16, 32), [b"first"]), "the strong tier has started")
         assert not store_and_view(client)
 
 

@@ -86,7 +86,12 @@ def new_file(zones: int, ports: list[int]) -> ClusterFile:
 
 @contextmanager
 def node_process(
-    name: str, cluster_file: Path, *, memory_bytes: int, listen: str = ""
+    name: str,
+    cluster_file: Path,
+    *,
+    memory_bytes: int,
+    listen: str = "",
+    await_readiness: bool = False,
 ) -> Iterator[NodeProcess]:
     """Run one node of a cluster file until the end of the context; it is not waited for."""
     flags = {
@@ -102,7 +107,7 @@ def node_process(
     command = [sys.executable, "-m", "kvorum.cli.main", "node"]
     command += [f"--{flag}={value}" for flag, value in flags.items()]
     process = NodeProcess(name, command, cluster_file.with_name(f"{name}.log"))
-    process.start()
+    process.start(await_readiness=await_readiness)
     try:
         yield process
     finally:
@@ -122,7 +127,11 @@ def proxied_cluster(directory: Path, *, zones: int, memory_bytes: int) -> Iterat
         processes = {
             member.name: stack.enter_context(
                 node_process(
-                    member.name, path, memory_bytes=memory_bytes, listen=f"127.0.0.1:{port}"
+                    member.name,
+                    path,
+                    memory_bytes=memory_bytes,
+                    listen=f"127.0.0.1:{port}",
+                    await_readiness=True,
                 )
             )
             for member, port in zip(file.map.members, listen_ports, strict=True)

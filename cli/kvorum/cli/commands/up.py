@@ -145,7 +145,6 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             if sys.stderr.isatty() and not as_json:
                 print(f"starting {_shape(settings)}", file=sys.stderr, flush=True)
             cluster.start(requests.first)
-            asyncio.run(_wait_healthy(cluster, requests.first))
             with contextlib.ExitStack() as stack:
                 supervisor = None
                 if autoscale:
@@ -198,18 +197,6 @@ def _watch(
         lost = ended
         if len(ended) == len(cluster.members):
             raise UnavailableError("every node has exited")
-
-
-async def _wait_healthy(cluster: LocalCluster, cancelled: Callable[[], bool]) -> None:
-    """Wait until every node is ready, so that `kvorum status --check` passes from the start."""
-    end_s = time.monotonic() + cluster.settings.start_s
-    async with AsyncAdmin(cluster.endpoints) as admin:
-        while reasons := [why for node in await admin.health() for why in node.not_ready]:
-            if cancelled():
-                raise CancelledError
-            if time.monotonic() > end_s:
-                raise UnavailableError(f"the cluster did not become ready: {reasons[0]}")
-            await asyncio.sleep(_POLL_S)
 
 
 async def _http_urls(cluster: LocalCluster) -> dict[str, str]:

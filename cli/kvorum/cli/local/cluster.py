@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvorum.cli.errors import FileError
-from kvorum.cli.local.node_process import NodeProcess, never
+from kvorum.cli.local.node_process import NodeProcess, never, wait_all_ready
 from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.core import limits
@@ -229,7 +229,7 @@ class LocalCluster:
             ) from None
 
     def start(self, cancelled: Callable[[], bool] = never) -> None:
-        """Start every member and wait until all are ready; on failure, stop them all.
+        """Start every member and wait until both tiers work; on failure, stop them all.
 
         Raises:
             InvalidArgumentError: a node rejected its settings.
@@ -261,7 +261,7 @@ class LocalCluster:
             try:
                 self._launch(directory, deadline, cancelled)
             except UnavailableError:
-                # Another process may have taken a port since it was probed.
+                # Another program may have taken a port since it was probed.
                 self._end_processes()
                 if settings.port or draw == _PORT_DRAWS_MAX or not taken_ports(ports):
                     raise
@@ -312,29 +312,27 @@ class LocalCluster:
 
     def _launch(self, directory: Path, deadline: float, cancelled: Callable[[], bool]) -> None:
         shutil.rmtree(directory / _STATE, ignore_errors=True)
-        self._start_members(self.members, deadline, cancelled)
+        for member in self.members:
+            self._spawn(member, announce=False, await_readiness=True)
+        self._wait_ready(self.members, deadline, cancelled)
 
-    def _start_members(
-        self,
-        members: Sequence[Member],
-        deadline: float,
-        cancelled: Callable[[], bool] = never,
-        *,
-        announce: bool = False,
+    def _wait_ready(
+        self, members: Sequence[Member], deadline: float, cancelled: Callable[[], bool] = never
     ) -> None:
-        """Start members and wait for them."""
-        for member in members:
-            self._spawn(member, announce=announce)
-        for member in members:
-            self._processes[member.name].wait_ready(deadline, cancelled)
+        wait_all_ready([self._processes[member.name] for member in members], deadline, cancelled)
 
-    def _spawn(self, member: Member, *, announce: bool) -> None:
+    def _start_one(self, member: Member) -> None:
+        """Start a node that the cluster file need not list, and wait until it serves."""
+        self._spawn(member, announce=True, await_readiness=False)
+        self._wait_ready([member], time.monotonic() + self.settings.start_s)
+
+    def _spawn(self, member: Member, *, announce: bool, await_readiness: bool) -> None:
         """Start a member's process. With `announce`, the cluster file need not list it."""
         seat = {"zone": member.zone, "shard": str(member.shard), "address": member.address}
         command = self._command(member, self.directory, seat if announce else {})
         process = NodeProcess(member.name, command, self.directory / f"{member.name}.log")
         self._processes[member.name] = process
-        process.start()
+        process.start(await_readiness=await_readiness)
 
     def _command(self, member: Member, directory: Path, seat: Mapping[str, str]) -> list[str]:
         flags = {
@@ -361,16 +359,14 @@ class LocalCluster:
         return command if wrap is None else wrap(member.name, command)
 
     def add_shard(self) -> int:
-        """Start a new shard without slots, with one member per zone, and return its number.
+        """Start a new shard without slots, wait until it is ready, and return its number.
 
         Raises:
             UnavailableError: the cluster is not running, or a node exited.
             DeadlineError: a node was not ready in time.
         """
         shard = 1 + max(self._running()[1].shards)
-        deadline = time.monotonic() + self.settings.start_s
-        for member in self.start_shard(shard):
-            self._processes[member.name].wait_ready(deadline)
+        self._wait_ready(self.start_shard(shard), time.monotonic() + self.settings.start_s)
         return shard
 
     def start_shard(self, shard: int) -> list[Member]:
@@ -390,7 +386,7 @@ class LocalCluster:
         self._map = replace(cluster_map, members=(*cluster_map.members, *added))
         for member in added:
             shutil.rmtree(directory / _STATE / member.name, ignore_errors=True)
-            self._spawn(member, announce=True)
+            self._spawn(member, announce=True, await_readiness=True)
         return added
 
     def forget_shard(self, shard: int) -> None:
@@ -416,8 +412,7 @@ class LocalCluster:
         name, address = f"kvorum-edge-{number}", f"{LOOPBACK}:{free_ports(1)[0]}"
         self._edges.append(name)
         try:
-            edge = Member(name, zones[number % len(zones)], 0, address)
-            self._start_members([edge], time.monotonic() + self.settings.start_s, announce=True)
+            self._start_one(Member(name, zones[number % len(zones)], 0, address))
         except BaseException:
             self.remove_edge(name)
             raise
@@ -450,7 +445,7 @@ class LocalCluster:
         moved = replace(cluster_map.member(name), address=address)
         members = tuple(moved if one.name == name else one for one in self.members)
         self._map = replace(cluster_map, members=members)
-        self._start_members([moved], time.monotonic() + self.settings.start_s, announce=True)
+        self._start_one(moved)
 
     def _running(self) -> tuple[Path, ClusterMap]:
         if self._directory is None or self._map is None or not self._processes:
@@ -486,7 +481,9 @@ class LocalCluster:
         return names
 
     def restart(self, name: str) -> None:
-        """Stop a member if it runs, start it again, and wait until it is ready.
+        """Stop a member if it runs, start it again, and wait until it serves.
+
+        It does not wait for readiness, which a member cannot reach while its peers are down.
 
         Raises:
             UnavailableError: it exited.

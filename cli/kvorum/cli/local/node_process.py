@@ -16,6 +16,7 @@ from typing import Final
 
 from kvorum.cli.errors import ExitCode
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
+from kvorum.node.config import AWAIT_READINESS_VARIABLE
 
 POLL_S: Final = 0.02
 """The polling interval for a process or its log."""
@@ -60,8 +61,11 @@ class NodeProcess:
         """Exit status as `subprocess` gives it; None while it runs or before it was started."""
         return None if self._process is None else self._process.poll()
 
-    def start(self) -> None:
+    def start(self, *, await_readiness: bool = False) -> None:
         """Start the process without waiting for it to be ready.
+
+        The node prints its ready line once it serves, or with `await_readiness` once it passes
+        its readiness check, which needs a majority of its shard.
 
         Raises:
             UnavailableError: it is already running, or cannot be started.
@@ -80,6 +84,7 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                env={**os.environ, AWAIT_READINESS_VARIABLE: "1" if await_readiness else ""},
                 process_group=0,
             )
         except OSError as error:
@@ -97,22 +102,19 @@ class NodeProcess:
             DeadlineError: the deadline passed. All three include the end of the log.
             CancelledError: `cancelled` returned True.
         """
-        while not self._is_ready():
-            if not self.running:
-                usage = self.returncode == ExitCode.USAGE
-                raise (InvalidArgumentError if usage else UnavailableError)(
-                    f"{self.name} exited with status {self.returncode} before it was "
-                    f"ready{self._tail_text()}"
-                )
-            if cancelled():
-                raise CancelledError
-            if time.monotonic() >= deadline:
-                raise DeadlineError(
-                    f"{self.name} was not ready in time{self._tail_text()}", field="start_s"
-                )
-            time.sleep(POLL_S)
+        wait_all_ready([self], deadline, cancelled)
 
-    def _is_ready(self) -> bool:
+    def check_running(self) -> None:
+        """Raise as `wait_ready` does if the process has exited."""
+        if not self.running:
+            usage = self.returncode == ExitCode.USAGE
+            raise (InvalidArgumentError if usage else UnavailableError)(
+                f"{self.name} exited with status {self.returncode} before it was "
+                f"ready{self.tail_text()}"
+            )
+
+    def is_ready(self) -> bool:
+        """Return whether the node has printed its ready line since the last start."""
         line = f"ready {self.name} ".encode()
         with self.log.open("rb") as log:
             log.seek(self._log_start)
@@ -130,7 +132,8 @@ class NodeProcess:
             return ""
         return "\n".join(text.splitlines()[-_TAIL_LINES:])
 
-    def _tail_text(self) -> str:
+    def tail_text(self) -> str:
+        """Return `tail` as the end of an error message."""
         tail = self.tail()
         return f"; end of {self.log}:\n{tail}" if tail else f"; {self.log} is empty"
 
@@ -185,3 +188,20 @@ class NodeProcess:
         """Send a signal to the process and what it started, if it still runs."""
         if self._process is not None and self.running:
             os.killpg(self._process.pid, number)
+
+
+def wait_all_ready(
+    processes: Sequence[NodeProcess], deadline: float, cancelled: Callable[[], bool] = never
+) -> None:
+    """Wait for several nodes at once, because one that exits keeps its peers from being ready."""
+    while processes := [process for process in processes if not process.is_ready()]:
+        for process in processes:
+            process.check_running()
+        if cancelled():
+            raise CancelledError
+        if time.monotonic() >= deadline:
+            late = processes[0]
+            raise DeadlineError(
+                f"{late.name} was not ready in time{late.tail_text()}", field="start_s"
+            )
+        time.sleep(POLL_S)

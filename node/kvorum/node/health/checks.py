@@ -6,6 +6,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+STARTING: Final = "the node is starting"
+"""The only reason until the stores are open. Peers of other releases compare this text."""
+
 LEADERLESS_S_MAX: Final = 5.0
 """Time without a leader after which a node is not ready. An election takes about a second."""
 
@@ -63,6 +66,8 @@ class Facts:
         data_silent_s: time since the data process last responded.
         refills: blocks received so far from each peer that is still refilling this node.
         fetching_payloads: whether it is still fetching the strong payloads that it missed.
+        missing_zones: how many more members must finish starting before a strong store has a
+            quorum. A member votes before it has opened its payload store.
     """
 
     started: bool = True
@@ -73,6 +78,7 @@ class Facts:
     data_silent_s: float = 0.0
     refills: Mapping[str, int] = field(default_factory=dict)
     fetching_payloads: bool = False
+    missing_zones: int = 0
     groups: tuple[GroupFacts, ...] = ()
     peers: tuple[PeerFacts, ...] = ()
 
@@ -90,7 +96,7 @@ def decide(facts: Facts) -> Checks:
     """Return the checks. Readiness never depends on one peer, so a lost zone does not spread."""
     not_live = tuple(_not_live(facts))
     if not facts.started:
-        return Checks(not_live, ("the node is starting",), ("the node is starting",))
+        return Checks(not_live, (STARTING,), (STARTING,))
     return Checks(not_live, (*not_live, *_not_ready(facts)), tuple(_not_safe_to_stop(facts)))
 
 
@@ -112,6 +118,8 @@ def _not_ready(facts: Facts) -> Iterator[str]:
         yield f"refilling from {peer}: {blocks} blocks so far"
     if facts.fetching_payloads:
         yield "fetching missing strong payloads"
+    if facts.missing_zones > 0:
+        yield f"waiting for {facts.missing_zones} more of the shard's members to start"
 
 
 def _group_problem(group: GroupFacts) -> str:

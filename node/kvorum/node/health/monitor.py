@@ -56,6 +56,7 @@ class HealthMonitor:
 
     Attributes:
         backfill: sends blocks to restarted peers, and before this node stops.
+        on_ready: called once, when the node first becomes ready.
     """
 
     def __init__(self, node: HealthContext, probes: GrpcProbes) -> None:
@@ -66,6 +67,7 @@ class HealthMonitor:
         self._refill = Refill(
             config, served, node.driver, channels, node.lifecycle, node.membership
         )
+        self.on_ready: Callable[[], None] | None = None
         self._node = node
         self._probes = probes
         members = [stream.peer for stream in node.replicator.streams.values()]
@@ -150,6 +152,9 @@ class HealthMonitor:
             elif not self._node.lifecycle.draining:
                 _LOG.warning("node not ready: %s", "; ".join(checks.not_ready))
         await self._probes.publish(checks, draining=self._node.lifecycle.draining)
+        if self.on_ready is not None and not checks.not_ready:
+            on_ready, self.on_ready = self.on_ready, None
+            on_ready()
 
     def _facts(self) -> Facts:
         node = self._node
@@ -157,7 +162,8 @@ class HealthMonitor:
             return Facts(started=False)
         now_ms, groups = node.driver.clock.now_ms(), node.groups
         statuses = [group.status() for group in groups.all()]
-        synced = groups.view.revision > 0 and groups.shard.machine.ownership.epoch > 0
+        ownership = groups.shard.machine.ownership
+        synced = groups.view.revision > 0 and ownership.epoch > 0
         caught_up = len(self._caught_up) == len(statuses)
         return Facts(
             draining=node.lifecycle.draining,
@@ -168,6 +174,7 @@ class HealthMonitor:
             data_silent_s=node.driver.silent_s,
             refills=self._refill.pending if synced else {},
             fetching_payloads=caught_up and not self._has_payloads,
+            missing_zones=max(ownership.zones_min - 1 - len(self._peers.started), 0),
             groups=tuple(self._group_facts(status, now_ms) for status in statuses),
             peers=tuple(
                 PeerFacts(

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.health.checks import STARTING
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
 from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
@@ -25,12 +26,14 @@ class ShardPeers:
 
     Attributes:
         not_ready: why each peer was not ready at the last poll; "" if it was.
+        started: the peers that have responded with their stores open at least once.
     """
 
     def __init__(
         self, members: Sequence[Member], channels: PeerChannels, lifecycle: Lifecycle
     ) -> None:
         self.not_ready = {member.name: "it has not responded yet" for member in members}
+        self.started: set[str] = set()
         self._channels = channels
         self._lifecycle = lifecycle
         self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {
@@ -54,9 +57,11 @@ class ShardPeers:
                     request, timeout=POLL_TIMEOUT_S, metadata=self._channels.metadata
                 )
         except ProtocolVersionError:
-            return ""  # an older release, which is ready whenever it responds
+            response = node_health_pb2.GetHealthResponse()  # 0.1.0 is ready whenever it responds
         except KvorumError as error:
             return f"it does not respond ({error.code.name})"
+        if STARTING not in response.not_ready:
+            self.started.add(name)
         return "; ".join(response.not_ready)
 
     async def request_readmission(self, group: str, disk_incarnation: int) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvorum.cli.local.node_process import CancelledError, NodeProcess
+from kvorum.cli.local.node_process import CancelledError, NodeProcess, wait_all_ready
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
 
 READY = "print('ready n 127.0.0.1:1', flush=True);"
@@ -45,6 +45,11 @@ def test_ready_line_is_found_among_others(spawn: Spawn) -> None:
     process.wait_ready(deadline())
     assert process.running
     assert process.returncode is None
+
+
+def test_an_exit_is_reported_while_another_node_is_awaited(spawn: Spawn) -> None:
+    with pytest.raises(UnavailableError, match="status 7"):
+        wait_all_ready([spawn(SLEEP), spawn("raise SystemExit(7)")], deadline())
 
 
 def test_the_end_before_ready_shows_the_log(spawn: Spawn) -> None:

@@ -39,6 +39,7 @@ def test_passing_conditions_fail_no_check(facts: dict[str, Any]) -> None:
         ({"disk_failure": "EIO"}, "disk failed: EIO"),
         ({"refills": {"b": 7}}, "from b: 7 blocks"),
         ({"fetching_payloads": True}, "strong payloads"),
+        ({"missing_zones": 1}, "1 more of the shard's members"),
         (group(halted="ENOSPC"), "halted: ENOSPC"),
         (group(is_voter=False, refused="it lost its disk"), "it lost its disk"),
         (group(leaderless_s=6.0), "no leader"),

@@ -1,0 +1,79 @@
+"""After a start, a node or a local cluster reports ready only once both tiers work."""
+
+import asyncio
+import urllib.request
+from dataclasses import replace
+
+import pytest
+
+from kvorum.cli import LocalCluster
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import Client, NamespacePolicy
+from kvorum.core.errors import DeadlineError
+from kvorum.node.clock import Clock
+from kvorum.node.replication import refill
+from kvorum.node.server import Node
+from tests.integration.cli.commands import SMALL
+from tests.integration.node.rig import OPAQUE, config, local_file, running, state_of
+from tests.integration.support.settling import eventually_async
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.smoke
+def test_every_node_is_ready_and_both_tiers_accept_the_first_store():
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    settings = replace(SMALL, shards=2, node_flags={"log-level": "error"})
+    with LocalCluster(settings) as cluster:
+        for endpoint in cluster.endpoints:
+            host, port = endpoint.split(":")
+            with opener.open(f"http://{host}:{int(port) + 2_000}/readyz", timeout=60) as response:
+                assert response.read() == b"ok\n"
+        for tier in ("strong", "eventual"):
+            options = {"fingerprint": OPAQUE, "policy": NamespacePolicy(tier=tier)}
+            with Client(cluster.endpoints, namespace=tier, **options) as client:
+                client.connect(60)
+                for number in range(8):  # enough prompts to reach both shards
+                    assert client.store([number] * 16, [b"kv"], deadline_s=60).stored == 1
+
+
+def test_start_fails_if_the_nodes_serve_but_cannot_reach_each_other():
+    def listen_elsewhere(_name, command):
+        return [*command, f"--listen=127.0.0.1:{free_ports(1)[0]}"]
+
+    cluster = LocalCluster(replace(SMALL, start_s=6, wrap=listen_elsewhere))
+    with pytest.raises(DeadlineError, match="kvorum-a-0 was not ready in time"), cluster:
+        pass
+
+
+async def test_a_node_is_not_ready_until_a_peer_has_opened_its_payload_store(monkeypatch):
+    """The peers already vote while they recover their stores, so the groups have leaders."""
+    monkeypatch.setattr(refill, "PEER_WAIT_S", 0.0)
+    file, recovered = local_file(zones=3), asyncio.Event()
+    names = [member.name for member in file.map.members]
+    async with running(file, names) as nodes:
+        await eventually_async(lambda: not any(node.health.checks().not_ready for node in nodes))
+    first, *peers = nodes = [
+        Node(config(name, state_dir=state_of(file, name)), file, Clock(), 2_000) for name in names
+    ]
+    for peer in peers:
+
+        async def open_late(open_store=peer._strong.open):
+            await recovered.wait()
+            await open_store()
+
+        monkeypatch.setattr(peer._strong, "open", open_late)
+    async with asyncio.TaskGroup() as group:
+        try:
+            for node in nodes:
+                group.create_task(node.serve())
+            waiting = "waiting for 1 more of the shard's members to start"
+            await eventually_async(
+                lambda: first.health.checks().not_ready, holds=lambda why: waiting in why
+            )
+            recovered.set()
+            await eventually_async(lambda: not first.health.checks().not_ready)
+        finally:
+            recovered.set()
+            for node in nodes:
+                node.stop()
