@@ -11,6 +11,10 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
 PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
+# Runs the tests that match a marker expression: first in parallel, then those that need the whole
+# machine. Exit code 5 means that ARGS selected no test in that pass.
+TWO_PASSES = $(PYTEST) -m "$(1)not alone" $(ARGS); shared=$$?; $(BIN)/pytest -m "$(1)alone" $(ARGS); \
+    case $$shared$$? in 00|05|50) ;; *) exit 1;; esac
 ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
@@ -27,12 +31,10 @@ test: $(VENV)/dev.stamp ## Run all but the slow tests; narrow with ARGS="-k aren
 	@$(PYTEST) -m "not slow" $(ARGS)
 
 test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite; installs torch
-	@$(PYTEST) -m smoke $(ARGS)
+	@$(call TWO_PASSES,smoke and )
 
 test-all: $(VENV)/engines.stamp ## Run every test; installs torch
-	@# Exit code 5 means that ARGS selected no test in that pass.
-	@$(PYTEST) -m "not alone" $(ARGS); shared=$$?; $(BIN)/pytest -m alone $(ARGS); \
-	    case $$shared$$? in 00|05|50) ;; *) exit 1;; esac
+	@$(call TWO_PASSES,)
 
 test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
 	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)))
@@ -86,7 +88,7 @@ check: $(VENV)/dev.stamp proto-check ## Everything that CI checks besides the te
 	$(BIN)/lint-imports
 	$(BIN)/deptry .
 	cd proto && ../$(BIN)/buf lint
-	$(BIN)/buf breaking proto --against tests/compat/v0.1.0/proto.binpb
+	for release in tests/compat/v*/; do $(BIN)/buf breaking proto --against $${release}proto.binpb || exit 1; done
 
 proto: $(VENV)/proto.stamp ## Regenerate proto/kvorum/v1/*_pb2*
 	@$(VENV)/proto/bin/python proto/generate.py

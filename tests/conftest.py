@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import sys
@@ -13,6 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
+from tests.leaks import LeakCheck
+
 # Path prefixes of tests that run one after the other in one process, even in a parallel run.
 SERIAL_GROUPS = {
     "share clusters": ("tests/integration/classes/",),
@@ -21,12 +22,6 @@ SERIAL_GROUPS = {
         "tests/integration/prompts/",
         "tests/unit/cli/demo/test_model.py",
         "tests/unit/client/engines/test_",
-    ),
-    "saturate the CPU": (
-        "tests/chaos/",
-        "tests/integration/cli/test_chaos.py",
-        "tests/integration/node/test_moves.py",
-        "tests/integration/strong/test_moving_nodes.py",
     ),
 }
 
@@ -68,6 +63,10 @@ class GroupScheduler(LoadFileScheduling):
         return next(groups, super()._split_scope(nodeid))
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(LeakCheck())
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:
     return GroupScheduler(config, log)
 
@@ -76,9 +75,3 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Spare each process of `make test` the import of the models, whose tests are all slow."""
     is_quick = config.getoption("markexpr") == "not slow"
     return (is_quick and collection_path == Path(__file__).with_name("engines")) or None
-
-
-def pytest_collection_finish() -> None:
-    """Exempt the collected tests from garbage collection, whose pauses trigger timeouts."""
-    gc.collect()
-    gc.freeze()

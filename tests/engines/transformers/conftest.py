@@ -34,13 +34,13 @@ class OpenClient(Protocol):
         """Open a client, of the shared cluster and in a namespace of its own unless told."""
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="package", autouse=True)
 def one_thread() -> None:
     """Let torch use one thread: so small models gain nothing from two, which wait by spinning."""
     torch.set_num_threads(1)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
     """One node in a process of its own, for all tests that leave it alone."""
     with LocalCluster(LocalSettings(zones=1, memory_bytes=256 << 20)) as running:

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol
 
-import psutil
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
@@ -47,21 +46,6 @@ def seed(request: pytest.FixtureRequest) -> int:
 def name() -> str:
     """A namespace's name that no other test uses."""
     return f"test-{secrets.token_hex(8)}"
-
-
-@pytest.fixture(scope="package", autouse=True)
-def no_process_left() -> Iterator[None]:
-    """Fail if a process that a test started outlives all tests.
-
-    `multiprocessing` keeps one process to track resources until its parent ends; other tests start
-    it in the same parent, and it is not theirs to end.
-    """
-    before = {child.pid for child in psutil.Process().children(recursive=True)}
-    yield
-    children = psutil.Process().children(recursive=True)
-    commands = [" ".join(child.cmdline()) for child in children if child.pid not in before]
-    left = [command for command in commands if "multiprocessing.resource_tracker" not in command]
-    assert not left, f"left behind: {left}"
 
 
 @pytest.fixture(scope="package")

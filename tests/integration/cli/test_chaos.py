@@ -12,11 +12,12 @@ from kvorum.cli.chaos.runner import RunPlan, run_on_local_cluster
 from kvorum.cli.chaos.scenarios import SCENARIOS
 from tests.integration.cli.commands import Kvorum, nodes_of
 
+pytestmark = [pytest.mark.slow, pytest.mark.alone]
+
 CHECKED = {"faults", "prompts_read", "operations_checked", "keys_audited"}
 
 
 @pytest.mark.smoke
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> None:
     report, plot, logs = tmp_path / "out.json", tmp_path / "out.svg", tmp_path / "logs"
@@ -36,7 +37,6 @@ def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> 
     assert nodes_of(tmp_path) == []
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_given_cluster_is_hurt_with_permission_only(
     kvorum: Kvorum, cluster: LocalCluster
@@ -55,7 +55,6 @@ def test_a_given_cluster_is_hurt_with_permission_only(
     assert kvorum("namespace", "list", "--json").value == {"namespaces": []}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("scenario", ["resize", "address-change"])
 def test_membership_changes_lose_nothing(scenario: str, tmp_path: Path) -> None:

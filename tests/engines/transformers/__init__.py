@@ -1,0 +1,1 @@
+"""A package, so that its shared cluster stops after its last test."""

@@ -1,0 +1,96 @@
+"""A pytest plug-in that fails a test which leaves a socket, file, thread or process behind.
+
+An unclosed object warns when it is collected, which would otherwise happen during a later test.
+What a module's or package's fixture leaks fails the last test that runs with that fixture.
+"""
+
+import contextlib
+import gc
+import os
+import sys
+import threading
+
+import psutil
+import pytest
+
+THREAD_EXIT_S = 5.0
+"""Time for a thread that was told to stop to do so."""
+
+
+def running():
+    """Return the threads and child processes of this process."""
+    try:  # much cheaper than listing all processes
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return set(threading.enumerate())
+    return {*threading.enumerate(), *psutil.Process().children()}
+
+
+def describe(resource):
+    """Describe a thread or process; None if it has ended or is meant to outlive tests."""
+    if isinstance(resource, threading.Thread):
+        # Threads that C code started, and gRPC's poller, which all its channels share.
+        if isinstance(resource, threading._DummyThread) or "_poll_wrapper" in resource.name:
+            return None
+        resource.join(THREAD_EXIT_S)
+        return f"thread {resource.name}" if resource.is_alive() else None
+    with contextlib.suppress(psutil.NoSuchProcess):
+        command = " ".join(resource.cmdline())
+        if command and "multiprocessing.resource_tracker" not in command:
+            return f"process {resource.pid}: {command}"
+    return None
+
+
+def collect_garbage(generation):
+    """Return the errors and warnings of the finalizers that a collection runs."""
+    messages, hook = [], sys.unraisablehook
+    sys.unraisablehook = lambda raised: messages.append(repr(raised.exc_value))
+    try:
+        gc.collect(generation)
+    finally:
+        sys.unraisablehook = hook
+    return messages
+
+
+def old_collections():
+    return sum(generation["collections"] for generation in gc.get_stats()[1:])
+
+
+class LeakCheck:
+    def __init__(self):
+        self._shared = set()
+        self._before_shared = self._before = set()
+        self._collections = 0
+
+    def pytest_collection_finish(self):
+        # Pauses for garbage collection trigger timeouts, so exempt the collected tests. Objects
+        # then reach the oldest generation only at the end of a test, unless it allocates millions.
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(gc.get_threshold()[0], 1_000)
+
+    def pytest_fixture_setup(self, fixturedef):
+        if fixturedef.scope != "function" and fixturedef.baseid:  # not one of pytest's own
+            self._shared.add(fixturedef)
+
+    def pytest_fixture_post_finalizer(self, fixturedef):
+        self._shared.discard(fixturedef)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self):
+        self._before, self._collections = running(), old_collections()
+        if not self._shared:
+            self._before_shared = self._before
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_teardown(self, item):
+        shared = len(self._shared)
+        yield
+        item.funcargs.clear()
+        is_young = shared == len(self._shared) and self._collections == old_collections()
+        leaks = collect_garbage(1 if is_young else 2)  # a full collection takes up to a second
+        if not any(fixture.argname in item.fixturenames for fixture in self._shared):
+            before = self._before if self._shared else self._before_shared
+            leaks += filter(None, map(describe, running() - before))
+        if leaks:
+            pytest.fail("\n".join(["leaked:", *leaks]), pytrace=False)
