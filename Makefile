@@ -30,7 +30,7 @@ demo: $(VENV)/demo.stamp ## Serve a real model's KV from a three-zone cluster; A
 test: $(VENV)/dev.stamp ## Run all but the slow tests; narrow with ARGS="-k arena"
 	@$(PYTEST) -m "not slow" $(ARGS)
 
-test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite; installs torch
+test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite, and the compatibility tests; installs torch
 	@$(call TWO_PASSES,smoke and )
 
 test-all: $(VENV)/engines.stamp ## Run every test; installs torch
@@ -71,7 +71,7 @@ fuzz: $(VENV)/dev.stamp ## Compare the C module with Python under ASan and UBSan
 	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/native tests/unit/v1 tests/unit/node/bulk
 	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
 
-docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards and the Helm schema
+docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards, and the chart's schema and versions
 	@$(BIN)/python docs/generate.py
 	@$(BIN)/python deploy/grafana/generate.py
 	@$(BIN)/python deploy/helm/generate.py
