@@ -1,27 +1,58 @@
-"""Describes the installed public API and command line, one line of text per name.
+"""Describes the installed API, flags, settings, metrics and Helm values, one line per name.
 
 A line is a name followed by its properties. `0=key` is a positional parameter, `key=` a keyword
 parameter, and `!key` a required one. Settings appear as parameters of the settings classes.
 """
 
+import ast
+import dataclasses
 import enum
 import importlib
 import inspect
+import json
 import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import click
+import msgspec
+import yaml
 
+import kvorum.cli
+from kvorum.autoscaler import settings as autoscaler_settings
 from kvorum.cli.main import group
+from kvorum.client import metrics as client_metrics
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.node.config import NodeConfig
+from kvorum.node.edge.status import EDGE_METRICS
+from kvorum.node.metrics import autoscaler as autoscaler_metrics
+from kvorum.node.metrics import catalog
+from kvorum.placement.cluster_file_schema import ClusterDocument
+
+SOURCE = Path(kvorum.cli.__file__).parents[3]
+"""The checkout that `kvorum` is imported from."""
 
 # Public in addition to every `__all__` of a package.
 DOCUMENTED_MODULES = (
     "kvorum.client.engines.transformers",
     "kvorum.client.engines.calibrate",
+    "kvorum.client.engines.identity",
+    "kvorum.client.tuning",
     "kvorum.cli.local_cluster",
     "kvorum.core.errors",
+    "kvorum.core.pricing",
+    "kvorum.node.engine.eviction.policy",
+    "kvorum.node.engine.eviction.registry",
+    "kvorum.offload.conformance",
     "kvorum.v1.frames",
 )
-PACKAGES = ("cli", "client", "consensus", "core", "node", "offload", "placement", "v1")
+PACKAGES = (
+    "autoscaler", "cli", "client", "consensus", "core", "native", "node", "offload", "placement",
+    "v1",
+)  # fmt: skip
+NEEDS_ENGINE = ("kvorum.client.engines.vllm",)
 
 
 def public_names():
@@ -29,7 +60,8 @@ def public_names():
     packages = [importlib.import_module(f"kvorum.{name}") for name in PACKAGES]
     for package in packages:
         children = pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
-        packages.extend(importlib.import_module(child.name) for child in children if child.ispkg)
+        names = [child.name for child in children if child.ispkg and child.name not in NEEDS_ENGINE]
+        packages.extend(map(importlib.import_module, names))
     for module in [*packages, *map(importlib.import_module, DOCUMENTED_MODULES)]:
         defined = [
             name
@@ -106,6 +138,87 @@ def describe_commands(command=group, path="kvorum"):
         for name in command.list_commands(context):
             lines |= describe_commands(command.get_command(context, name), f"{path}/{name}")
     return lines
+
+
+def describe_settings():
+    """Return the keys of the settings files, the connectors' options and the variables."""
+    lines = {f"node/{field.name}": [] for field in dataclasses.fields(NodeConfig)}
+    sections = {"": autoscaler_settings.AutoscalerSettings, **autoscaler_settings.SECTIONS}
+    for section, cls in sections.items():
+        for field in dataclasses.fields(cls):
+            if field.name not in sections:
+                name = f"{section}.{field.name}".lstrip(".")
+                lines[f"autoscaler/{name}"] = [f"env={autoscaler_settings.environment_of(name)}"]
+    for name in ["endpoint", *(field.name for field in dataclasses.fields(ConnectorSettings))]:
+        ConnectorSettings.parse({name: None})  # raises for an unknown option
+        lines[f"connector/{name}"] = []
+    for path in SOURCE.glob("*/kvorum/**/*.py"):
+        if '"KVORUM_' in (text := path.read_text()):
+            strings = (n.value for n in ast.walk(ast.parse(text)) if isinstance(n, ast.Constant))
+            lines |= {f"env/{s}": [] for s in strings if re.fullmatch(r"KVORUM_\w+", str(s))}
+    schema = msgspec.json.schema(ClusterDocument, schema_hook=lambda _: {"title": "any"})
+    return lines | dict(_describe_schema(schema, "cluster-file", schema, required=True))
+
+
+def describe_metrics():
+    """Return the type and labels of each metric. The connectors export those of the client."""
+    sources = {
+        "node": catalog.METRICS,
+        "edge": EDGE_METRICS,
+        "autoscaler": autoscaler_metrics.METRICS,
+        "client": client_metrics.METRICS,
+    }
+    return {
+        f"{source}/{metric.name}": [metric.kind, *(f"label={name}" for name in metric.labels)]
+        for source, metrics in sources.items()
+        for metric in metrics
+    }
+
+
+def describe_helm():
+    """Return the chart's values and the fields of its custom resource."""
+    chart = SOURCE / "deploy/helm/kvorum"
+    schema = json.loads((chart / "values.schema.json").read_text())
+    lines = dict(_describe_schema(schema, "values", schema))
+    resource = yaml.safe_load((chart / "crds/kvorumclusters.yaml").read_text())["spec"]
+    for version in resource["versions"]:
+        path = f"{resource['group']}/{version['name']}/{resource['names']['kind']}"
+        lines |= _describe_schema(version["schema"]["openAPIV3Schema"], path, {}, required=True)
+    return lines
+
+
+def _describe_schema(schema, path, root, *, required=False):
+    """Yield the keys of a JSON schema. `required` is for documents that have no defaults."""
+    if "$ref" in schema:
+        _, section, name = schema["$ref"].split("/")
+        schema = root[section][name]
+    types = schema.get("type", [])
+    properties = [f"type={name}" for name in ([types] if isinstance(types, str) else types)]
+    properties += [f"choice={choice}" for choice in schema.get("enum", ())]
+    properties += [f"!{key}" for key in schema.get("required", ()) if required]
+    children = {f"{path}.{key}": child for key, child in schema.get("properties", {}).items()}
+    for option in [schema, *schema.get("anyOf", ())]:
+        children |= {f"{path}[]": option["items"]} if "items" in option else {}
+    yield path, properties
+    for name, child in children.items():
+        yield from _describe_schema(child, name, root, required=required)
+
+
+def describe_connectors():
+    """Return the classes that engines load by name. The stubs need a process of their own."""
+    command = [sys.executable, Path(__file__).with_name("connectors.py")]
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return {name: [] for name in output.split()}
+
+
+SNAPSHOTS = {
+    "cli.txt": describe_commands,
+    "connectors.txt": describe_connectors,
+    "helm.txt": describe_helm,
+    "metrics.txt": describe_metrics,
+    "settings.txt": describe_settings,
+}
+"""The files of a release besides api.txt, and the function that describes each."""
 
 
 def write_snapshot(path, lines):

@@ -1,4 +1,4 @@
-"""Today's nodes start on files written by release 0.1.0, and its JSON keys still exist."""
+"""Today's nodes start on files written by each release, and their JSON keys still exist."""
 
 import asyncio
 import json
@@ -9,26 +9,29 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
+from tests.compat import stored_features as features
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
+from tests.integration.support.release import RELEASES
 from tests.integration.support.settling import eventually
 
-RELEASE = Path(__file__).parent / "v0.1.0"
+HERE = Path(__file__).parent
+SINCE_0_2 = list(RELEASES)[1:]
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def released(tmp_path):
-    with tarfile.open(RELEASE / "state.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    return tmp_path
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
-def assert_everything_is_readable(variant):
+def extract(directory, release, variant):
+    with tarfile.open(HERE / f"v{release}/state.tar.xz") as archive:
+        members = (member for member in archive if member.name.startswith(f"{variant}/"))
+        archive.extractall(directory, members, filter="data")
+    return state.Cluster(directory / variant, release, variant)
+
+
+def assert_blocks_and_named_values(cluster):
     tokens, kv = state.prompt(state.KEPT)
     for tier, codec in state.NAMESPACES:
-        with state.connected(variant, tier, codec) as client:
+        with cluster.connected(tier, codec) as client:
             # An arena starts empty, so eventual blocks can only come from the cold or remote tier.
             fetched = eventually(
                 lambda: client.fetch(client.lookup(tokens)),
@@ -37,7 +40,7 @@ def assert_everything_is_readable(variant):
             )
             assert fetched.kv.tobytes() == kv.tobytes()
             assert client.lookup(state.prompt(state.DELETED)[0], budget_s=5).tokens == 0
-    with state.connected(variant, "strong", "raw") as client:
+    with cluster.connected("strong", "raw") as client:
         for name in state.VALUES:
             assert NamedValues(client).get(name).value == state.value(name)
 
@@ -47,6 +50,8 @@ def missing_keys(before, after, path):
     if before is None or after is None:
         return []
     if isinstance(before, dict) and isinstance(after, dict):
+        if path.endswith((".hot_slots", ".misses", ".refused")):  # their keys depend on the traffic
+            return []
         return [
             problem
             for key, item in before.items()
@@ -57,50 +62,82 @@ def missing_keys(before, after, path):
     return [] if before == after else [path]
 
 
-@pytest.mark.smoke
-def test_raft_logs_snapshots_payloads_and_cold_segments(released):
-    assert list(released.glob("embedded/a/state/**/*.snap"))
-    with state.running(released / "embedded", "embedded"):
-        assert_everything_is_readable("embedded")
+@pytest.mark.parametrize(
+    ("release", "variant"),
+    [
+        *((release, "embedded") for release in RELEASES),
+        *((release, "log") for release in SINCE_0_2),
+    ],
+)
+def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, release, variant):
+    cluster = extract(tmp_path, release, variant)
+    assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "embedded")
+    if release in SINCE_0_2:
+        features.check_cluster_state(cluster.directory)
+    with cluster.running():
+        assert_blocks_and_named_values(cluster)
+        for check in features.CHECKS if release in SINCE_0_2 else ():
+            with subtests.test(check.__name__):
+                check(cluster)
 
 
-def test_remote_envelopes(released):
-    assert not list(released.glob("remote/*/cold"))
-    with state.running(released / "remote", "remote"):
-        assert_everything_is_readable("remote")
+@pytest.mark.parametrize("release", SINCE_0_2)
+def test_backup_is_restored_into_a_new_cluster(tmp_path, release):
+    with extract(tmp_path, release, "restored").running() as cluster:
+        cluster.run_json("restore backup --cluster cluster.toml", check=True)
+        for check in features.STRONG_CHECKS:
+            check(cluster)
+        with cluster.connected("strong", "raw") as client:
+            for name in state.VALUES:
+                assert NamedValues(client).get(name).value == state.value(name)
 
 
-def test_etcd_values(released, tmp_path_factory):
+@pytest.mark.parametrize("release", RELEASES)
+def test_remote_envelopes(tmp_path, release):
+    cluster = extract(tmp_path, release, "remote")
+    assert not list(cluster.directory.glob("*/cold"))
+    with cluster.running():
+        assert_blocks_and_named_values(cluster)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_etcd_values(tmp_path, tmp_path_factory, release):
+    cluster = extract(tmp_path, release, "etcd")
     server = EtcdServer(tmp_path_factory.mktemp("etcd"))
 
     async def restore():
         await server.start()
         async with aetcd.Client("127.0.0.1", server.port) as client:
-            for key, value in json.loads((released / "etcd/etcd.json").read_text()).items():
+            for key, value in json.loads((cluster.directory / "etcd.json").read_text()).items():
                 await client.put(key.encode(), bytes.fromhex(value))
 
     try:
         asyncio.run(restore())
-        with state.running(released / "etcd", "etcd", server.endpoint):
-            assert_everything_is_readable("etcd")
+        with cluster.running(server.endpoint):
+            assert_blocks_and_named_values(cluster)
     finally:
         server.close()
 
 
-def test_histories(released):
-    verdict = state.run_json(released / "embedded", "embedded", "check history.jsonl")
+@pytest.mark.parametrize("release", RELEASES)
+def test_histories(tmp_path, release):
+    verdict = extract(tmp_path, release, "embedded").run_json("check history.jsonl")
     assert verdict["ok"]
     assert verdict["operations"] >= 20
 
 
-def test_json_keys_of_the_commands(released):
-    directory, problems = released / "cli", []
-    with state.running(directory, "cli"):
-        assert_everything_is_readable("cli")
-        for command, before in json.loads((RELEASE / "json_output.json").read_text()).items():
-            after = state.shape(state.run_json(directory, "cli", command))
-            problems += missing_keys(before, after, command)
-    assert problems == []
+def test_json_keys_of_the_commands_and_http_routes(tmp_path):
+    """The newest release has the commands of all earlier ones, so each command runs once."""
+    shapes = {r: json.loads((HERE / f"v{r}/json_output.json").read_text()) for r in RELEASES}
+    newest = list(RELEASES)[-1]
+    with extract(tmp_path, newest, "embedded").running() as cluster:
+        current = {command: cluster.output_shape(command) for command in shapes[newest]}
+    assert [
+        problem
+        for release, released in shapes.items()
+        for command, before in released.items()
+        for problem in missing_keys(before, current[command], f"{release}: {command}")
+    ] == []
 
 
 def test_missing_keys_are_detected():

@@ -1,33 +1,44 @@
-"""Names, signatures, settings and flags of release 0.1.0 keep working."""
+"""Names, signatures, flags, settings, metrics and Helm values of every release keep working."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.compat.surface import breaking_changes, describe_commands, describe_name, read_snapshot
+from tests.compat.surface import SNAPSHOTS, breaking_changes, describe_name, read_snapshot
+from tests.integration.support.release import RELEASES
 
-RELEASE = Path(__file__).parent / "v0.1.0"
-API = read_snapshot(RELEASE / "api.txt")
-NEEDS_TORCH = {"kvorum.client.engines.transformers", "kvorum.client.engines.calibrate"}
+HERE = Path(__file__).parent
+API = {release: read_snapshot(HERE / f"v{release}/api.txt") for release in RELEASES}
+NEEDS_TORCH = {
+    f"kvorum.client.engines.{name}" for name in ("transformers", "calibrate", "identity")
+}
 
 
 @pytest.mark.parametrize(
-    "module",
+    ("release", "module"),
     [
-        pytest.param(name, marks=[pytest.mark.slow, pytest.mark.smoke] * (name in NEEDS_TORCH))
-        for name in sorted({name.partition(":")[0] for name in API})
+        pytest.param(
+            release, module, marks=[pytest.mark.slow, pytest.mark.smoke] * (module in NEEDS_TORCH)
+        )
+        for release, names in API.items()
+        for module in sorted({name.partition(":")[0] for name in names})
     ],
 )
-def test_python_api(module):
+def test_python_api(release, module):
     if module in NEEDS_TORCH:
         pytest.importorskip("transformers")
-    released = {name: API[name] for name in API if name.startswith(f"{module}:")}
+    released = {name: line for name, line in API[release].items() if name.startswith(f"{module}:")}
     changes = breaking_changes(released, {name: describe_name(name) for name in released})
     assert not changes, "\n".join(changes)
 
 
-def test_commands_and_flags():
-    assert breaking_changes(read_snapshot(RELEASE / "cli.txt"), describe_commands()) == []
+@pytest.mark.parametrize(
+    ("release", "file"),
+    [(r, file) for r in RELEASES for file in SNAPSHOTS if r != "0.1.0" or file == "cli.txt"],
+)
+def test_snapshot(release, file):
+    changes = breaking_changes(read_snapshot(HERE / f"v{release}" / file), SNAPSHOTS[file]())
+    assert not changes, "\n".join(changes)
 
 
 def test_breaking_changes_are_detected():

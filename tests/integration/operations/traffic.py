@@ -13,6 +13,7 @@ import kvorum.client
 from kvorum.client import Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import KvorumError
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
 PAUSE_S = 0.2
@@ -106,7 +107,11 @@ if __name__ == "__main__":
     )
     token = (prod / "tenants/alpha.token").read_text().strip()
     with Traffic(sys.argv[1], tls=tls, token=token) as traffic:
+        # Data from before the upgrade must exist, however slow the machine is.
+        eventually(lambda: traffic.rounds >= 3, "three rounds of traffic", deadline_s=120)
         sys.stdout.write(kvorum.client.__file__ + "\n")
         sys.stdout.flush()
         sys.stdin.read()
+        last = traffic.rounds + 2
+        eventually(lambda: traffic.rounds >= last, "traffic after the upgrade", deadline_s=120)
     json.dump({"rounds": traffic.rounds, "failures": traffic.failures}, sys.stdout)

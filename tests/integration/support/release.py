@@ -1,4 +1,4 @@
-"""The source of release 0.1.0, for tests that run it beside this version."""
+"""The source of each release, for tests that run it beside this version."""
 
 import os
 import shutil
@@ -7,16 +7,22 @@ from pathlib import Path
 
 import pytest
 
-RELEASE = "e729f89"
+RELEASES = {"0.1.0": "e729f89", "0.2.0": "ed3f8ebd"}
+"""The commit of each release, oldest first."""
 REPOSITORY = Path(__file__).parents[3]
-ROOTS = ("cli", "client", "consensus", "core", "node", "offload", "placement", "proto")
 
 
-def extract_release(tmp_path):
-    """Return the PYTHONPATH of the release, extracted from the repository's history."""
-    archive = tmp_path / "release.tar"
-    command = [shutil.which("git") or "git", "archive", f"--output={archive}", RELEASE, *ROOTS]
-    if subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False).returncode:
-        pytest.skip(f"commit {RELEASE} is not in this checkout")
+def extract_release(tmp_path, release="0.1.0"):
+    """Extract a release into `tmp_path / "release"` and return its PYTHONPATH.
+
+    Skips the test only in a shallow clone or a source archive, which have no history.
+    """
+    archive, commit = tmp_path / "release.tar", RELEASES[release]
+    command = [shutil.which("git") or "git", "archive", f"--output={archive}", commit]
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    git = REPOSITORY / ".git"
+    if result.returncode and (not git.exists() or (git / "shallow").exists()):
+        pytest.skip(f"release {release} (commit {commit}) needs a clone with full history")
+    assert result.returncode == 0, f"cannot extract release {release}: {result.stderr}"
     shutil.unpack_archive(archive, tmp_path / "release", filter="data")
-    return os.pathsep.join(str(tmp_path / "release" / root) for root in ROOTS)
+    return os.pathsep.join(str(path.parent) for path in sorted(tmp_path.glob("release/*/kvorum")))

@@ -1,0 +1,35 @@
+"""Prints the connector classes that can be imported, with stubs in place of the engines."""
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from unittest.mock import MagicMock
+
+CLASSES = (
+    "kvorum.client.engines.lmcache:KvorumConnectorAdapter",
+    "kvorum.client.engines.lmcache:KvorumL2Adapter",
+    "kvorum.client.engines.sglang:KvorumStorage",
+    "kvorum.client.engines.vllm:KvorumConnector",
+)
+
+
+class StubImporter:
+    """Provides any module of an engine. Its capitalized names are classes, and the others mocks."""
+
+    def find_spec(self, name, *_):
+        is_stub = name.partition(".")[0] in {"lmcache", "sglang", "torch", "vllm"}
+        return ModuleSpec(name, self, is_package=True) if is_stub else None
+
+    def create_module(self, _spec):
+        return None
+
+    def exec_module(self, module):
+        module.__getattr__ = lambda name: type(name, (), {}) if name[0].isupper() else MagicMock()
+
+
+if __name__ == "__main__":
+    sys.meta_path.insert(0, StubImporter())
+    for path in CLASSES:
+        module_name, _, class_name = path.partition(":")
+        if isinstance(getattr(importlib.import_module(module_name), class_name, None), type):
+            sys.stdout.write(f"{path}\n")

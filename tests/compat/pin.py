@@ -1,0 +1,211 @@
+"""Writes `tests/compat/vVERSION` with the code of that release.
+
+Add the release's commit to `RELEASES` in `tests/integration/support/release.py`, then run
+
+    .venv/bin/python -m tests.compat.pin VERSION
+
+It needs `etcd`, and the packages that `make test-all` installs. The generators in this directory
+follow the current API, so pin a release before the code moves on.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import importlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+from unittest import mock
+
+import aetcd
+import numpy as np
+
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import Client, NamedValues
+from tests.compat import stored_features, surface
+from tests.compat import stored_state as state
+from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
+
+_BLOCK = "--namespace tokens --tokens 1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16"
+COMMANDS = [
+    *(f"GET {path}" for path in ("/", "/livez", "/readyz", "/safe-to-stop", "/metrics")),
+    "GET /status.json",
+    "version",
+    "put cluster.toml --name file",
+    "get file -o copy",
+    "lookup file",
+    "get absent -o copy",
+    f"put cluster.toml {_BLOCK}",
+    f"get -o copy {_BLOCK}",
+    f"lookup {_BLOCK}",
+    "named put name cluster.toml",
+    "named get name",
+    "named list",
+    "named delete name",
+    "status",
+    "namespace list",
+    "namespace show files",
+    "namespace update files --ttl 60",
+    "namespace invalidate files",
+    "namespace delete files --yes",
+    "quota set default 1GiB --cluster cluster.toml",
+    "quota list --cluster cluster.toml",
+    "shards list",
+    "shards rebalance --dry-run --cluster cluster.toml",
+    "shards status --cluster cluster.toml",
+    "check history.jsonl",
+    f"explain {_BLOCK}",
+    f"edges pin {_BLOCK}",
+    "edges list --cluster cluster.toml",
+    "edges offload 0 --cluster cluster.toml",
+    "health",
+    "selftest",
+    "usage --cluster cluster.toml",
+    "usage set-price 2/1M --tenant default --cluster cluster.toml",
+    "usage prices --cluster cluster.toml",
+    "usage remove-price --tenant default --cluster cluster.toml",
+    f"usage add-hot new --tenant default {_BLOCK} --cluster cluster.toml",
+    "usage hot-pool --cluster cluster.toml",
+    "usage remove-hot new --tenant default --namespace tokens --cluster cluster.toml",
+    "tenant add new --cluster cluster.toml",
+    "tenant rotate new --cluster cluster.toml",
+    "tenant list --cluster cluster.toml",
+    "tenant remove new --cluster cluster.toml",
+    "token rotate admin --cluster cluster.toml",
+    "backup new-backup --cluster cluster.toml",
+    "backup new-backup --verify",
+    "restore new-backup --cluster cluster.toml",
+    "shards throttle 64MiB --cluster cluster.toml",
+    "shards cancel --cluster cluster.toml",
+    "autoscale status --cluster cluster.toml",
+    "autoscale reset --cluster cluster.toml",
+    "init prod --tenant alpha",
+    "certs issue prod --client new",
+    "certs list prod",
+    "certs add-ca prod",
+    "certs renew prod",
+    "certs drop-ca prod",
+    "analyze requests.jsonl",
+    "chaos list",
+    "drain c --cluster cluster.toml",
+]
+"""Run in this order. Keep every entry: the tests compare all releases with one run."""
+# Snapshots normally take 10,000 entries or more; this changes when they are written, not how.
+_EARLY_SNAPSHOTS = """
+from functools import partialmethod
+from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.etcd.settings import EtcdSettings
+for cls in EmbeddedSettings, EtcdSettings:
+    cls.__init__ = partialmethod(cls.__init__, snapshot_entries=8, keep_entries=0)
+"""
+
+
+def _populate(cluster):
+    if cluster.variant in {"embedded", "log"}:
+        for writer in stored_features.WRITERS:
+            writer(cluster)
+    history = str(cluster.directory / "history.jsonl")
+    for tier, codec in state.NAMESPACES:
+        with cluster.connected(tier, codec, create=True, history=history) as client:
+            for number in (state.KEPT, state.DELETED):
+                assert client.store(*state.prompt(number)).stored == 2
+            assert client.fetch(client.lookup(state.prompt(state.KEPT)[0], budget_s=5)).tokens == 32
+            client.delete(state.prompt(state.DELETED)[0])
+            if (tier, codec) == ("strong", "raw"):
+                for name in state.VALUES:
+                    NamedValues(client).put(name, b"overwritten")
+                    NamedValues(client).put(name, state.value(name))
+    if cluster.variant == "remote":  # blocks leave the arena only under memory pressure
+        wide = dataclasses.replace(state.FINGERPRINT, head_size=4096)
+        with Client(cluster.endpoints, namespace="filler", fingerprint=wide) as client:
+            for number in range(64):
+                client.store([number] * 16, np.zeros((2, 2, 2, 16, 4096), "<f2"))
+                time.sleep(0.1)
+    if cluster.variant == "log":
+        cluster.run_json("backup ../restored/backup --cluster cluster.toml", check=True)
+    time.sleep(2)  # for replication and snapshots
+
+
+async def _dump_etcd(port):
+    async with aetcd.Client("127.0.0.1", port) as client:
+        items = await client.get_prefix(b"kvorum/")
+    return {item.key.decode(): item.value.hex() for item in items if not item.lease}
+
+
+def _write_variant(cluster):
+    directory, etcd = cluster.directory, None
+    (directory / "remote").mkdir()
+    with contextlib.ExitStack() as stack:
+        if cluster.variant == "etcd":
+            port, peer_port = free_ports(2)
+            etcd, data = f"127.0.0.1:{port}", stack.enter_context(tempfile.TemporaryDirectory())
+            flags = f"etcd --data-dir {data} --listen-peer-urls http://127.0.0.1:{peer_port}"
+            flags += f" --listen-client-urls http://{etcd} --advertise-client-urls http://{etcd}"
+            stack.callback(stack.enter_context(subprocess.Popen(flags.split())).terminate)
+        with cluster.running(etcd, "" if cluster.variant == "log" else _EARLY_SNAPSHOTS):
+            _populate(cluster)
+        if cluster.variant == "remote":
+            for path in [*directory.glob("*/cold"), *directory.glob("remote/*/n-filler")]:
+                shutil.rmtree(path)
+        if etcd:
+            (directory / "etcd.json").write_text(json.dumps(asyncio.run(_dump_etcd(port))))
+
+
+def _anonymous(info):
+    return info.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+
+
+def _write_state(target, release, root):
+    clusters = {name: state.Cluster(root / name, release, name) for name in state.VARIANTS}
+    for cluster in clusters.values():
+        cluster.directory.mkdir()
+        cluster.write_cluster_file()
+    cli = clusters["embedded"]
+    requests = [{"prompt": f"Time: {second}\n" + "Returns are free. " * 50} for second in (1, 2, 2)]
+    (cli.directory / "requests.jsonl").write_text("\n".join(map(json.dumps, requests)))
+    for name in state.VARIANTS[:-1]:
+        _write_variant(clusters[name])
+    with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
+        for name in clusters:
+            archive.add(root / name, name, filter=_anonymous)
+    with cli.running():
+        lines = [f"{json.dumps(c)}: {json.dumps(cli.output_shape(c))}" for c in COMMANDS]
+    (target / "json_output.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def write(release, source):
+    for name in surface.PACKAGES:
+        file = Path(importlib.import_module(f"kvorum.{name}").__file__)
+        assert file.is_relative_to(source), f"{file} is not part of the release in {source}"
+    target = Path(__file__).with_name(f"v{release}")
+    target.mkdir(exist_ok=True)
+    api = {name: surface.describe_name(name) for name in surface.public_names()}
+    surface.write_snapshot(target / "api.txt", api)
+    for file, describe in surface.SNAPSHOTS.items():
+        surface.write_snapshot(target / file, describe())
+    buf = [Path(sys.executable).with_name("buf"), "build", "--exclude-source-info"]
+    subprocess.run([*buf, "--output", target / "proto.binpb", source / "proto"], check=True)
+    anonymous = mock.patch("socket.gethostname", return_value="host")  # histories contain it
+    with tempfile.TemporaryDirectory() as directory, anonymous:
+        _write_state(target, release, Path(directory))
+
+
+def main(release, source=None):
+    if source:
+        write(release, Path(source))
+        return
+    assert release in RELEASES, f"unknown release {release}: add it to RELEASES"
+    with tempfile.TemporaryDirectory() as directory:
+        environment = os.environ | {"PYTHONPATH": extract_release(Path(directory), release)}
+        command = [sys.executable, "-m", __spec__.name, release, Path(directory, "release")]
+        subprocess.run(command, cwd=REPOSITORY, env=environment, check=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
