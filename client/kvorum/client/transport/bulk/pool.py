@@ -15,7 +15,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakValueDictionary
@@ -357,8 +357,7 @@ class IoExecutor:
         On cancellation, aborts `cancel_handle` and waits until the task has stopped using that
         memory.
         """
-        self._check_open()
-        queued = self._transfers.submit(task)
+        queued = self._start(self._transfers, task)
         running = asyncio.wrap_future(queued)
         try:
             return await asyncio.shield(running)
@@ -381,24 +380,34 @@ class IoExecutor:
         """
         slots = self._node_slots.setdefault(node, asyncio.Semaphore(LOOKUP_THREADS_PER_NODE))
         await slots.acquire()
-        if self._closed:
+        try:
+            running = asyncio.wrap_future(self._start(self._lookups, query))
+        except UnavailableError:
             slots.release()  # wake the next waiter, so that it fails too
-        self._check_open()
-        running = asyncio.wrap_future(self._lookups.submit(query))
+            raise
         running.add_done_callback(lambda _: slots.release())
         running.add_done_callback(_retrieve_error)
         return await asyncio.shield(running)
 
     def submit(self, task: Callable[[], None]) -> None:
-        """Run a task in the background, unless the client is closed."""
-        if not self._closed:
-            self._lookups.submit(task)
+        """Run a task in the background, unless the client is closed or Python is exiting."""
+        with contextlib.suppress(UnavailableError):
+            self._start(self._lookups, task)
 
     def close(self) -> None:
         """Reject new tasks; running ones finish."""
         self._closed = True
         self._transfers.shutdown(wait=False, cancel_futures=True)
         self._lookups.shutdown(wait=False)  # queued lookups find no connection and return
+
+    def _start(self, threads: ThreadPoolExecutor, task: Callable[[], T]) -> Future[T]:
+        self._check_open()
+        try:
+            return threads.submit(task)
+        except RuntimeError as error:
+            if "shutdown" not in str(error):  # no thread could start, but the task is queued
+                raise
+            raise UnavailableError("the interpreter is exiting") from error
 
     def _check_open(self) -> None:
         if self._closed:

@@ -113,3 +113,14 @@ async def test_all_who_wait_in_line_hear_of_the_end(
     hang.ended.set()
     errors = await asyncio.wait_for(line, PATIENCE_S)
     assert {type(error) for error in errors[room:]} == {UnavailableError}
+
+
+async def test_no_task_starts_while_the_interpreter_exits(monkeypatch):
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)  # set before `atexit` runs
+    with closing(IoExecutor()) as executor:
+        executor.submit(pytest.fail)
+        with pytest.raises(UnavailableError, match="exiting"):
+            await executor.run_transfer(pytest.fail)
+        for _ in range(LOOKUP_THREADS_PER_NODE + 1):
+            with pytest.raises(UnavailableError, match="exiting"):
+                await executor.run_lookup("a", pytest.fail)
