@@ -15,12 +15,13 @@ from tests.integration.support.release import RELEASES, REPOSITORY, extract_rele
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("release", "adds_shards"),
     [
-        *(pytest.param(release, True, marks=pytest.mark.alone, id=release) for release in OLDER),
-        # Nine nodes would take too long for the smoke tests, and cannot share the CPU.
+        *(pytest.param(release, True, id=release) for release in OLDER),
+        # Nine nodes would take too long for the smoke tests.
         pytest.param(NEWEST, False, marks=pytest.mark.smoke, id=NEWEST),
     ],
 )
