@@ -84,7 +84,10 @@ COMMANDS = [
     "shards throttle 64MiB --cluster cluster.toml",
     "shards cancel --cluster cluster.toml",
     "autoscale status --cluster cluster.toml",
+    "autoscale advise --window 0.1s --cluster cluster.toml",
+    "autoscale simulate --trace trace.csv",
     "autoscale reset --cluster cluster.toml",
+    "up --port 0 --zones 1 --memory 64MiB --resp 0",
     "init prod --tenant alpha",
     "certs issue prod --client new",
     "certs list prod",
@@ -169,6 +172,7 @@ def _write_state(target, release, root):
     cli = clusters["embedded"]
     requests = [{"prompt": f"Time: {second}\n" + "Returns are free. " * 50} for second in (1, 2, 2)]
     (cli.directory / "requests.jsonl").write_text("\n".join(map(json.dumps, requests)))
+    (cli.directory / "trace.csv").write_text("".join(f"{60 * n},{n % 7}\n" for n in range(30)))
     for name in state.VARIANTS[:-1]:
         _write_variant(clusters[name])
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:

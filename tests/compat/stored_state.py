@@ -133,6 +133,12 @@ class Cluster:
 
     def output_shape(self, command):
         """Return the shape of a command's output, or of the response to "GET /PATH"."""
+        if command.startswith("up "):  # runs until it is stopped
+            flags = [sys.executable, "-c", _MAIN, *command.split(), "--json"]
+            with subprocess.Popen(flags, stdout=subprocess.PIPE) as process:
+                line = process.stdout.readline()
+                process.terminate()
+            return shape(json.loads(line))
         if not command.startswith("GET "):
             return shape(self.run_json(command, check="absent" not in command))
         url = f"http://{self.host}:{self.http_port}{command.removeprefix('GET ')}"
