@@ -26,11 +26,20 @@ def running():
     return {*threading.enumerate(), *psutil.Process().children()}
 
 
+def belongs_to_a_library(thread):
+    """Libraries such as gRPC and tqdm start threads that last as long as the process."""
+    if isinstance(thread, threading._DummyThread) or "_poll_wrapper" in thread.name:
+        return True
+    code = getattr(thread, "_target", None) or type(thread)
+    module = sys.modules.get(getattr(code, "__module__", None) or "")
+    path = getattr(module, "__file__", None) or ""
+    return "site-packages" in path and not module.__name__.startswith("kvorum.")
+
+
 def describe(resource):
     """Describe a thread or process; None if it has ended or is meant to outlive tests."""
     if isinstance(resource, threading.Thread):
-        # Threads that C code started, and gRPC's poller, which all its channels share.
-        if isinstance(resource, threading._DummyThread) or "_poll_wrapper" in resource.name:
+        if belongs_to_a_library(resource):
             return None
         resource.join(THREAD_EXIT_S)
         return f"thread {resource.name}" if resource.is_alive() else None
