@@ -165,7 +165,7 @@ def test_bench_check_fails_if_a_promise_was_not_measured() -> None:
 
 
 def test_bench_that_is_told_to_stop_leaves_no_server_behind() -> None:
-    flags = ["--system", "socket", "--system", "memcpy", "--rounds", "100"]
+    flags = ["--system", "socket", "--system", "memcpy", "--size", "64KiB", "--rounds", "100"]
     command = [sys.executable, "-m", "kvorum.cli.main", "bench", *flags]
     with subprocess.Popen(command, stderr=subprocess.PIPE, env=environment(), text=True) as bench:
         assert bench.stderr is not None

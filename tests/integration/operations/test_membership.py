@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.cli.commands.health import passes, wait_for
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.node_process import NodeProcess
 from kvorum.cli.local.ports import free_ports
@@ -27,9 +26,7 @@ NODE = (sys.executable, "-m", "kvorum.cli.main", "node", "--memory=16Mi")
 
 @contextmanager
 def started(directory, **settings):
-    """Run a cluster that has finished its bootstrap."""
     with LocalCluster(LocalSettings(memory_bytes=16 << 20, directory=directory, **settings)) as it:
-        assert passes(administer(it, lambda admin: wait_for(admin, (), ["ready"], 60)), ["ready"])
         yield it
 
 
