@@ -11,6 +11,13 @@ RELEASES = {"0.1.0": "e729f89", "0.2.0": "ed3f8ebd"}
 """The commit of each release, oldest first."""
 REPOSITORY = Path(__file__).parents[3]
 
+# Release 0.1.0 needs these names, which conda's builds of Python lack.
+_MEMFD_SITECUSTOMIZE = """
+import ctypes, fcntl, os
+os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING, fcntl.F_ADD_SEALS = 1, 2, 1033
+os.memfd_create = lambda name, flags=1: ctypes.CDLL(None).memfd_create(name.encode(), flags)
+"""
+
 
 def extract_release(tmp_path, release="0.1.0"):
     """Extract a release into `tmp_path / "release"` and return its PYTHONPATH.
@@ -25,4 +32,6 @@ def extract_release(tmp_path, release="0.1.0"):
         pytest.skip(f"release {release} (commit {commit}) needs a clone with full history")
     assert result.returncode == 0, f"cannot extract release {release}: {result.stderr}"
     shutil.unpack_archive(archive, tmp_path / "release", filter="data")
+    if release == "0.1.0" and not hasattr(os, "memfd_create"):
+        (tmp_path / "release/core/sitecustomize.py").write_text(_MEMFD_SITECUSTOMIZE)
     return os.pathsep.join(str(path.parent) for path in sorted(tmp_path.glob("release/*/kvorum")))
