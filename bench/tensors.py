@@ -37,6 +37,7 @@ from kvorum.cli.bench.worker_pool import Subject, running_workers, separate
 from kvorum.client import Fingerprint
 from kvorum.core.errors import KvorumError
 from kvorum.core.layout import BlockLayout
+from kvorum.v1 import memfd
 
 PATHS: Final = ("shm", "tcp", "grpc", "tcp+tls", "grpc+tls")
 _WORKER: Final = Path(__file__).with_name("tensors_worker.py")
@@ -87,7 +88,7 @@ class SharedTensor:
     """The one tensor that all workers store from and fetch into; two would not fit in memory."""
 
     def __init__(self, shape: tuple[int, ...]) -> None:
-        self.path = f"/proc/{os.getpid()}/fd/{os.memfd_create('bench-tensor')}"
+        self.path = f"/proc/{os.getpid()}/fd/{memfd.create('bench-tensor')}"
         self._kv = np.asarray(np.memmap(self.path, np.uint16, "w+", shape=shape))
         self._noise = np.random.default_rng(0).integers(1 << 16, size=shape[-2:], dtype=np.uint16)
         self.verify([0])
