@@ -11,10 +11,10 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
 PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
-# Runs the tests that match a marker expression: first in parallel, then those that need the whole
-# machine. Exit code 5 means that ARGS selected no test in that pass.
-TWO_PASSES = $(PYTEST) -m "$(1)not alone" $(ARGS); shared=$$?; $(BIN)/pytest -m "$(1)alone" $(ARGS); \
-    case $$shared$$? in 00|05|50) ;; *) exit 1;; esac
+# Runs the tests that match a marker expression: first those that need the whole machine, then the
+# others in parallel. Exit code 5 means that ARGS selected no test in that pass.
+TWO_PASSES = $(BIN)/pytest -m "$(1)alone" $(ARGS); alone=$$?; $(PYTEST) -m "$(1)not alone" $(ARGS); \
+    case $$alone$$? in 00|05|50) ;; *) exit 1;; esac
 ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
