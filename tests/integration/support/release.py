@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,8 @@ def extract_release(tmp_path, release="0.1.0"):
         pytest.skip(f"release {release} (commit {commit}) needs a clone with full history")
     assert result.returncode == 0, f"cannot extract release {release}: {result.stderr}"
     shutil.unpack_archive(archive, tmp_path / "release", filter="data")
+    if (build := tmp_path / "release/native/build.py").exists():  # as `pip install` does
+        subprocess.run([sys.executable, build], check=os.environ.get("KVORUM_NATIVE") == "required")
     if release == "0.1.0" and not hasattr(os, "memfd_create"):
         (tmp_path / "release/core/sitecustomize.py").write_text(_MEMFD_SITECUSTOMIZE)
     return os.pathsep.join(str(path.parent) for path in sorted(tmp_path.glob("release/*/kvorum")))
