@@ -351,11 +351,15 @@ class MetadataRefresher:
         deadline: float,
         attempt: Callable[[ClusterMetadata], Awaitable[T]],
     ) -> T:
-        """Run `attempt`, repeating it with newer metadata while its slot has another owner."""
+        """Run `attempt`, repeating it with newer metadata while its slot has another owner.
+
+        It is also repeated on a node that has not applied a new namespace yet. If the namespace
+        was deleted, the refresh reports that or creates it again.
+        """
         for retry in range(_REDIRECTS_MAX):
             try:
                 return await attempt(meta)
-            except NotOwnerError:
+            except (NotOwnerError, NamespaceNotFoundError):
                 if time.monotonic() >= deadline:
                     raise
                 meta = await self._newer_metadata(meta, deadline, retry)

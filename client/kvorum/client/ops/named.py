@@ -27,6 +27,7 @@ from kvorum.core.errors import (
     ErrorCode,
     InvalidArgumentError,
     KvorumError,
+    NamespaceNotFoundError,
     OutcomeUnknownError,
     UnavailableError,
 )
@@ -57,6 +58,8 @@ _RETRY_S: Final = 0.1
 _SILENCE_S_MAX: Final = 5.0
 """A watch moves to another replica after this long; a live one sends an update every second."""
 _RETRY_S_MAX: Final = 0.8
+_LAG_ATTEMPTS: Final = 10
+"""Attempts of a watch during which its nodes may not have applied a new namespace yet."""
 
 T = TypeVar("T")
 Attempt: TypeAlias = "Callable[[Member, float], Awaitable[T]]"
@@ -367,7 +370,9 @@ class NamedValueOps:
                         await queue.put(NamedChange(one.name, one.version, one.size_bytes))
             except grpc.aio.AioRpcError as rpc_error:
                 error = from_rpc_error(rpc_error, member.name)
-                if not error.retryable and metadata == self._rpc.metadata:  # same token
+                is_lagging = isinstance(error, NamespaceNotFoundError) and at < _LAG_ATTEMPTS
+                is_same_token = metadata == self._rpc.metadata
+                if is_same_token and not (error.retryable or is_lagging):
                     await queue.put(error)
                     return
             except (asyncio.CancelledError, TimeoutError):
