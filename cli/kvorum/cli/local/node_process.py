@@ -6,6 +6,7 @@ or stopped parent cannot block it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -24,6 +25,8 @@ POLL_S: Final = 0.02
 _TAIL_LINES: Final = 12
 _TAIL_BYTES: Final = 8_192
 _KILL_S: Final = 10.0
+_EXITED: Final = frozenset("ZX")
+_STOPPED: Final = frozenset("Tt")
 
 
 class CancelledError(Exception):
@@ -138,12 +141,18 @@ class NodeProcess:
         return f"; end of {self.log}:\n{tail}" if tail else f"; {self.log} is empty"
 
     def kill(self) -> None:
-        """Send SIGKILL and wait for the process to exit."""
+        """Send SIGKILL and wait until the process and its children have exited."""
+        if not self.running:
+            return
         self._signal(signal.SIGKILL)
-        self.wait(time.monotonic() + _KILL_S)
+        deadline = time.monotonic() + _KILL_S
+        self.wait(deadline)
+        # Until the data process has closed its sockets, local clients still read its arena.
+        while self._thread_states() - _EXITED and time.monotonic() < deadline:
+            time.sleep(POLL_S)
 
     def pause(self) -> None:
-        """Send SIGSTOP and wait until the process has stopped.
+        """Send SIGSTOP and wait until the process and its children have stopped.
 
         Raises:
             UnavailableError: it is not running.
@@ -155,7 +164,10 @@ class NodeProcess:
         self._paused = True
         deadline = time.monotonic() + _KILL_S
         wanted = os.WSTOPPED | os.WNOHANG | os.WNOWAIT
-        while os.waitid(os.P_PID, self._process.pid, wanted) is None:
+        while (
+            os.waitid(os.P_PID, self._process.pid, wanted) is None
+            or self._thread_states() - _EXITED - _STOPPED
+        ):
             if time.monotonic() >= deadline:
                 raise DeadlineError(f"{self.name} did not stop", limit=f"{_KILL_S:g} s")
             time.sleep(POLL_S)
@@ -188,6 +200,18 @@ class NodeProcess:
         """Send a signal to the process and what it started, if it still runs."""
         if self._process is not None and self.running:
             os.killpg(self._process.pid, number)
+
+    def _thread_states(self) -> set[str]:
+        """Return the states of all threads in the process group; none without `/proc`."""
+        states = set()
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):  # it has exited
+                if os.getpgid(int(process.name)) == self.pid:
+                    for thread in (process / "task").iterdir():
+                        with contextlib.suppress(OSError):
+                            stat = (thread / "stat").read_bytes()
+                            states.add(stat.rpartition(b")")[2].split()[0].decode())
+        return states
 
 
 def wait_all_ready(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -130,14 +131,17 @@ def test_waiting_for_a_deaf_process_ends(spawn: Spawn) -> None:
     assert process.running
 
 
-def test_kill_reaches_what_the_process_started(spawn: Spawn) -> None:
-    child = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {SLEEP!r}]);"
-    process = spawn(child + READY + SLEEP)
+def test_pause_and_kill_wait_for_the_children_of_the_process(spawn: Spawn) -> None:
+    slow_to_exit = "pages = b'x' * (512 << 20);" + READY + SLEEP
+    child = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {slow_to_exit!r}]);"
+    process = spawn(child + SLEEP)
     process.wait_ready(deadline())
     (grandchild,) = psutil.Process(process.pid).children()
+    process.pause()
+    assert grandchild.status() == psutil.STATUS_STOPPED
     process.kill()
-    psutil.wait_procs([grandchild], timeout=WAIT_S)
-    assert not grandchild.is_running() or grandchild.status() == psutil.STATUS_ZOMBIE
+    with contextlib.suppress(psutil.NoSuchProcess):
+        assert grandchild.status() in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 
 def test_misuse_is_refused(spawn: Spawn, tmp_path: Path) -> None:
