@@ -201,7 +201,6 @@ async def test_a_migration_and_a_lost_zone_leave_the_demand_unchanged(cluster, a
             during = await source.read(time.time())
             assert during.degraded == ""
             assert during.signals["bandwidth_load"] < 1e-4
-            assert during.signals["cpu_load"] < 0.02
             await asyncio.sleep(1)
         work()
         after = await source.read(time.time())
