@@ -88,10 +88,31 @@ class HelloResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class MovedMembersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ANSWERER_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     UNIX_MS_FIELD_NUMBER: _builtins.int
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
+    MOVED_MEMBERS_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether it is draining."""
     unix_ms: _builtins.int
@@ -104,6 +125,10 @@ class HelloResponse(_message.Message):
     def hot_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Its hot slots, whose blocks every zone may cache; at most 32."""
 
+    @_builtins.property
+    def moved_members(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """host:port of each member that it reaches at another address than its map lists, by name."""
+
     def __init__(
         self,
         *,
@@ -111,10 +136,11 @@ class HelloResponse(_message.Message):
         draining: _builtins.bool = ...,
         unix_ms: _builtins.int = ...,
         hot_slots: _abc.Iterable[_builtins.int] | None = ...,
+        moved_members: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "hot_slots", b"hot_slots", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "hot_slots", b"hot_slots", "moved_members", b"moved_members", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -124,12 +124,15 @@ def test_a_grown_cluster_file_cannot_override_the_control_group(single, tmp_path
     assert "8192 slots have another owner" in said
 
 
-def test_a_majority_of_the_control_group_moves_at_once(tmp_path):
-    with started(tmp_path) as cluster:
-        for name in ("kvorum-b-0", "kvorum-c-0"):
-            cluster.kill(name)
-        for name in ("kvorum-b-0", "kvorum-c-0"):
-            cluster.move(name)
+@pytest.mark.parametrize(
+    ("shards", "zones"), [(1, "bc"), (2, "abc")], ids=["majority", "all_beside_another_shard"]
+)
+def test_members_of_the_control_group_move_at_once(tmp_path, shards, zones):
+    with started(tmp_path, shards=shards) as cluster:
+        for zone in zones:
+            cluster.kill(f"kvorum-{zone}-0")
+        for zone in zones:
+            cluster.move(f"kvorum-{zone}-0")
         with Client(cluster.endpoints[0], namespace="n", fingerprint=TENSORS) as client:
             eventually(
                 lambda: {node.address for node in client.topology().nodes},

@@ -97,7 +97,8 @@ class Heartbeats:
     """Sends a heartbeat to every other member every `interval_s` and records the responses.
 
     A heartbeat carries the sender's address, so that members that have moved can be reached before
-    the control group has a quorum to record it.
+    the control group has a quorum to record it. A response lists such addresses, so that two
+    members that have both moved find each other through a third.
     """
 
     def __init__(
@@ -183,6 +184,9 @@ class Heartbeats:
             member.name, answerer.incarnation, draining=response.draining
         )
         self._membership.hot.record_report(member.name, response.hot_slots)
+        for name, address in response.moved_members.items():
+            if self._errors.get(name):  # an address that works is never replaced
+                self._channels.set_address(name, address)
         self.round_trips[member.name].record(loop.time(), took_s)
         if response.unix_ms:
             self._skew_estimator.record_sample(member.name, response.unix_ms, 1_000 * took_s)

@@ -137,6 +137,7 @@ class Membership:
         self.on_address: Callable[[str, str], None] = lambda _name, _address: None
         self._own_name = own_name
         self._members: dict[str, _Member] = {}
+        self._moved: dict[str, str] = {}
         self.update(cluster_map)
 
     def update(self, cluster_map: ClusterMap) -> None:
@@ -147,8 +148,11 @@ class Membership:
             for member in cluster_map.members
             if member.name != self._own_name
         }
+        self._registered = {member.name: member.address for member in cluster_map.members}
+        self._moved = dict(self._moved.items() - self._registered.items())
         for name in known:
             self.hot.record_report(name, ())
+            self._moved.pop(name, None)
 
     def restart_timeouts(self) -> None:
         """Count silence from now. Allocating a large arena takes longer than `down_after_ms`."""
@@ -158,8 +162,19 @@ class Membership:
     def record_address(self, name: str, address: str) -> None:
         """Record the address in a member's heartbeat. Release 0.1.0 sends none."""
         self._member(name).is_legacy = not address
+        self._moved.pop(name, None)
         if address:
             self.on_address(name, address)
+            if address != self._registered.get(name):
+                self._moved[name] = address
+
+    def moved_members(self) -> dict[str, str]:
+        """Return the announced addresses that are not in the map yet, of members that are up."""
+        return {
+            name: address
+            for name, address in self._moved.items()
+            if self.state(name) is MemberState.UP
+        }
 
     @property
     def has_peers(self) -> bool:

@@ -461,6 +461,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             draining=self._node.lifecycle.draining,
             unix_ms=max(self._node.driver.clock.unix_ms(), 0),
             hot_slots=self._membership.hot.own,
+            moved_members=self._membership.moved_members(),
         )
 
     async def Digest(

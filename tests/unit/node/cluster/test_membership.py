@@ -74,3 +74,18 @@ def test_a_new_life_is_news_and_an_old_one_is_a_ghost() -> None:
     assert caught.value.limit == "at least 9"
     assert members.incarnation(PEER) == 9
     assert members.state(PEER) is MemberState.UP
+
+
+def test_an_announced_address_is_passed_on_while_the_member_is_up_and_the_map_lacks_it():
+    members, time = made()
+    members.record_response(PEER, 7, draining=False)
+    members.record_address(PEER, FILE.map.member(PEER).address)
+    assert members.moved_members() == {}
+    members.record_address(PEER, "127.0.0.1:7002")
+    members.update(FILE.map)
+    assert members.moved_members() == {PEER: "127.0.0.1:7002"}
+    time.pass_ms(3_001)
+    assert members.moved_members() == {}
+    members.record_response(PEER, 7, draining=False)
+    members.update(ClusterFile.local(2, 1, [7000, 7002], bytes(32), "p" * 16, "a" * 16).map)
+    assert members.moved_members() == {}
