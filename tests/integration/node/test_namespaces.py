@@ -178,8 +178,8 @@ async def test_a_member_that_was_away_catches_up() -> None:
         async with running(file, NAMES[2:]):
             await caller.create("kept")
         await caller.create("gone")
-        await update(caller, "kept", policy=policy(ttl_ms=9))
         await delete(caller, "gone")
+        await update(caller, "kept", policy=policy(ttl_ms=9))  # last, so that it can be waited for
         async with (
             running(file, NAMES[2:], incarnation=2_000) as [late],
             Caller(late.address) as other,

@@ -123,6 +123,8 @@ class Housekeeper:
         result, _ = await self._control.submit(Kind.JOIN_NODE, body, _CALL_S)
         if result.outcome is Outcome.CONFLICT:  # retried: the other member may be moving too
             raise UnavailableError("another member is registered with this address or position")
+        if result.outcome is Outcome.NOT_FOUND:
+            raise UnavailableError("the control group has not bootstrapped yet")
         self._progress.joined = True
         if result.outcome is not Outcome.OK:
             _LOG.error("control group rejected this node: %s", result.outcome.name)

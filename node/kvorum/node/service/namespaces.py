@@ -87,7 +87,8 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.GetNamespaceResponse:
         """Return one namespace."""
         identity = self._named(request, context, request.tenant)
-        if self._node.driver.record(identity) is None:
+        known = self._node.driver.record(identity)
+        if known is None or known.deleted:
             await self._node.control.wait_synced(remaining_s())
         record = self._node.driver.namespace(identity)
         return namespace_pb2.GetNamespaceResponse(namespace=self._message(record, context))

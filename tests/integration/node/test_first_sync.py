@@ -1,0 +1,61 @@
+"""Requests and registrations that arrive before a node or its cluster has finished starting."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from kvorum.consensus.machines import Kind
+from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.engine.events import NamespaceId
+from kvorum.node.groups.control_client import ControlClient
+from kvorum.node.groups.housekeeping import Housekeeper
+from tests.integration.node.rig import Caller, local_file, running
+from tests.integration.node.test_namespaces import delete, get
+from tests.integration.support.settling import eventually_async
+
+pytestmark = pytest.mark.slow
+
+
+async def test_getting_a_deleted_namespace_waits_for_the_first_sync():
+    file, resumed, adopt = local_file(), asyncio.Event(), ClusterMapStore.adopt_credentials
+    async with running(file) as [node], Caller(node.address) as caller:
+        await caller.create("gone")
+        await delete(caller, "gone")
+
+    async def adopt_late(store, revision, changed):
+        await resumed.wait()
+        await adopt(store, revision, changed)
+
+    with patch.object(ClusterMapStore, "adopt_credentials", adopt_late):
+        async with running(file, incarnation=2_000) as [node], Caller(node.address) as caller:
+            await eventually_async(lambda: node._driver.record(NamespaceId("default", "gone")))
+            asyncio.get_running_loop().call_later(0.3, resumed.set)
+            with pytest.raises(NamespaceNotFoundError):
+                await get(caller, "gone")
+
+
+async def test_a_node_that_tried_to_register_before_the_bootstrap_tries_again():
+    rejected, outcomes = asyncio.Event(), []
+    bootstrap, submit = Housekeeper._bootstrap, ControlClient.submit
+
+    async def bootstrap_late(housekeeper):
+        await rejected.wait()
+        await bootstrap(housekeeper)
+
+    async def record_joins(control, kind, body, deadline_s):
+        result, revision = await submit(control, kind, body, deadline_s)
+        if kind is Kind.JOIN_NODE:
+            outcomes.append(result.outcome.name)
+            rejected.set()
+        return result, revision
+
+    with (
+        patch.object(Housekeeper, "_bootstrap", bootstrap_late),
+        patch.object(ControlClient, "submit", record_joins),
+    ):
+        async with running(local_file()) as [node], Caller(node.address) as caller:
+            await caller.create("early")
+            await eventually_async(lambda: "OK" in outcomes, "the registration")
+    assert outcomes[0] == "NOT_FOUND"
