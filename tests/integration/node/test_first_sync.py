@@ -19,21 +19,27 @@ pytestmark = pytest.mark.slow
 
 
 async def test_getting_a_deleted_namespace_waits_for_the_first_sync():
-    file, resumed, adopt = local_file(), asyncio.Event(), ClusterMapStore.adopt_credentials
-    async with running(file) as [node], Caller(node.address) as caller:
-        await caller.create("gone")
-        await delete(caller, "gone")
+    """Restarts a node outside the control group, since a replica may first sync older state."""
+    file, resumed, adopt = local_file(shards=2), asyncio.Event(), ClusterMapStore.adopt_credentials
 
     async def adopt_late(store, revision, changed):
-        await resumed.wait()
+        if store.member.shard == 1:
+            await resumed.wait()
         await adopt(store, revision, changed)
 
-    with patch.object(ClusterMapStore, "adopt_credentials", adopt_late):
-        async with running(file, incarnation=2_000) as [node], Caller(node.address) as caller:
-            await eventually_async(lambda: node._driver.record(NamespaceId("default", "gone")))
-            asyncio.get_running_loop().call_later(0.3, resumed.set)
-            with pytest.raises(NamespaceNotFoundError):
-                await get(caller, "gone")
+    async with running(file) as [first], Caller(first.address) as caller:
+        async with running(file, ["kvorum-a-1"]):
+            await caller.create("gone")
+            await delete(caller, "gone")
+        with patch.object(ClusterMapStore, "adopt_credentials", adopt_late):
+            async with (
+                running(file, ["kvorum-a-1"], incarnation=2_000) as [late],
+                Caller(late.address) as other,
+            ):
+                await eventually_async(lambda: late._driver.record(NamespaceId("default", "gone")))
+                asyncio.get_running_loop().call_later(0.3, resumed.set)
+                with pytest.raises(NamespaceNotFoundError):
+                    await get(other, "gone")
 
 
 async def test_a_node_that_tried_to_register_before_the_bootstrap_tries_again():
