@@ -59,7 +59,7 @@ _SILENCE_S_MAX: Final = 5.0
 """A watch moves to another replica after this long; a live one sends an update every second."""
 _RETRY_S_MAX: Final = 0.8
 _LAG_ATTEMPTS: Final = 10
-"""Attempts of a watch during which its nodes may not have applied a new namespace yet."""
+"""How often a watch accepts "namespace not found", because a node may not have applied it yet."""
 
 T = TypeVar("T")
 Attempt: TypeAlias = "Callable[[Member, float], Awaitable[T]]"
@@ -348,7 +348,7 @@ class NamedValueOps:
         gap: bool,
     ) -> None:
         """Watch one shard. With `gap`, report missed changes once the stream is established."""
-        revision, at, replicas = 0, 0, self._hangs.hung_last(replicas)
+        revision, at, not_found, replicas = 0, 0, 0, self._hangs.hung_last(replicas)
         while True:
             request = named_pb2.WatchNamedRequest(
                 context=request_context(meta.map_digest),
@@ -361,8 +361,12 @@ class NamedValueOps:
             call = self._stub(member).WatchNamed(request, metadata=metadata)
             try:
                 steps = aiter(call)
-                while step := await asyncio.wait_for(anext(steps, None), _SILENCE_S_MAX):
-                    revision = step.revision
+                while True:
+                    async with asyncio.timeout(_SILENCE_S_MAX):
+                        step = await anext(steps, None)
+                    if step is None:
+                        break
+                    revision, not_found = step.revision, 0
                     if step.missed or gap:
                         gap = False
                         await queue.put(NamedChange("", 0, 0))
@@ -370,7 +374,9 @@ class NamedValueOps:
                         await queue.put(NamedChange(one.name, one.version, one.size_bytes))
             except grpc.aio.AioRpcError as rpc_error:
                 error = from_rpc_error(rpc_error, member.name)
-                is_lagging = isinstance(error, NamespaceNotFoundError) and at < _LAG_ATTEMPTS
+                is_not_found = isinstance(error, NamespaceNotFoundError)
+                not_found += is_not_found
+                is_lagging = is_not_found and not_found <= _LAG_ATTEMPTS
                 is_same_token = metadata == self._rpc.metadata
                 if is_same_token and not (error.retryable or is_lagging):
                     await queue.put(error)

@@ -215,9 +215,9 @@ class ToolCache:
             call = _Call(tool.key(*args, **kwargs), time.monotonic() + wait_s)
             while running := self._join(call):
                 with suppress(TimeoutError):
-                    left_s = call.deadline - time.monotonic()
-                    if await asyncio.wait_for(asyncio.wrap_future(running.done), left_s):
-                        break
+                    async with asyncio.timeout(call.deadline - time.monotonic()):
+                        if await asyncio.wrap_future(running.done):
+                            break
             if running:
                 return self._shared(running)
             with self._leading(call):

@@ -106,5 +106,6 @@ class Scrubber:
     async def _sleep(self, seconds: float) -> bool:
         """Sleep until the timeout or `close`; return whether the scrubber is closing."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._closing.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._closing.wait()
         return self._closing.is_set()

@@ -249,7 +249,8 @@ class Tiers:
                 _LOG.warning("demotion failed: %s", error)
                 wait_s = _FAILED_S
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._closing.wait(), wait_s)
+                async with asyncio.timeout(wait_s):
+                    await self._closing.wait()
 
     async def _restore_known(self) -> None:
         """Restore the blocks of newly known namespaces, and purge deleted ones remotely."""

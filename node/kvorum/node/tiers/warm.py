@@ -334,4 +334,5 @@ class WarmTier:
             else:
                 wait_s = idle.next_s()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._closing.wait(), wait_s)
+                async with asyncio.timeout(wait_s):
+                    await self._closing.wait()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from contextlib import aclosing
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -20,7 +22,13 @@ from kvorum.client.policy import Consistency
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.core.checksum import crc32c
-from kvorum.core.errors import DeadlineError, InternalError, OutcomeUnknownError
+from kvorum.core.errors import (
+    DeadlineError,
+    InternalError,
+    NamespaceNotFoundError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import named_pb2
 from kvorum.v1.status import abort
@@ -113,56 +121,70 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
     assert virtual.run(read()) == b"right"
 
 
-@pytest.mark.parametrize("hangs", [False, True], ids=["closed", "hung"])
-def test_a_watch_resumes_at_another_replica(hangs: bool) -> None:
-    asked = 0
+async def fail_with(error):
+    """Raise `error` as a gRPC client receives it."""
+    trailing = []
 
-    async def watch(*_: object, **__: object) -> AsyncIterator[named_pb2.WatchNamedResponse]:
-        nonlocal asked
-        asked += 1
-        if asked == 1:
-            await asyncio.sleep(3_600 if hangs else 0)
-            raise asyncio.CancelledError
-        change = named_pb2.NamedChange(name="name", version=7, size_bytes=1, revision=1)
-        yield named_pb2.WatchNamedResponse(changes=[change], revision=1)
+    async def raise_status(code, details):
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing), details)
+
+    await abort(SimpleNamespace(abort=raise_status, set_trailing_metadata=trailing.extend), error)
+
+
+def first_change_after(failures):
+    """Return the name that a watch reports if its first attempts await one of `failures` each."""
+    failures = iter(failures)
 
     class Call:
-        def __init__(self, *_: object, **__: object) -> None:
-            """Take the request."""
+        def __init__(self, *_, **__):
+            self._failure = next(failures, None)
 
-        def __aiter__(self) -> AsyncIterator[named_pb2.WatchNamedResponse]:
-            return watch()
+        async def __aiter__(self):
+            if self._failure is not None:
+                await self._failure()
+            change = named_pb2.NamedChange(name="name", version=7, size_bytes=1, revision=1)
+            yield named_pb2.WatchNamedResponse(changes=[change], revision=1)
 
-        def cancel(self) -> None:
-            """The caller has enough."""
+        def cancel(self):
+            pass
 
     link = SimpleNamespace(named=SimpleNamespace(WatchNamed=Call))
     rpc = SimpleNamespace(link=lambda _: link, metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
 
-    async def first_change() -> str:
-        async with asyncio.timeout(10.0):
-            async for change in named_ops(rpc).watch(
-                cast("ClusterMetadata", meta), "", lambda: None
-            ):
-                return change.name
-        return ""
+    async def first_change():
+        async with (
+            asyncio.timeout(10.0),
+            aclosing(named_ops(rpc).watch(meta, "", lambda: None)) as it,
+        ):
+            return (await anext(it)).name
 
-    assert virtual.run(first_change()) == "name"
+    return virtual.run(first_change())
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["closed", "hung"])
+def test_a_watch_resumes_at_another_replica(hangs):
+    async def close():
+        await asyncio.sleep(3_600 if hangs else 0)
+        raise asyncio.CancelledError
+
+    assert first_change_after([close]) == "name"
+
+
+def test_a_watch_waits_for_a_lagging_node_that_was_unreachable_before():
+    unreachable = partial(fail_with, UnavailableError("starting"))
+    not_found = partial(fail_with, NamespaceNotFoundError("not found"))
+    assert first_change_after([unreachable] * 30 + [not_found] * 3) == "name"
+    with pytest.raises(NamespaceNotFoundError):
+        first_change_after([not_found, unreachable] * 30)
 
 
 def test_a_write_that_ends_in_an_internal_error_has_an_unknown_outcome():
     """The handler may have failed after the commit."""
 
-    trailing = []
-
-    async def raise_status(code, details):
-        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing), details)
-
     async def fail(_request, **_):
-        context = SimpleNamespace(abort=raise_status, set_trailing_metadata=trailing.extend)
-        await abort(context, InternalError("handler failed"))
+        await fail_with(InternalError("handler failed"))
 
     link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=fail))
     ops = named_ops(SimpleNamespace(link=lambda _: link, metadata=()))

@@ -104,7 +104,8 @@ class Compactor:
         while not self._closing.is_set():
             await self.compact()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._closing.wait(), _PERIOD_S)
+                async with asyncio.timeout(_PERIOD_S):
+                    await self._closing.wait()
 
     async def _copy_live(self, number: int) -> int:
         segment = self._retention.catalog.segments[number]

@@ -190,7 +190,8 @@ class RemoteTier:
                 self._idle.clear()
             elif not worked:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._wait(), _PAUSE_S)
+                    async with asyncio.timeout(_PAUSE_S):
+                        await self._wait()
 
     def _record(self, kind: str, error: KvorumError | None, now_s: float) -> None:
         """Pause a kind of work after a failure; log when it starts and stops failing."""
