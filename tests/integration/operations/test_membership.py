@@ -16,7 +16,7 @@ from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, Client, Nam
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
 from kvorum.placement import ClusterFile, Member, SlotMap
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, store
-from tests.integration.support.settling import eventually
+from tests.integration.support.settling import eventually, eventually_async
 from tests.integration.support.values import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -211,16 +211,27 @@ async def test_a_watch_follows_values_to_a_new_shard(single):
         AsyncAdmin(single.endpoints, token=file_of(single).admin_token) as admin,
     ):
         values = AsyncNamedValues(client)
-        changes = values.watch()
-        first = asyncio.ensure_future(anext(changes))
-        shard = await asyncio.to_thread(single.add_shard)
-        assert (await first).missed
-        await admin.shards.rebalance(add=[shard], weights={0: 7})
-        while (moves := await admin.shards.moves()).moved < moves.slots:
-            await asyncio.sleep(0.2)
-        missing = {f"value-{number}" for number in range(64)}
-        for name in missing:
-            await values.put(name, b"x")
-        while missing:
-            missing.discard((await anext(changes)).name)
-        await changes.aclose()
+        seen = []
+
+        async def watch():
+            async for change in values.watch():
+                seen.append(change)  # noqa: PERF401
+
+        async def is_watching():
+            await values.put("first", b"x")
+            return seen
+
+        watching = asyncio.ensure_future(watch())
+        try:
+            await eventually_async(is_watching)
+            shard = await asyncio.to_thread(single.add_shard)
+            # The stream of each shard reports a gap once it is established.
+            await eventually_async(lambda: sum(change.missed for change in seen) >= 2, "two gaps")
+            await admin.shards.rebalance(add=[shard], weights={0: 7})
+            await eventually_async(admin.shards.moves, holds=lambda it: it.moved >= it.slots)
+            names = {f"value-{number}" for number in range(64)}
+            for name in names:
+                await values.put(name, b"x")
+            await eventually_async(lambda: not names - {change.name for change in seen}, "changes")
+        finally:
+            watching.cancel()
