@@ -2,24 +2,63 @@
 
 import itertools
 from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
 pytest.importorskip("sglang.srt")
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageFailureInjector, PoolName
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorageFailureInjector,
+    PoolHitPolicy,
+    PoolTransfer,
+    PoolTransferResult,
+)
+from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from tests.engines.sglang.hicache import attach, indices, mha_pool, mla_pool
+from tests.engines.sglang import hicache
+from tests.engines.sglang.hicache import (
+    attach,
+    indices,
+    mamba_pool,
+    mha_pool,
+    mla_pool,
+    page_bytes,
+    randomized,
+    transfer,
+)
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
 
+LAYOUTS = ("layer_first", "page_first", "page_first_direct")
 POOLS = [
-    *((mha_pool, one) for one in ("layer_first", "page_first", "page_first_direct", "page_head")),
-    *((mla_pool, one) for one in ("layer_first", "page_first", "page_first_direct")),
+    *((mha_pool, one) for one in (*LAYOUTS, "page_head")),
+    *itertools.product((mla_pool, hicache.nvfp4_pool), LAYOUTS),
+]
+SIDE_POOLS = [
+    *itertools.product(
+        (
+            mha_pool,
+            mla_pool,
+            hicache.dsa_pool,
+            hicache.qsa_pool,
+            hicache.k_only_pool,
+            hicache.nvfp4_index_pool,
+            hicache.v4_paged_pool,
+            hicache.v4_state_pool,
+        ),
+        LAYOUTS,
+    ),
+    (mamba_pool, "page_first"),
+    (mamba_pool, "page_first_direct"),
+    (partial(mamba_pool, state=(0,)), "page_first"),  # only convolution state
+    (partial(mamba_pool, dtype=torch.float32, extra=(torch.int64, torch.uint8)), "page_first"),
 ]
 _tests = itertools.count()
 
@@ -41,7 +80,7 @@ def open_backend(cluster):
 
 
 def filled(pool):
-    pool.kv_buffer.normal_()
+    pool.kv_buffer.random_(100)
     return pool
 
 
@@ -159,12 +198,15 @@ def test_the_failure_injector_causes_misses_but_no_wrong_page(open_backend, monk
 def test_a_dead_cluster_is_a_miss_but_clear_raises(open_backend):
     pool = filled(mha_pool())
     with LocalCluster(LocalSettings(zones=1, memory_bytes=32 << 20)) as cluster:
-        backend = open_backend(pool, cluster.endpoints)
+        backend = open_backend(pool, cluster.endpoints, side_pools={"swa": pool})
         assert backend.batch_set_v1(["a"], indices(pool, 0)) == [True]
         cluster.kill_zone("a")
         assert backend.batch_exists(["a"]) == 0
         assert backend.batch_get_v1(["a"], indices(pool, 1)) == [False]
         assert backend.batch_set_v1(["b"], indices(pool, 0)) == [False]
+        side = [transfer("swa", pool, a=0)]
+        assert backend.batch_exists_v2(["a"], side).restorable_prefix_pages == []
+        assert backend.batch_set_v2(side) == backend.batch_get_v2(side) == {"swa": [False]}
         with pytest.raises(UnavailableError):
             backend.clear()
 
@@ -182,7 +224,150 @@ def test_unsupported_configurations_are_refused_at_start(open_backend):
         open_backend(derived)
 
     backend = open_backend(mha_pool())
-    with pytest.raises(InvalidArgumentError, match="host pool mamba"):
-        backend.register_mem_host_pool_v2(mha_pool(), PoolName.MAMBA)
+    copying, empty = mha_pool(), mla_pool()
+    copying.get_data_page = lambda *_, **__: torch.zeros(8)
+    empty.kv_buffer = None
+    for pool, what in ((derived, "ScaledPool"), (copying, "copies"), (empty, "without pages")):
+        with pytest.raises(InvalidArgumentError, match=f"Kvorum does not support .*{what}"):
+            backend.register_mem_host_pool_v2(pool, "swa")
     with pytest.raises(InvalidArgumentError, match="1 pages for 2 keys"):
         backend.batch_get_v1(["a", "b"], torch.arange(16))
+
+
+@pytest.mark.parametrize(
+    ("make_pool", "kind", "tp", "shape"),
+    [(mha_pool, "mha", "0/1", [2, 3, 16, 2, 8]), (mla_pool, "mla", "all", [3, 16, 1, 40])],
+)
+def test_pages_of_release_0_2_0_are_readable(cluster, open_backend, make_pool, kind, tp, shape):
+    source, target = randomized(make_pool("layer_first")), make_pool("layer_first")
+    page_format = f"sglang {kind} torch.bfloat16 layer_first format=None page=16"
+    key = f"tp={tp} pp=0/1 cp=0/1 dcp=0/1 layers=0-3 shape={shape} a"
+    settings = ConnectorSettings.parse({"endpoints": cluster.endpoints})
+    with closing(KeyedStore(settings, keyed_fingerprint("old", page_format), 16)) as store:
+        assert store.put([Value(key.encode(), [memoryview(page_bytes(source, 2))])]) == [True]
+    assert open_backend(target, model_name="old").batch_get_v1(["a"], indices(target, 5)) == [True]
+    assert page_bytes(target, 5) == page_bytes(source, 2)
+
+
+@pytest.mark.parametrize(("make_pool", "layout"), SIDE_POOLS)
+def test_side_pages_move_between_pools_and_leave_other_pages(open_backend, make_pool, layout):
+    source, target = (randomized(make_pool(layout)) for _ in range(2))
+    writer, reader = (open_backend(mha_pool(), side_pools={"x": one}) for one in (source, target))
+    expected = [page_bytes(target, number) for number in range(8)]
+    assert writer.batch_set_v2([transfer("x", source, a=5, b=2)]) == {"x": [True, True]}
+
+    found = reader.batch_get_v2([transfer("x", target, b=7, gap=1, a=0)])
+    assert found == {"x": [True, False, True]}
+    expected[7], expected[0] = page_bytes(source, 2), page_bytes(source, 5)
+    assert [page_bytes(target, number) for number in range(8)] == expected
+
+
+def test_a_state_larger_than_a_block_round_trips(open_backend):
+    source, target = randomized(mamba_pool(state=(3 << 19,))), mamba_pool(state=(3 << 19,))
+    writer, reader = (open_backend(mha_pool(), side_pools={"x": one}) for one in (source, target))
+    assert writer.batch_set_v2([transfer("x", source, a=1)]) == {"x": [True]}
+    assert reader.batch_get_v2([transfer("x", target, a=6)]) == {"x": [True]}
+    assert page_bytes(target, 6) == page_bytes(source, 1)
+
+
+@pytest.mark.parametrize(
+    ("make_pool", "options"),
+    [
+        (mamba_pool, {"dtype": torch.float16}),
+        (mamba_pool, {"state": (2, 8, 4)}),
+        (mamba_pool, {"layout": "page_first_direct"}),
+        (mha_pool, {"dtype": torch.float16}),
+        (mha_pool, {"shape": (3, 4, 4)}),
+        (mha_pool, {"layout": "layer_first"}),
+        (hicache.v4_state_pool, {"dtype": torch.float32}),
+    ],
+)
+def test_side_pages_of_equal_size_but_another_format_miss(open_backend, make_pool, options):
+    source, target = make_pool(), make_pool(**options)
+    assert len(page_bytes(source, 0)) == len(page_bytes(target, 0))
+    writer, reader = (open_backend(mha_pool(), side_pools={"x": one}) for one in (source, target))
+    assert writer.batch_set_v2([transfer("x", source, a=0)]) == {"x": [True]}
+    assert reader.batch_get_v2([transfer("x", target, a=0)]) == {"x": [False]}
+
+
+def test_side_pages_are_separate_by_pool_name_and_by_gpu(open_backend, monkeypatch):
+    pool = mha_pool()
+    backend = open_backend(pool, side_pools={"swa": pool, "draft": pool})
+    transfers = [transfer(name, pool, a=0) for name in ("swa", "draft", "kv")]
+    backend.batch_set_v2(transfers[:1])
+    assert backend.batch_get_v2(transfers) == {"swa": [True], "draft": [False], "kv": [False]}
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (9, 4))
+    other = open_backend(pool, side_pools={"swa": pool})
+    assert other.batch_get_v2(transfers[:1]) == {"swa": [False]}
+
+
+@pytest.mark.parametrize("make_kv_pool", [mla_pool, mha_pool])
+def test_only_index_and_mla_pools_beside_mla_are_shared_by_ranks(open_backend, make_kv_pool):
+    pools = {
+        "indexer": hicache.dsa_pool(),
+        "swa": mla_pool(),
+        "mamba": mamba_pool(),
+        "draft": mha_pool(),
+    }
+    first, second = (
+        open_backend(make_kv_pool(), side_pools=pools, tp_size=2, tp_rank=rank) for rank in (0, 1)
+    )
+    transfers = [transfer(name, pool, a=0) for name, pool in pools.items()]
+    first.batch_set_v2(transfers)
+    shared = [name for name, found in second.batch_get_v2(transfers).items() if all(found)]
+    assert shared == (["indexer", "swa"] if make_kv_pool is mla_pool else [])
+
+
+def test_a_prefix_is_restorable_if_every_pools_policy_holds(open_backend):
+    kv, keys = mha_pool(), list("abcdefgh")
+    pools = {"mamba": mamba_pool(), "swa": mha_pool(), "indexer": hicache.dsa_pool()}
+    backend = open_backend(kv, side_pools=pools)
+    for name, present in {
+        "kv": "abcdefg",
+        "mamba": "bdegh",
+        "swa": "abdefg",
+        "indexer": "abcdfg",
+    }.items():
+        backend.batch_set_v2([transfer(name, pools.get(name, kv), **dict.fromkeys(present, 0))])
+    mamba = PoolTransfer("mamba", keys=["?"], hit_policy=PoolHitPolicy.TRAILING_PAGES)
+    swa = PoolTransfer("swa", keys=["?"] * 3, hit_policy=PoolHitPolicy.TRAILING_PAGES)
+    indexer = PoolTransfer("indexer")
+
+    def restorable(*transfers):
+        return backend.batch_exists_v2(keys, transfers).restorable_prefix_pages
+
+    expected = PoolTransferResult(2, {"kv": 7, "mamba": 7, "swa": 7, "indexer": 4}, [2])
+    eventually(lambda: backend.batch_exists_v2(keys, [mamba, swa, indexer]) == expected, "a hit")
+    assert restorable() == [1, 2, 3, 4, 5, 6, 7]
+    assert restorable(mamba) == [2, 4, 5, 7]
+    assert restorable(swa) == [1, 2, 6, 7]
+    assert restorable(indexer) == [1, 2, 3, 4]
+    assert restorable(mamba, swa) == [2, 7]
+    assert restorable(PoolTransfer("unknown")) == []
+    assert restorable(PoolTransfer("swa", hit_policy=PoolHitPolicy.BLOCK_GROUPS)) == []
+
+
+def test_a_kv_pool_without_bytes_records_its_pages(open_backend):
+    kv = LogicalHostPool(8 * 16, 16)
+    backend = open_backend(kv, is_mla_model=True)
+    assert backend.batch_set_v1(["a"], indices(kv, 0)) == [True]
+    assert backend.batch_set(["b"], [kv.get_data_page(0)])
+    eventually(lambda: backend.batch_exists(["a", "b", "c"]) == 2, "a prefix of 2")
+    assert backend.batch_get_v1(["b", "c"], indices(kv, 1, 2)) == [True, False]
+    assert backend.get("a") is not None
+
+
+def test_an_invalid_transfer_fails_without_an_error(open_backend):
+    pool = mha_pool()
+    backend = open_backend(pool, side_pools={"swa": pool})
+    transfers = [
+        transfer("unknown", pool, a=0),
+        PoolTransfer("swa", indices(pool, 0), keys=["a", "b"]),
+        PoolTransfer("swa", keys=["a"]),
+        PoolTransfer("swa"),
+        transfer("swa", pool, a=0),
+    ]
+    expected = {"unknown": [False], "swa": [False, False, False, True]}
+    assert backend.batch_set_v2(transfers) == backend.batch_get_v2(transfers) == expected

@@ -1,20 +1,30 @@
 """A HiCache storage backend for SGLang; see docs/guides/sglang.md.
 
-Each page of each rank is one value, whose bytes are in the order of the pool's flat data page. So
-the zero-copy interface and the copying one read each other's pages.
+Each page of each host pool and rank is one value, whose bytes are in the order of the pool's flat
+data page. So the zero-copy interface and the copying one read each other's pages.
+
+The KV pool determines the namespace. A hybrid model has side pools as well, such as Mamba state or
+a sliding window, which SGLang reaches through the `_v2` calls.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Final
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, PoolName
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorage,
+    HiCacheStorageConfig,
+    PoolHitPolicy,
+    PoolName,
+    PoolTransfer,
+    PoolTransferResult,
+    l3_page_span,
+)
 from sglang.srt.mem_cache.pool_host import HostKVCache
-from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
-from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
 
 from kvorum.client.buffers.tensors import byte_view
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
@@ -36,10 +46,22 @@ _SGLANG_OPTIONS: Final = frozenset(
         "prefetch_timeout_per_ki_token",
     }
 )
-_LAYOUTS: Final = {
-    MHATokenToKVPoolHost: ("layer_first", "page_first", "page_first_direct", "page_head"),
-    MLATokenToKVPoolHost: ("layer_first", "page_first", "page_first_direct"),
-}
+_SHARDED_POOLS: Final = ("MHATokenToKVPoolHost", "MambaPoolHost")
+"""Side pools that are split by head even if the KV pool is replicated."""
+_POOLS: Final = (
+    *_SHARDED_POOLS,
+    "MLATokenToKVPoolHost",
+    "DSAIndexerPoolHost",
+    "QSAIndexerPoolHost",
+    "MHATokenToKOnlyPoolHost",
+    "MiniMaxM3Nvfp4MainKVPoolHost",
+    "MiniMaxM3Nvfp4IndexKPoolHost",
+    "LogicalHostPool",
+    "DeepSeekV4PagedHostPool",
+    "DeepSeekV4StateHostPool",
+)
+"""Exact classes: a subclass may keep a part of each page elsewhere, as those with scales do."""
+_LAYOUTS: Final = ("layer_first", "page_first", "page_first_direct", "page_head")
 
 
 class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped here
@@ -48,6 +70,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
     Raises:
         InvalidArgumentError: an option is invalid, or the configuration is not supported.
     """
+
+    rank_keyed_mha_drafts = True  # so that every rank stores its part of such a draft pool
 
     def __init__(
         self, config: HiCacheStorageConfig, _kwargs: Mapping[str, object] | None = None
@@ -63,6 +87,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             {name: value for name, value in options.items() if name not in _SGLANG_OPTIONS}
         )
         self._config = config
+        self._pools: dict[str, _Pool] = {}
         self._store: KeyedStore
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
@@ -70,19 +95,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         pool, config = mem_pool_host, self._config
         _check_pool(pool)
         super().register_mem_pool_host(pool)
-        self._memory = byte_view(pool.kv_buffer, "kv_buffer", writable=True)
-        self._base = pool.kv_buffer.data_ptr()
-        # With MLA all tensor-parallel ranks have the same pages, and SGLang writes them once.
-        tp = "all" if config.is_rank_replicated else f"{config.tp_rank}/{config.tp_size}"
-        page_shape = list(pool.get_data_page(0, flat=False).shape)
-        # In the key, because the ranks of a server share a namespace but may differ in layers.
-        self._prefix = (
-            f"tp={tp} pp={config.pp_rank}/{config.pp_size} "
-            f"cp={config.attn_cp_rank}/{config.attn_cp_size} "
-            f"dcp={config.dcp_rank}/{config.dcp_size} "
-            f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
-        )
-        page_tokens = pool.page_size * pool.dcp_size
+        self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
+        page_tokens = l3_page_span(pool)
         page_format = (
             f"sglang {'mla' if config.is_mla_model else 'mha'} {pool.dtype} {pool.layout} "
             f"format={pool.storage_format_tag} page={page_tokens}"
@@ -92,10 +106,13 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)
 
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
-        """Refuse additional pools: a prefix restored without their state would be wrong."""
-        if host_pool_name != PoolName.KV:
-            raise _unsupported(f"the host pool {host_pool_name!s}", "a model with only a KV pool")
+        """Add a side pool. Its keys contain its name and everything known about its format."""
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        if host_pool_name != PoolName.KV:
+            _check_pool(host_pool)
+            prefix = self._prefix(is_sharded=type(host_pool).__name__ in _SHARDED_POOLS)
+            prefix += f"pool={host_pool_name!s} {_describe(host_pool)} "
+            self._pools[host_pool_name] = _Pool(host_pool, prefix)
 
     def exists(self, key: str) -> bool:
         """Return whether a page is present."""
@@ -103,7 +120,41 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
 
     def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:  # noqa: ARG002
         """Return how many leading pages are present, and lease them."""
-        return [*self._store.exists([self._key(key) for key in keys]), False].index(False)
+        return [*self._store.exists(self._pools[PoolName.KV].keys(keys)), False].index(False)
+
+    def batch_exists_v2(
+        self,
+        keys: Sequence[str],
+        pool_transfers: Sequence[PoolTransfer] | None = None,
+        extra_info: object = None,
+    ) -> PoolTransferResult:
+        """Return the prefixes that all pools can restore, and the longest one of each pool."""
+        kv_pages = self.batch_exists(keys, extra_info)
+        restorable, longest = set(range(1, kv_pages + 1)), {PoolName.KV: kv_pages}
+        for transfer in pool_transfers or ():
+            pool = self._pools.get(transfer.name)
+            # Not `exists`: most pages of a trailing pool are never read, and KV counts the tokens.
+            sizes = self._store.sizes(pool.keys(keys[:kv_pages])) if pool else []
+            prefixes = _restorable(transfer, sizes)
+            longest[transfer.name] = max(prefixes, default=0)
+            restorable.intersection_update(prefixes)
+        return PoolTransferResult(max(restorable, default=0), longest, sorted(restorable))
+
+    def batch_get_v2(
+        self,
+        transfers: Sequence[PoolTransfer],
+        extra_info: object = None,  # noqa: ARG002  # SGLang's signature
+    ) -> dict[str, list[bool]]:
+        """Load pages directly into their pools."""
+        return self._transfer(self._store.get, transfers)
+
+    def batch_set_v2(
+        self,
+        transfers: Sequence[PoolTransfer],
+        extra_info: object = None,  # noqa: ARG002  # SGLang's signature
+    ) -> dict[str, list[bool]]:
+        """Store pages directly from their pools."""
+        return self._transfer(self._put, transfers)
 
     def batch_get_v1(
         self,
@@ -112,7 +163,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> list[bool]:
         """Load pages directly into the host pool."""
-        return self._store.get(self._pool_pages(keys, host_indices))
+        return self._store.get(self._pools[PoolName.KV].pages(keys, host_indices))
 
     def batch_set_v1(
         self,
@@ -121,7 +172,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> list[bool]:
         """Store pages directly from the host pool."""
-        return self._put(self._pool_pages(keys, host_indices))
+        return self._put(self._pools[PoolName.KV].pages(keys, host_indices))
 
     def get(
         self, key: str, target_location: torch.Tensor | None = None, target_sizes: object = None
@@ -171,8 +222,19 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         if hasattr(self, "_store"):
             self._store.close()
 
-    def _key(self, key: str) -> bytes:
-        return (self._prefix + key).encode()
+    def _prefix(self, *, is_sharded: bool) -> str:
+        """Return the start of a key. The ranks of a server share a namespace, but not layers."""
+        pool, config = self.mem_pool_host, self._config
+        # With MLA all tensor-parallel ranks have the same pages, and SGLang writes them once.
+        is_shared = config.is_rank_replicated and not is_sharded
+        tp = "all" if is_shared else f"{config.tp_rank}/{config.tp_size}"
+        page_shape = list(pool.get_data_page(0, flat=False).shape)
+        return (
+            f"tp={tp} pp={config.pp_rank}/{config.pp_size} "
+            f"cp={config.attn_cp_rank}/{config.attn_cp_size} "
+            f"dcp={config.dcp_rank}/{config.dcp_size} "
+            f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
+        )
 
     def _put(self, pages: Sequence[Value]) -> list[bool]:
         """Store the missing pages: SGLang also backs up those that another server has stored."""
@@ -181,34 +243,129 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         stored = iter(self._store.put(missing))
         return [size > 0 or next(stored) for size in sizes]
 
-    def _pool_pages(self, keys: Sequence[str], host_indices: torch.Tensor) -> list[Value]:
-        pool = self.mem_pool_host
-        _check_count(len(host_indices) / (pool.page_size * pool.dcp_size), keys)
-        pointers, sizes = pool.get_page_buffer_meta(host_indices)
-        spans = [(at - self._base, size) for at, size in zip(pointers, sizes, strict=True)]
-        step, pages = len(spans) // max(len(keys), 1), []
-        for index, key in enumerate(keys):
-            in_order = sorted(spans[index * step : (index + 1) * step])
-            runs = [self._memory[at : at + size] for at, size in in_order]
-            pages.append(Value(self._key(key), runs))
-        return pages
+    def _transfer(
+        self, operation: Callable[[list[Value]], list[bool]], transfers: Sequence[PoolTransfer]
+    ) -> dict[str, list[bool]]:
+        """Run `operation` on each transfer. An unknown pool or a wrong number of slots fails it."""
+        results: dict[str, list[bool]] = {}
+        for transfer in transfers:
+            pool, keys = self._pools.get(transfer.name), transfer.keys or ()
+            slots = () if transfer.host_indices is None else transfer.host_indices
+            if pool and len(slots) == len(keys) * pool.page_slots:
+                done = operation(pool.pages(keys, slots)) if keys else []
+            else:
+                _LOG.warning(
+                    "transfer skipped: pool=%s registered=%s keys=%d slots=%d",
+                    transfer.name,
+                    bool(pool),
+                    len(keys),
+                    len(slots),
+                )
+                done = [False] * len(keys)
+            results.setdefault(transfer.name, []).extend(done)
+        return results
 
     def _flat_pages(self, keys: Sequence[str], pages: Sequence[torch.Tensor]) -> list[Value]:
         _check_count(len(pages), keys)
+        names = self._pools[PoolName.KV].keys(keys)
         return [
-            Value(self._key(key), [byte_view(page, "page", writable=True)])
-            for key, page in zip(keys, pages, strict=True)
+            _value(name, [byte_view(page, "page", writable=True)] if page.numel() else [])
+            for name, page in zip(names, pages, strict=True)
         ]
 
 
+class _Pool:
+    """Maps the keys and slots of one host pool to values. Its pages are at equal distances."""
+
+    def __init__(self, host: HostKVCache, prefix: str) -> None:
+        self.page_slots: int = l3_page_span(host)
+        self._prefix = prefix
+        # Each contiguous part of page 0: its memory, offset and size, and the distance to page 1.
+        self._parts: list[tuple[memoryview, int, int, int]] = []
+        for first, second in zip(_page_views(host, 0), _page_views(host, 1), strict=True):
+            storage = torch.empty(0, dtype=torch.uint8).set_(first.untyped_storage())
+            memory = byte_view(storage, "pool", writable=True)
+            stride = second.data_ptr() - first.data_ptr()
+            self._parts += [
+                (memory, part.data_ptr() - storage.data_ptr(), part.nbytes, stride)
+                for part in _contiguous_parts(first)
+            ]
+
+    def keys(self, keys: Sequence[str]) -> list[bytes]:
+        return [(self._prefix + key).encode() for key in keys]
+
+    def pages(self, keys: Sequence[str], slots: torch.Tensor) -> list[Value]:
+        _check_count(len(slots) / self.page_slots, keys)
+        pages = []
+        for key, slot in zip(self.keys(keys), slots[:: self.page_slots].tolist(), strict=True):
+            runs = []
+            for memory, offset, size, stride in self._parts:
+                begin = offset + slot * stride // self.page_slots
+                runs.append(memory[begin : begin + size])
+            pages.append(_value(key, runs))
+        return pages
+
+
+def _page_views(pool: HostKVCache, page: int) -> list[torch.Tensor]:
+    """Return the non-empty tensors of a page."""
+    buffers = getattr(pool, "kv_buffer", None)
+    if isinstance(buffers, list):  # one per kind of state or per layer; `get_data_page` would copy
+        return [buffer[page] for buffer in buffers]
+    view = pool.get_data_page(page * l3_page_span(pool), flat=False)
+    return [view] if view.numel() else []
+
+
+def _contiguous_parts(view: torch.Tensor) -> Iterator[torch.Tensor]:
+    if view.is_contiguous():
+        yield view
+    else:
+        for row in view:
+            yield from _contiguous_parts(row)
+
+
+def _value(key: bytes, runs: list[memoryview]) -> Value:
+    # The KV pool of DeepSeek V4 has no bytes, so one byte records that the page was stored.
+    return Value(key, runs or [memoryview(bytearray(1))])
+
+
+def _describe(pool: HostKVCache) -> str:
+    """Return the format of a side pool's pages."""
+    parts = [(view.dtype, *view.shape) for view in _page_views(pool, 0)]
+    states = [(state.dtype, state.ring_size) for state in getattr(pool, "state_infos", ())]
+    # Index and compressed pools are untyped bytes, whose FP8 format and order depend on the GPU.
+    gpu = torch.cuda.get_device_capability() if torch.cuda.is_available() else None
+    return (
+        f"{type(pool).__name__} {pool.layout} format={pool.storage_format_tag} "
+        f"page={l3_page_span(pool)} parts={parts} states={states} "
+        f"gpu={gpu} rocm={bool(torch.version.hip)}"
+    )
+
+
+def _restorable(transfer: PoolTransfer, sizes: Sequence[int]) -> list[int]:
+    """Return the prefix lengths that a pool can restore, given each page's size or 0."""
+    if transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
+        window = len(sizes)
+    elif transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
+        window = len(transfer.keys or ()) or 1  # the keys are placeholders
+    else:
+        return []
+    consecutive = accumulate(sizes, lambda count, size: count + 1 if size else 0, initial=0)
+    return [end for end, count in enumerate(consecutive) if end and count >= min(window, end)]
+
+
 def _check_pool(pool: HostKVCache) -> None:
-    layouts = _LAYOUTS.get(type(pool))  # not subclasses, which have buffers beside `kv_buffer`
-    if layouts is None:
-        raise _unsupported(type(pool).__name__, " or ".join(one.__name__ for one in _LAYOUTS))
-    if pool.layout not in layouts:
-        raise _unsupported(f"the host layout {pool.layout}", ", ".join(layouts))
-    if pool.kv_buffer is None or not pool.kv_buffer.is_contiguous():
-        raise _unsupported("a host pool without one contiguous buffer", "the default allocator")
+    name = type(pool).__name__
+    if name not in _POOLS:
+        raise _unsupported(name, ", ".join(_POOLS))
+    if pool.layout not in _LAYOUTS:
+        raise _unsupported(f"the host layout {pool.layout}", ", ".join(_LAYOUTS))
+    try:
+        first, second = _page_views(pool, 1), _page_views(pool, 1)
+    except (AttributeError, IndexError, TypeError, ValueError) as error:
+        raise _unsupported(f"a {name} without pages", "pages in host memory") from error
+    # A load into a copy would report a hit and leave the pool's old bytes.
+    if [view.data_ptr() for view in first] != [view.data_ptr() for view in second]:
+        raise _unsupported(f"a {name} that copies its pages", "pages that are views of the pool")
 
 
 def _check_count(pages: float, keys: Sequence[str]) -> None:

@@ -1,0 +1,203 @@
+"""SGLang's real hybrid cache controller, with its threads, on two tensor-parallel ranks.
+
+The tests take the scheduler's role. The ranks have no process group, so each reports its own hits.
+"""
+
+import itertools
+import sys
+import threading
+from contextlib import ExitStack
+from unittest.mock import MagicMock
+
+import pytest
+
+pytest.importorskip("sglang.srt")
+
+import torch
+from transformers.utils import is_torchvision_available
+
+# The controller imports SGLang's image processors. transformers caches that torchvision is absent.
+if not is_torchvision_available():
+    for _module in ("", ".io", ".transforms", ".transforms.functional", ".transforms.v2"):
+        sys.modules[f"torchvision{_module}"] = MagicMock()
+
+from sglang.srt.mem_cache.allocator import TokenToKVPoolAllocator
+from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle
+from sglang.srt.mem_cache.cpp_utils.native_hash import ensure_native_hash
+from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer
+from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
+from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
+from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
+from sglang.srt.mem_cache.pool_host import HostPoolGroup, PoolEntry
+from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.runtime_context import get_context, get_parallel
+
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from tests.engines.sglang import hicache
+from tests.engines.sglang.hicache import indices, page_bytes, randomized
+from tests.integration.support.settling import eventually
+
+pytestmark = pytest.mark.slow
+
+PAGE_TOKENS, STORED_PAGES, TIMEOUT_S = 16, 4, 60
+TOKENS = list(range(6 * PAGE_TOKENS))
+TRAILING = {"mamba": 1, "swa": 2}
+"""Pages at the end of a prefix. The other side pools use the slots of the KV pool."""
+_tests = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    try:
+        ensure_native_hash()
+    except RuntimeError as error:  # it needs a C++ compiler and the headers of OpenSSL
+        pytest.skip(str(error))
+    with LocalCluster(LocalSettings(memory_bytes=64 << 20, drain_s=0.1)) as running:
+        yield running
+
+
+def device_allocator(is_mla):
+    kind, geometry = (MLATokenToKVPool, (32, 8)) if is_mla else (MHATokenToKVPool, (2, 8))
+    pool = kind(64, PAGE_TOKENS, torch.bfloat16, *geometry, 3, "cpu", enable_memory_saver=False)
+    return TokenToKVPoolAllocator(64, torch.bfloat16, "cpu", pool, need_sort=False)
+
+
+@pytest.fixture(params=[1, 0], ids=["zero_copy", "copying"])
+def open_rank(request, cluster):
+    options = {"endpoints": cluster.endpoints, "interface_v1": request.param}
+    model_name = f"hybrid-{next(_tests)}"
+    with ExitStack() as stack:
+        stack.enter_context(get_context().override_server_args(tp_size=2))
+
+        def opened(rank, makers):
+            entries = [
+                PoolEntry(name, randomized(make()), None, None, name == "kv")
+                for name, make in makers.items()
+            ]
+            with get_parallel().override(tp_rank=rank, pp_rank=0, attn_dcp_rank=0):
+                controller = HybridCacheController(
+                    device_allocator(makers["kv"] is not hicache.mha_pool),
+                    HostPoolGroup(entries),
+                    PAGE_TOKENS,
+                    None,
+                    threading.Event(),
+                    io_backend="direct",
+                    storage_backend="dynamic",
+                    model_name=model_name,
+                    storage_backend_extra_config=hicache.EXTRA_CONFIG | options,
+                )
+            stack.callback(controller.detach_storage_backend)
+            return controller
+
+        yield opened
+
+
+def pools_of(controller):
+    return {entry.name: entry.host_pool for entry in controller.mem_pool_host.entries}
+
+
+def pages_of(name):
+    """Return the pages that a pool needs for the stored prefix."""
+    return range(STORED_PAGES)[-TRAILING.get(name, STORED_PAGES) :]
+
+
+def side_transfers(controller, keys):
+    return [
+        PoolTransfer(
+            name,
+            indices(pool, *pages_of(name)),
+            keys=keys[-TRAILING[name] :],
+            hit_policy=PoolHitPolicy.TRAILING_PAGES,
+        )
+        if name in TRAILING
+        else PoolTransfer(name, indices_from_pool="kv")
+        for name, pool in pools_of(controller).items()
+        if name != "kv"
+    ]
+
+
+def back_up(controller):
+    tokens = TOKENS[: STORED_PAGES * PAGE_TOKENS]
+    keys = get_storage_hash_str(tokens, page_size=PAGE_TOKENS)
+    slots = torch.arange(len(tokens))
+    controller.write_storage(slots, tokens, keys, extra_pools=side_transfers(controller, keys))
+    controller.ack_backup_queue.get(timeout=TIMEOUT_S)
+
+
+def look_up(controller):
+    transfers = side_transfers(controller, ["placeholder"] * STORED_PAGES)
+    controller.prefetch(CacheRequestHandle("request", 0), TOKENS, extra_pools=transfers)
+    return controller.prefetch_hit_queue.get(timeout=TIMEOUT_S)
+
+
+def restore(controller):
+    """Load the stored prefix into the slots that it was stored from; return all pools' pages."""
+    tokens = STORED_PAGES * PAGE_TOKENS
+    eventually(lambda: look_up(controller).storage_hit_count == tokens, "the prefix is found")
+    operation = look_up(controller)
+    operation.host_indices = torch.arange(tokens)
+    controller.prefetch_buffer.put(operation)
+    loaded_tokens, pool_hits = 0, {}
+    while not (ack := controller.ack_prefetch_queue.get(timeout=TIMEOUT_S)).completed_req:
+        loaded_tokens = ack.completed_tokens or loaded_tokens
+        pool_hits |= ack.pool_hits or {}
+    assert loaded_tokens == tokens
+    for name in TRAILING.keys() & pools_of(controller):
+        assert pool_hits[name] == TRAILING[name]
+    return contents(controller)
+
+
+def contents(controller):
+    return {
+        name: [page_bytes(pool, number) for number in pages_of(name)]
+        for name, pool in pools_of(controller).items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("makers", "per_rank"),
+    [
+        (
+            {"kv": hicache.mha_pool, "swa": hicache.mha_pool, "mamba": hicache.mamba_pool},
+            {"kv", "swa", "mamba"},
+        ),
+        (
+            {
+                "kv": hicache.mla_pool,
+                "indexer": hicache.dsa_pool,
+                "mamba": hicache.mamba_pool,
+                "draft": hicache.mha_pool,
+            },
+            {"mamba", "draft"},
+        ),
+        (
+            {
+                "kv": lambda: LogicalHostPool(8 * PAGE_TOKENS, PAGE_TOKENS),
+                "swa": hicache.v4_paged_pool,
+                "deepseek_v4_c4": hicache.v4_paged_pool,
+            },
+            set(),
+        ),
+    ],
+    ids=["mha", "mla", "deepseek_v4"],
+)
+def test_each_rank_of_a_new_server_restores_its_own_pages(open_rank, makers, per_rank):
+    writers, readers = ([open_rank(rank, makers) for rank in (0, 1)] for _ in range(2))
+    assert look_up(readers[0]).storage_hit_count == 0
+    for writer in writers:
+        back_up(writer)
+
+    stored = [contents(writer) for writer in writers]
+    for rank, reader in enumerate(readers):
+        assert restore(reader) == {
+            name: stored[rank if name in per_rank else 0][name] for name in makers
+        }
+
+
+def test_shared_kv_without_a_ranks_own_state_is_a_miss(open_rank):
+    makers = {"kv": hicache.mla_pool, "mamba": hicache.mamba_pool}
+    first, second = (open_rank(rank, makers) for rank in (0, 1))
+    back_up(first)
+    expected = {"kv": STORED_PAGES, "mamba": 0}
+    eventually(lambda: look_up(second).query_pool_hit_pages == expected, "only the KV is found")
+    assert look_up(second).storage_hit_count == 0
