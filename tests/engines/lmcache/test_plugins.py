@@ -2,7 +2,11 @@
 
 import asyncio
 import itertools
+import logging
+import re
 import select
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -24,10 +28,12 @@ from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2Adapter
 from lmcache.v1.exceptions import IrrecoverableException
 from lmcache.v1.memory_management import MemoryFormat, MemoryObjMetadata, TensorMemoryObj
 from lmcache.v1.platform import consume_fd
+from vllm.v1.core import kv_cache_utils
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.lmcache import l2
 from kvorum.core.errors import InvalidArgumentError
+from tests.engines.environments import ROOT, engine_environment
 from tests.engines.lmcache.server import kvorum_l2
 from tests.integration.support.settling import eventually
 
@@ -169,7 +175,7 @@ def engine_config(options, **settings):
         max_local_cpu_size=0.05,
         remote_storage_plugins=["kvorum"],
         extra_config={f"remote_storage_plugin.kvorum.{key}": one for key, one in plugin.items()},
-        **settings,
+        **{"pre_caching_hash_algorithm": "sha256_cbor"} | settings,
     )
 
 
@@ -177,8 +183,8 @@ def engine_config(options, **settings):
 def open_manager(options):
     with ExitStack() as stack:
 
-        def opened(metadata=METADATA):
-            manager = StorageManager(engine_config(options), metadata, EventManager())
+        def opened(metadata=METADATA, **settings):
+            manager = StorageManager(engine_config(options, **settings), metadata, EventManager())
             stack.callback(manager.loop.close)  # LMCache only stops it
             return stack.enter_context(closing(manager))
 
@@ -252,3 +258,73 @@ def test_in_process_mode_refuses_what_it_cannot_restore(options, settings):
     config = engine_config(options, **settings)
     with pytest.raises(IrrecoverableException, match="remote_serde"):
         CreateConnector("plugin://kvorum", None, None, config, METADATA, "kvorum")
+
+
+@pytest.mark.parametrize("flags", [(), ("--without-vllm",)])
+def test_the_guides_configuration_hits_in_another_process(cluster, tmp_path, flags):
+    guide = (ROOT / "docs/guides/lmcache.md").read_text()
+    (text,) = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)
+    config = tmp_path / "lmcache.yaml"
+    config.write_text(text.replace("127.0.0.1:7411", cluster.endpoints[0]))
+    environment = engine_environment()
+    environment.pop("PYTHONHASHSEED", None)
+    for action in ("store", "load"):
+        command = [sys.executable, "-m", "tests.engines.lmcache.in_process", config, action, *flags]
+        subprocess.run(command, cwd=ROOT, env=environment, timeout=240, check=True)
+
+
+def set_hash_seed(monkeypatch, seed):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    if seed is not None:
+        monkeypatch.setenv("PYTHONHASHSEED", seed)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "seed"),
+    [
+        ("builtin", None),
+        ("builtin", ""),
+        ("builtin", "random"),
+        ("blake3", None),
+        ("xxhash", None),
+        ("xxhash_cbor", None),
+    ],
+)
+def test_a_per_process_hash_is_refused_in_lmcaches_log(
+    open_manager, monkeypatch, caplog, algorithm, seed
+):
+    set_hash_seed(monkeypatch, seed)
+    logger = logging.getLogger("lmcache.inprocess.v1.storage_backend")
+    monkeypatch.setattr(logger, "propagate", True)
+    manager = open_manager(pre_caching_hash_algorithm=algorithm)
+
+    assert "RemoteBackend-kvorum" not in manager.storage_backends
+    errors = "".join(one.getMessage() for one in caplog.records if one.levelno == logging.ERROR)
+    assert "Failed to create remote backend for plugin kvorum" in errors
+    assert "set pre_caching_hash_algorithm: sha256_cbor" in errors
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "seed"), [("sha256", None), ("builtin", "7"), ("xxhash_cbor", "0")]
+)
+def test_a_stable_hash_is_accepted(open_manager, monkeypatch, algorithm, seed):
+    set_hash_seed(monkeypatch, seed)
+    assert remote_of(open_manager(pre_caching_hash_algorithm=algorithm)).connection
+
+
+def assert_seed_is_required(config):
+    with pytest.raises(IrrecoverableException, match="export PYTHONHASHSEED=0") as caught:
+        CreateConnector("plugin://kvorum", None, None, config, METADATA, "kvorum")
+    assert isinstance(caught.value.__cause__, InvalidArgumentError)
+
+
+def test_a_vllm_without_a_default_seed_requires_one(options, monkeypatch):
+    set_hash_seed(monkeypatch, None)
+    monkeypatch.delattr(kv_cache_utils, "DEFAULT_NONE_HASH_SEED")
+    assert_seed_is_required(engine_config(options))
+
+
+@pytest.mark.skipif(not sys.flags.hash_randomization, reason="Python started with the seed 0")
+def test_a_seed_of_zero_that_is_set_after_the_start_is_refused(options, monkeypatch):
+    set_hash_seed(monkeypatch, "0")
+    assert_seed_is_required(engine_config(options, pre_caching_hash_algorithm="builtin"))

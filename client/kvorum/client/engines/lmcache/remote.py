@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
+import sys
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeAlias
@@ -21,6 +23,9 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError
 
 _THREADS: Final = 2
 _LMCACHE_OPTIONS: Final = ("module_path", "class_name")
+_SHA_HASHES: Final = ("sha256", "sha256_cbor", "sha256_cbor_64bit")
+_VLLM_HASHES: Final = (*_SHA_HASHES, "xxhash", "xxhash_cbor")
+"""For any other name, LMCache falls back to Python's `hash`."""
 
 # The connector has a method named `list`.
 _Objects: TypeAlias = list[MemoryObj]
@@ -34,7 +39,7 @@ class KvorumConnectorAdapter(ConnectorAdapter):  # type: ignore[misc]  # LMCache
         super().__init__("plugin://kvorum")
 
     def create_connector(self, context: ConnectorContext) -> KvorumRemoteConnector:
-        """Return the connector. Invalid options stop the engine; LMCache would only log them."""
+        """Return the connector, or raise the one error that LMCache logs and does not retry."""
         try:
             return KvorumRemoteConnector(context)
         except KvorumError as error:
@@ -52,6 +57,7 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
                 field="config",
                 limit="use_layerwise: false and remote_serde: naive",
             )
+        _check_hash(config.pre_caching_hash_algorithm)
         super().__init__(config, metadata)
         prefix = f"remote_storage_plugin.{context.plugin_name}."
         options = {
@@ -168,6 +174,33 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
             return None
         shapes = metadata.get_shapes(tokens)
         return self._allocator.allocate(shapes, dtypes, self.meta_fmt, busy_loop=False)
+
+
+def _check_hash(algorithm: str) -> None:
+    """Refuse chunk hashes that no other process can reproduce.
+
+    LMCache starts each hash chain from vLLM's hash of a seed. A token database of our own would
+    show the result, but creating one resets the engine's seed.
+    """
+    try:
+        from vllm.v1.core import kv_cache_utils  # noqa: PLC0415  # optional
+    except (ImportError, AttributeError):
+        return  # then LMCache hashes only integers, with equal results in every process
+    seed = os.environ.get("PYTHONHASHSEED")
+    has_default_seed = hasattr(kv_cache_utils, "DEFAULT_NONE_HASH_SEED")  # else it is random
+    if algorithm in _VLLM_HASHES:
+        is_stable = seed is not None or (algorithm in _SHA_HASHES and has_default_seed)
+    elif seed == "0":
+        is_stable = not sys.flags.hash_randomization  # it has no effect if set after the start
+    else:
+        is_stable = seed is not None and seed.isdigit()
+    if not is_stable:
+        advice = "set pre_caching_hash_algorithm: sha256_cbor, or " if has_default_seed else ""
+        raise InvalidArgumentError(
+            f"the hash {algorithm!r} with PYTHONHASHSEED={seed} gives each process other keys",
+            field="pre_caching_hash_algorithm",
+            hint=f"{advice}export PYTHONHASHSEED=0 before each engine starts",
+        )
 
 
 def _key(key: CacheEngineKey) -> bytes:
