@@ -393,10 +393,14 @@ def service() -> dashboard.Dashboard:
             ).span(6),
             graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(6),
             graph(
-                "Skipped fetches, in tokens per second",
+                "Skipped fetches and saves, in tokens per second",
                 "short",
-                {"{{instance}}": rate("client_skipped_fetch_tokens_total", "instance")},
-                note="Stored tokens that a worker recomputed, because fetching is slower.",
+                {
+                    "fetch {{instance}}": rate("client_skipped_fetch_tokens_total", "instance"),
+                    "save {{instance}}": rate("client_unsaved_tokens_total", "instance"),
+                },
+                note="Tokens that a worker recomputed because fetching is slower, or did not store "
+                "because stores failed or were too slow.",
             ).span(6),
         ],
         "Latency by prompt length": [

@@ -24,6 +24,7 @@ class StubImporter:
         return None
 
     def exec_module(self, module):
+        module.__version__ = "0.32.0"
         module.__getattr__ = lambda name: type(name, (), {}) if name[0].isupper() else MagicMock()
 
 

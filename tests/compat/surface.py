@@ -152,7 +152,7 @@ def describe_settings():
     for name in ["endpoint", *(field.name for field in dataclasses.fields(ConnectorSettings))]:
         ConnectorSettings.parse({name: None})  # raises for an unknown option
         lines[f"connector/{name}"] = []
-    vllm = (SOURCE / "client/kvorum/client/engines/vllm/connector.py").read_text()
+    vllm = (SOURCE / "client/kvorum/client/engines/vllm/routes.py").read_text()
     lines |= {f"connector/{name}": [] for name in re.findall(r'options\.pop\("(\w+)"', vllm)}
     for path in SOURCE.glob("*/kvorum/**/*.py"):
         if '"KVORUM_' in (text := path.read_text()):

@@ -145,6 +145,11 @@ class ClientMetrics:
         with self._lock:
             self._counts.tokens["skipped"] += tokens
 
+    def record_unsaved(self, tokens: int) -> None:
+        """Internal: count computed tokens that a connector did not store."""
+        with self._lock:
+            self._counts.tokens["unsaved"] += tokens
+
     def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
         """Internal: count a call that started at `time.perf_counter()` value `started_s`."""
         duration_s = time.perf_counter() - started_s
@@ -255,6 +260,13 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
         "Tokens that were found but not fetched, because recomputing them was faster.",
         (),
         lambda now: {(): now.tokens["skipped"]},
+    ),
+    Metric(
+        "kvorum_client_unsaved_tokens_total",
+        "counter",
+        "Tokens that vLLM computed but did not store, because stores failed or were too slow.",
+        (),
+        lambda now: {(): now.tokens["unsaved"]},
     ),
     Metric(
         "kvorum_client_time_to_first_token_seconds",

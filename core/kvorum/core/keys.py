@@ -63,7 +63,7 @@ class Chain:
         keys: H1 to Hn; a final partial block has no key.
         block_tokens: tokens per block.
         tokens: the prompt's length, including a partial block.
-        independent: the keys are `OpaqueKeys`, so each block is the first of its own chain.
+        independent: each block is the first of its own chain; see `OpaqueKeys`.
     """
 
     root: bytes
@@ -104,23 +104,26 @@ class Chain:
 
 @dataclass(frozen=True, slots=True)
 class OpaqueKeys:
-    """Independent blocks that the caller names by bytes instead of tokens.
+    """Blocks that the caller names by bytes instead of tokens.
 
     The fingerprint's `block_tokens` must be `limits.SEGMENT_TOKENS`, which gives each its own slot.
 
     Attributes:
         names: one name per block.
         size: the tokens that the blocks stand for; used for budgets and statistics.
+        independent: False if the blocks are a prompt's, in order. A lookup then ends at the first
+            missing one, and eviction takes the last one first.
     """
 
     names: Sequence[bytes]
     size: int
+    independent: bool = True
 
     def chain(self, root: bytes) -> Chain:
         """Return the block keys, SHA3-512(H0 || name)."""
         sha3 = hashlib.sha3_512
         keys = tuple([sha3(root + name).digest() for name in self.names])
-        return Chain(root, keys, limits.SEGMENT_TOKENS, self.size, independent=True)
+        return Chain(root, keys, limits.SEGMENT_TOKENS, self.size, self.independent)
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,11 +39,10 @@ def open_store(cluster, monkeypatch):
     with ExitStack() as stack:
 
         def opened(transport="auto", lookup_budget_s=10.0, **options):
-            settings = ClientSettings(lookup_budget_s=lookup_budget_s, transport=transport)
-            monkeypatch.setattr(
-                connector_settings, "Client", functools.partial(Client, settings=settings)
-            )
+            settings = functools.partial(ClientSettings, lookup_budget_s=lookup_budget_s)
+            monkeypatch.setattr(connector_settings, "ClientSettings", settings)
             options = {"endpoints": cluster.endpoints, "namespace": namespace} | options
+            options["transport"] = transport
             store = KeyedStore(ConnectorSettings.parse(options), keyed_fingerprint("m", "f"), 64)
             return stack.enter_context(closing(store))
 
@@ -155,6 +154,39 @@ def test_a_value_without_one_of_its_pieces_is_missing(open_store):
 
 
 @pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("transport", ["shm", "grpc"])
+@pytest.mark.usefixtures("small_pieces")
+def test_the_prefix_of_a_prompt_ends_at_its_first_incomplete_value(open_store, transport):
+    store, keys = open_store(transport), names(6)
+    data = [draw_bytes(2_500, at) for at in range(6)]
+    values = [value(*pair) for pair in zip(keys, data, strict=True)]
+    assert store.put(values[:2], after=[]) + store.put(values[3:], keys[:3]) == [True] * 5
+    assert store.prefix(keys, 2_500, 600) == 2
+    assert store.client.stats.hit_tokens == 200
+    assert store.put(values[2:3], keys[:2]) == [True]
+    assert store.prefix(keys, 2_500, 600) == 6
+    assert read(store, keys, 2_500) == data
+    store._ops.delete([keyed._name(keys[4], 1)])
+    assert store.prefix(keys, 2_500, 600) == 4
+
+
+@pytest.mark.slow
+def test_eviction_takes_the_tail_of_a_prompt_first(open_store):
+    settings = LocalSettings(zones=1, shards=2, memory_bytes=16 * MIB, drain_s=0.1)
+    with LocalCluster(settings) as cluster:
+        store, data = open_store(endpoints=cluster.endpoints), bytes(MIB // 4)
+        prompts = [[b"%d %d" % (prompt, at) for at in range(40)] for prompt in range(5)]
+        for keys in prompts:  # 50 MiB
+            store.put([value(key, data) for key in keys], after=[])
+
+        def gaps():
+            present = [[size > 0 for size in store.sizes(keys)] for keys in prompts]
+            assert 0 < sum(map(sum, present)) < 200
+            return [flags for flags in present if flags != sorted(flags, reverse=True)]
+
+        eventually(gaps, "every stored value is in a prefix", holds=lambda found: not found)
+
+
 def test_delete_removes_every_piece_and_no_other_key(open_store):
     store, keys = open_store(), names(3)
     data = fill(store, keys, 2_500)

@@ -215,7 +215,7 @@ async def test_a_watch_follows_values_to_a_new_shard(single):
 
         async def watch():
             async for change in values.watch():
-                seen.append(change)  # noqa: PERF401
+                seen.append(change)  # noqa: PERF401  # read while the watch runs
 
         async def is_watching():
             await values.put("first", b"x")

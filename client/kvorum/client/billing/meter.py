@@ -119,7 +119,10 @@ class UsageMeter:
                         self._add((block,), block.index * size, (block.index + 1) * size, True)
 
     def record(self, blocks: Sequence[LocatedBlock], first_token: int, end_token: int) -> None:
-        """Count a request that used these positions of an `unmetered` hit's `blocks`."""
+        """Count a request that used these positions of an `unmetered` hit's `blocks`.
+
+        Without blocks, none of the tokens is in the hot pool.
+        """
         if first_token < end_token:
             with self._lock:
                 self._add(blocks, first_token, end_token, False)
@@ -127,12 +130,12 @@ class UsageMeter:
     def _add(self, blocks: Sequence[LocatedBlock], first: int, end: int, continued: bool) -> None:
         if not self._enabled:
             return
-        delivery = blocks[-1].key, first, end, continued
+        delivery = blocks[-1].key if blocks else b"", first, end, continued
         if (known := self._deliveries.get(delivery)) is not None:
             known[0] += 1
             return
         self._deliveries[delivery] = [1, blocks]
-        self._held_blocks += len(blocks)
+        self._held_blocks += len(blocks) or 1
         if self._held_blocks > HELD_BLOCKS_MAX:
             self._match_hot_pool()
         if self._is_idle and self._loop is not None:

@@ -12,6 +12,7 @@ import logging
 import random
 import time
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from kvorum.client.buffers.codec import BlockCodec
@@ -52,6 +53,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras
+from kvorum.core.keys import OpaqueKeys
 from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
@@ -138,6 +140,8 @@ class AsyncDriver:
 
     def record_lookup(self, call: LookupCall, hit: Hit) -> Hit:
         """Update statistics for a finished lookup and return its hit."""
+        if type(call.tokens) is OpaqueKeys and hit.blocks:  # their `block_tokens` is nominal
+            hit = replace(hit, tokens=call.tokens.size * len(hit.blocks) // call.blocks)
         self.stats.count_lookup(hit, call.tokens.size, call.blocks)
         if self.metrics is not None:
             ok = hit.reason not in _FAILURES

@@ -1,4 +1,4 @@
-"""Looks up, fetches, stores and deletes independent blocks that are named by `OpaqueKeys`.
+"""Looks up, fetches, stores and deletes blocks that are named by `OpaqueKeys`.
 
 These calls run on the same drivers as those for prompts, but a missing block does not end a batch,
 and a fetch needs no lookup: it reads whichever group each block's nearest replica has.
@@ -71,20 +71,36 @@ class OpaqueOps:
             sizes[block.index] = block.size_bytes
         return sizes
 
-    def store(self, blocks: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
-        """Store or replace blocks; return the positions of those that were accepted."""
+    def lookup_prefix(self, names: Sequence[bytes], tokens: int) -> int:
+        """Lease the leading blocks of a prompt that are present, and return their number."""
+        keys = OpaqueKeys(names, tokens, independent=False)
+        budget_s = self._driver.planner.settings.lookup_budget_s
+        call = LookupCall(
+            keys, len(names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
+        )
+        return len(self._client.run_lookup(call).blocks)
+
+    def store(
+        self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None
+    ) -> Collection[int]:
+        """Store or replace blocks; return the positions of those that were accepted.
+
+        With `after`, they continue the prompt whose earlier blocks have these names.
+        """
         names, runs, sizes = zip(*blocks, strict=True)
+        first = len(after or ())
         deadline = time.monotonic() + self._client.core.preparation.store_deadline_s(sum(sizes))
         call = StoreCall(
-            OpaqueKeys(names, tokens),
+            OpaqueKeys([*(after or ()), *names], tokens, independent=after is None),
             GatherSource(runs, sizes),
-            first_block=0,
-            blocks=len(blocks),
+            first_block=first,
+            blocks=first + len(blocks),
             writer=require_writer(None, self._client.fingerprint),
             overwrite=True,
             deadline=deadline,
         )
-        return {one.index for one in self._client.run_store(call).blocks if one.error is None}
+        results = self._client.run_store(call).blocks
+        return {block.index - first for block in results if block.error is None}
 
     def delete(self, names: Sequence[bytes]) -> int:
         """Delete blocks and return their number; raises `KvorumError` if some may remain."""

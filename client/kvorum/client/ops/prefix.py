@@ -214,7 +214,7 @@ class IndependentMerge(PrefixMerge):
             LocatedBlock(at, keys[at], slot_of(keys[at]), group, size_bytes, parts, nodes)
             for at, ((_, group, size_bytes, parts, _), nodes) in sorted(self._present.items())
         )
-        tokens, digest = chain.tokens * len(blocks) // len(keys), meta.fingerprint_digest
+        tokens, digest = len(blocks) * chain.block_tokens, meta.fingerprint_digest
         return Hit(tokens, blocks, self.reason(), None, meta.namespace, digest, (), transports)
 
 

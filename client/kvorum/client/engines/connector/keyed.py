@@ -1,6 +1,6 @@
 """`KeyedStore`: KV for engines that address it by opaque keys instead of tokens.
 
-A value is stored as pieces of up to `PIECE_BYTES`, each an independent block with a trailer:
+A value is stored as pieces of up to `PIECE_BYTES`, each a block with a trailer:
 
     layout   8 bytes   digest of the caller's description of the value's layout
     write    8 bytes   random for each put of several pieces, so that two puts never mix; else 0
@@ -18,7 +18,6 @@ from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
-from kvorum.client.admin import AsyncAdmin
 from kvorum.client.buffers.tensors import slice_runs
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.ops.opaque import OpaqueBlock, OpaqueOps
@@ -33,8 +32,6 @@ PIECE_BYTES: Final = 8 << 20
 
 _TAG_BYTES: Final = 8
 _TRAILER_BYTES: Final = 2 * _TAG_BYTES
-_TRANSFERS_MAX: Final = 2
-"""Concurrent transfers in each direction, so that loads never wait for stores."""
 
 
 class Value(NamedTuple):
@@ -83,9 +80,10 @@ class KeyedStore:
         self.tokens_per_key = tokens_per_key
         self._settings = settings
         self._ops = OpaqueOps(self.client)
-        self._batch_bytes = settings.memory_bytes // (2 * _TRANSFERS_MAX)
-        self._reads = threading.BoundedSemaphore(_TRANSFERS_MAX)
-        self._writes = threading.BoundedSemaphore(_TRANSFERS_MAX)
+        self._batch_bytes = settings.memory_bytes // (2 * settings.transfer_threads)
+        # One limit per direction, so that loads never wait for stores.
+        self._reads = threading.BoundedSemaphore(settings.transfer_threads)
+        self._writes = threading.BoundedSemaphore(settings.transfer_threads)
 
     def exists(self, keys: Sequence[bytes]) -> list[bool]:
         """Return whether each value is present, and lease those that are."""
@@ -94,6 +92,14 @@ class KeyedStore:
     def sizes(self, keys: Sequence[bytes]) -> list[int]:
         """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
         return self._sizes(keys, 0, 0.0)
+
+    def prefix(self, keys: Sequence[bytes], value_bytes: int, tokens: int) -> int:
+        """Lease the leading values that are present of a prompt, and return their number.
+
+        The values have `value_bytes` each and were stored with `put(after=...)`.
+        """
+        names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
+        return self._ops.lookup_prefix(names, tokens) // _count(value_bytes) if names else 0
 
     def _sizes(self, keys: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
         heads = self._lookup([_name(key, 0) for key in keys], tokens_each, lease_s)
@@ -129,8 +135,11 @@ class KeyedStore:
             self.delete(mixed)
         return found
 
-    def put(self, values: Sequence[Value]) -> list[bool]:
+    def put(self, values: Sequence[Value], after: Sequence[bytes] | None = None) -> list[bool]:
         """Store or replace values and return whether each was accepted.
+
+        With `after`, the values continue the prompt whose earlier values have these keys, and all
+        have one size. Eviction then takes the prompt's tail first.
 
         Raises:
             InvalidArgumentError: a value is empty.
@@ -140,7 +149,15 @@ class KeyedStore:
             trailer = tag + (os.urandom(_TAG_BYTES) if len(pieces) > 1 else bytes(_TAG_BYTES))
             for piece in pieces:
                 piece.runs[-1][:_TRAILER_BYTES] = trailer
-        return self._transfer(self._ops.store, self._writes, split)
+        if after is None or not values:
+            return self._transfer(self._ops.store, self._writes, split)
+        names = _piece_names(after, sum(map(len, values[0].runs)))
+
+        def store(batch: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
+            names.extend(piece.name for piece in batch)
+            return self._ops.store(batch, tokens, names[: -len(batch)])
+
+        return self._transfer(store, self._writes, split)
 
     def delete(self, keys: Sequence[bytes]) -> bool:
         """Delete values; return False if the cluster did not confirm it for all of them."""
@@ -163,11 +180,9 @@ class KeyedStore:
         Raises:
             KvorumError: values may still be readable.
         """
-        settings = self._settings
-        tls = settings.tls()
 
         async def invalidate() -> None:
-            async with AsyncAdmin(settings.endpoints, token=settings.token_file, tls=tls) as admin:
+            async with self._settings.open_admin() as admin:
                 await admin.invalidate(self.client.namespace)
 
         self.client.run(invalidate())
@@ -217,7 +232,7 @@ def _split(value: Value) -> _Split:
     size = sum(map(len, runs))
     if not size:
         raise InvalidArgumentError("a value is empty", field="values", limit="at least 1 byte")
-    count, pieces = -(-size // PIECE_BYTES), []
+    count, pieces = _count(size), []
     for at in range(count):
         begin, end = at * PIECE_BYTES, min((at + 1) * PIECE_BYTES, size)
         trailer = memoryview(bytearray(_TRAILER_BYTES + (0 if at else count - 1)))
@@ -228,6 +243,15 @@ def _split(value: Value) -> _Split:
 
 def _name(key: bytes, piece: int) -> bytes:
     return piece.to_bytes(4, "little") + key
+
+
+def _count(value_bytes: int) -> int:
+    return -(-value_bytes // PIECE_BYTES)
+
+
+def _piece_names(keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
+    pieces = range(_count(value_bytes))
+    return [_name(key, piece) for key in keys for piece in pieces]
 
 
 def _piece_count(first_piece_bytes: int) -> int:

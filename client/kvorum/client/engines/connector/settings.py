@@ -10,9 +10,11 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final, Self
 
+from kvorum import native
 from kvorum.client import environment
+from kvorum.client.admin import AsyncAdmin
 from kvorum.client.metrics import ClientMetrics
-from kvorum.client.settings import Tls
+from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -26,7 +28,7 @@ from kvorum.core.validation import check_name
 _LOG: Final = logging.getLogger(__name__)
 
 _MEMORY_BYTES_MIN: Final = 1 << 20
-_PORT_MAX: Final = 65_535
+_RANGES: Final = {"metrics_port": (1, 65_535), "transfer_threads": (1, 64)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +49,10 @@ class ConnectorSettings:
         break_even: whether to skip fetches that are slower than recomputing.
         metrics_port: port on which to serve the client's Prometheus metrics; None for none.
         metrics_host: address on which to serve them.
+        transfer_threads: concurrent loads, and concurrent stores, per process.
+        transport: see `ClientSettings`.
+        one_sided_transport: see `ClientSettings`.
+        bulk_channels_per_node: see `ClientSettings`.
 
     Raises:
         InvalidArgumentError: a value is out of range.
@@ -63,16 +69,29 @@ class ConnectorSettings:
     break_even: bool = True
     metrics_port: int | None = None
     metrics_host: str = "127.0.0.1"
+    transfer_threads: int = 3
+    transport: str = DEFAULT_SETTINGS.transport
+    one_sided_transport: str = DEFAULT_SETTINGS.one_sided_transport
+    bulk_channels_per_node: int = DEFAULT_SETTINGS.bulk_channels_per_node
 
     def __post_init__(self) -> None:
         if self.memory_bytes < _MEMORY_BYTES_MIN:
             raise InvalidArgumentError(
                 f"memory_bytes is {self.memory_bytes}", field="memory_bytes", limit="at least 1MiB"
             )
-        if self.metrics_port is not None and not 1 <= self.metrics_port <= _PORT_MAX:
-            raise InvalidArgumentError(
-                f"metrics_port is {self.metrics_port}", field="metrics_port", limit="1 to 65535"
-            )
+        for name, (low, high) in _RANGES.items():
+            if (value := getattr(self, name)) is not None and not low <= value <= high:
+                raise InvalidArgumentError(
+                    f"{name} is {value}", field=name, limit=f"{low} to {high}"
+                )
+        self._client_settings()
+
+    def _client_settings(self) -> ClientSettings:
+        return ClientSettings(
+            transport=self.transport,
+            one_sided_transport=self.one_sided_transport,
+            bulk_channels_per_node=self.bulk_channels_per_node,
+        )
 
     @classmethod
     def parse(cls, options: Mapping[str, object] | None) -> Self:
@@ -119,9 +138,11 @@ class ConnectorSettings:
                 tls=tls,
                 part=part,
                 writer=writer,
+                settings=self._client_settings(),
             )
         except OSError as error:
             raise _unreadable("token_file", error) from None
+        _LOG.log(logging.INFO if native.ENABLED else logging.WARNING, "Kvorum's %s", data_path())
         try:
             process_metrics().track(client)
             if self.metrics_port is not None:
@@ -135,6 +156,11 @@ class ConnectorSettings:
                 "Kvorum is unreachable, continuing without it until it responds: %s", error
             )
         return client
+
+    def open_admin(self, timeout_s: float = 10.0) -> AsyncAdmin:
+        """Internal: return an admin client for the same cluster. The caller closes it."""
+        tls = self.tls()
+        return AsyncAdmin(self.endpoints, token=self.token_file, tls=tls, timeout_s=timeout_s)
 
     def tls(self) -> Tls | None:
         """Read the certificates, if any; raises `InvalidArgumentError`."""
@@ -153,6 +179,12 @@ def derived_namespace(fingerprint: Fingerprint) -> str:
     """Return the model's name and a digest, which differs between models that cannot share KV."""
     name = re.sub(r"[^a-z0-9.]+", "-", fingerprint.model.lower())[-64:].strip("-.")
     return f"{name or 'model'}-{fingerprint.digest().hex()[:16]}"
+
+
+def data_path() -> str:
+    """Internal: say whether the C module is in use, for a log line."""
+    state = "in use" if native.ENABLED else "not in use, so transfers are slower"
+    return f"C module is {state} ({native.DESCRIPTION})"
 
 
 def process_metrics() -> ClientMetrics:
@@ -205,10 +237,14 @@ def _parse_path(text: str, _field: str) -> Path:
     return Path(text).expanduser()
 
 
-def _parse_port(text: str, field: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,5}", text):
-        raise InvalidArgumentError(f"invalid port {shown(text)}", field=field, limit="1 to 65535")
+def _parse_integer(text: str, field: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,9}", text):
+        raise InvalidArgumentError(f"{field} is {shown(text)}", field=field, limit="a whole number")
     return int(text)
+
+
+def _parse_choice(text: str, _field: str) -> str:
+    return text.lower()
 
 
 def _unreadable(field: str, error: OSError) -> InvalidArgumentError:
@@ -230,6 +266,10 @@ _PARSERS: Final[Mapping[str, Callable[[str, str], object]]] = {
     "tls_key": _parse_path,
     "memory_bytes": parse_size,
     "break_even": parse_boolean,
-    "metrics_port": _parse_port,
+    "metrics_port": _parse_integer,
     "metrics_host": parse_host,
+    "transfer_threads": _parse_integer,
+    "transport": _parse_choice,
+    "one_sided_transport": _parse_choice,
+    "bulk_channels_per_node": _parse_integer,
 }

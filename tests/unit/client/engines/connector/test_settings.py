@@ -1,10 +1,14 @@
 """Connector options as users write them in JSON or YAML."""
 
+import logging
+from contextlib import closing
 from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
 
+from kvorum import native
+from kvorum.client import Client
 from kvorum.client.engines.connector.settings import ConnectorSettings, derived_namespace
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_name
@@ -45,12 +49,27 @@ def test_ordinary_spellings(options, expected):
         {"break_even": "perhaps"},
         {"metrics_port": 70_000},
         {"metrics_port": True},
+        {"transfer_threads": 0},
+        {"transport": "rdma"},
+        {"bulk_channels_per_node": 65},
     ],
 )
 def test_an_invalid_value_names_its_option(options):
     with pytest.raises(InvalidArgumentError) as caught:
         ConnectorSettings.parse(options)
-    assert caught.value.field in options
+    assert caught.value.field.removeprefix("settings.") in options
+
+
+def test_transport_options_reach_the_client_and_the_data_path_is_logged(monkeypatch, caplog):
+    monkeypatch.setattr(Client, "connect", lambda _: None)
+    options = {"endpoints": "127.0.0.1:1", "transport": "TCP", "bulk-channels-per-node": "16"}
+    with (
+        caplog.at_level(logging.INFO),
+        closing(ConnectorSettings.parse(options).open_client(build())) as client,
+    ):
+        settings = client.core.operations.planner.settings
+    assert (settings.transport, settings.bulk_channels_per_node) == ("tcp", 16)
+    assert f"C module is {'in use' if native.ENABLED else 'not in use'}" in caplog.text
 
 
 def test_a_token_among_the_options_is_rejected_without_showing_it():
