@@ -1,6 +1,6 @@
 # Two vLLM replicas that share KV through the Helm release "kvorum" in the same namespace.
 # Build the image in the Kvorum checkout, push it, and put its name below:
-#   docker build -f examples/kubernetes/vllm.Dockerfile -t vllm-kvorum:0.32.0 .
+#   docker build -f examples/kubernetes/vllm.Dockerfile -t vllm-kvorum:0.36.0 .
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -17,7 +17,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: vllm
-          image: vllm-kvorum:0.32.0
+          image: vllm-kvorum:0.36.0
           args:
             - HuggingFaceTB/SmolLM2-135M-Instruct
             - --enable-prompt-tokens-details
@@ -49,7 +49,8 @@ spec:
         - name: kvorum
           secret: {secretName: kvorum-client}
         - name: shm
-          emptyDir: {medium: Memory, sizeLimit: 2Gi}
+          # Hybrid and sliding-window models use up to a quarter of it as a host cache.
+          emptyDir: {medium: Memory, sizeLimit: 32Gi}
 ---
 apiVersion: v1
 kind: Service

@@ -1,5 +1,6 @@
 """The engines' virtual environments, which `make test-engines` creates."""
 
+import json
 import os
 import subprocess
 import sys
@@ -37,6 +38,18 @@ def engine_environment():
         "VLLM_HOST_IP": "127.0.0.1",
         "GLOO_SOCKET_IFNAME": "lo",
     }
+
+
+def run_module(engine, module):
+    """Run a module in an engine's environment, and return the JSON on its last line."""
+    done = subprocess.run(
+        [python_of(engine), "-m", module],
+        cwd=ROOT,
+        env=engine_environment(),
+        stdout=subprocess.PIPE,
+        check=True,
+    )
+    return json.loads(done.stdout.splitlines()[-1])
 
 
 def run_pytest(engine, path, *arguments):

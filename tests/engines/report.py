@@ -15,6 +15,8 @@ class Report:
         overhead_no_reuse: time with the cache over time without it, on prompts that miss.
         skipped: what could not be run or measured, and why.
         details: further figures.
+        models: the result for each model family, if the engine has several.
+        releases: the result for each release of the engine, if several are run.
     """
 
     engine: str
@@ -25,3 +27,5 @@ class Report:
     overhead_no_reuse: float | None = None
     skipped: list[str] = field(default_factory=list)
     details: dict[str, Any] = field(default_factory=dict)
+    models: list[dict[str, Any]] = field(default_factory=list)
+    releases: list[dict[str, Any]] = field(default_factory=list)

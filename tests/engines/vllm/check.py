@@ -1,9 +1,14 @@
-"""Three real vLLM servers: one without a cache, and two that share KV through three zones."""
+"""Three real vLLM servers: one without a cache, and two that share KV through three zones.
 
+After them come the model families, the releases, and the tests of this directory.
+"""
+
+import collections
 import contextlib
 import itertools
 import re
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,7 +17,7 @@ from typing import NamedTuple
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
-from tests.engines.environments import python_of, run_pytest
+from tests.engines.environments import python_of, run_module, run_pytest
 from tests.engines.lmcache.server import LmcacheServer, redis_l2
 from tests.engines.prompts import KINDS, prompt
 from tests.engines.report import Report
@@ -24,6 +29,9 @@ SHORT, LONG = 1_024 + 16, 6_144 + 16
 LENGTHS = [SHORT] * 6 + [LONG] * 3 + [130, 200, 256, 300, 385, 400, 512, 555, 640, 777, 2_100]
 NEW_TOKENS = 12
 PEER_ROUNDS = 9
+TIER_ROUNDS = 5
+HOST_CACHE_BYTES = 400 << 20
+"""Holds a long prompt, but not until the four other prompts have been loaded."""
 
 
 class Case(NamedTuple):
@@ -79,6 +87,49 @@ def compare_with_lmcache(cases, reader):
                 times[server].append(hit.ttft_s)
             ratios[length] = round(median(times[reader]) / median(times[peer]), 2)
     return ratios
+
+
+def fs_tier_config(directory):
+    """Return the configuration of vLLM's own file tier, with Kvorum's copy worker for a CPU."""
+    options = {
+        "spec_name": "CpuTieringSpec",
+        "spec_module_path": "kvorum.client.engines.vllm.tier.cpu",
+        "cpu_bytes_to_use": HOST_CACHE_BYTES,
+        "secondary_tiers": [{"type": "fs", "root_dir": directory}],
+    }
+    return kvorum_config(**options) | {
+        "kv_connector": "OffloadingConnector",
+        "kv_connector_module_path": None,
+    }
+
+
+def compare_with_fs_tier(cases):
+    """Return the median TTFT of the tier route over that of vLLM's `fs` tier on a RAM disk."""
+    cases = [*cases[:3], *cases[6:8]]
+    times = collections.defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(LocalSettings(memory_bytes=1 << 30)))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+        options = {"route": "tier", "cpu_bytes_to_use": HOST_CACHE_BYTES, "zone": "a"}
+        servers = ours, peer = (
+            VllmServer(kvorum_config(endpoints=cluster.endpoints[0], **options)),
+            VllmServer(fs_tier_config(directory)),
+        )
+        for server in servers:
+            stack.callback(server.launch().close)
+        for server in servers:
+            stack.enter_context(server)
+        for turn, case, server in itertools.product(range(2 + TIER_ROUNDS), cases, servers):
+            hit = server.complete(case.prompt, 1)
+            server.reset_prefix_cache()
+            if turn >= 2:  # the first turn stores, and the second opens connections
+                assert hit.cached_tokens == case.cacheable, (server is peer, hit)
+                times[server, len(case.prompt)].append(hit.ttft_s)
+    progress(f"TTFT of Kvorum's and vLLM's tier, short and long: {[*map(median, times.values())]}")
+    return {
+        f"tier_ttft_vs_fs_{name}": round(median(times[ours, size]) / median(times[peer, size]), 2)
+        for name, size in (("1k", SHORT), ("6k", LONG))
+    }
 
 
 def run_under_fault(server, cases, fault):
@@ -156,6 +207,11 @@ def run():
         (case.miss.cached_tokens, case.hit.cached_tokens) == (0, case.cacheable) for case in cases
     )
     checks["metrics_exported"] = cached == sum(case.hit.cached_tokens for case in cases)
+    details |= compare_with_fs_tier(cases)
+    models = run_module("vllm", "tests.engines.vllm.families")
+    releases = run_module("vllm", "tests.engines.vllm.wheels")
+    checks["models_passed"] = all(model["passed"] for model in models)
+    checks["releases_passed"] = bool(releases) and all(release["passed"] for release in releases)
     checks["tests_passed"] = run_pytest("vllm", Path(__file__).parent)
     return Report(
         engine="vllm",
@@ -168,4 +224,6 @@ def run():
         ),
         skipped=skipped,
         details={"ttft_ratio_6k": ttft_ratio(cases, LONG)} | details | checks,
+        models=models,
+        releases=releases,
     )

@@ -1,13 +1,11 @@
 """Fixtures of the tests that run in vLLM's environment."""
 
-import functools
 import importlib.util
 import os
 
 import pytest
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.client import Client
 from tests.engines.environments import engine_environment
 
 if importlib.util.find_spec("vllm") is None:
@@ -21,14 +19,21 @@ else:
 
 @pytest.fixture(scope="package")
 def cluster():
-    with LocalCluster(LocalSettings(zones=1, memory_bytes=256 << 20)) as running:
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=1 << 30)) as running:
         yield running
 
 
 @pytest.fixture(autouse=True)
 def long_time_limits(monkeypatch):
     """A shared machine may stall any process, which must not cost a hit or a save."""
-    monkeypatch.setattr(Client, "lookup", functools.partialmethod(Client.lookup, budget_s=30.0))
-    for limit in ("_LOOKUP_WAIT_S_MAX", "_LOAD_BASE_S", "_SAVE_BASE_S"):
-        monkeypatch.setattr(f"kvorum.client.engines.vllm.scheduler.{limit}", 60.0)
-    monkeypatch.setattr("kvorum.client.engines.vllm.scheduler._HELD_SHARE_MAX", 100.0)
+    monkeypatch.setattr("kvorum.core.limits.LOOKUP_BUDGET_S_CAP", 30.0)
+    monkeypatch.setattr("kvorum.client.ops.planner.default_budget_s", lambda *_: 30.0)
+    for limit in (
+        "connector.admission.BACKLOG_S_MAX",
+        "vllm.planner._LOOKUP_WAIT_S_MAX",
+        "vllm.planner._LOAD_BASE_S",
+        "vllm.scheduler._SAVE_BASE_S",
+        "vllm.scheduler._HELD_SHARE_MAX",
+        "vllm.tier.scheduler._HELD_SHARE_MAX",
+    ):
+        monkeypatch.setattr(f"kvorum.client.engines.{limit}", 60.0)

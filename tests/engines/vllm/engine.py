@@ -4,41 +4,23 @@ import contextlib
 import gc
 import random
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
-import torch
-import transformers
 from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 from vllm.distributed import cleanup_dist_env_and_memory
 from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
+from vllm.platforms.cpu import CpuPlatform
 
+from kvorum.client import Client
+from kvorum.client.engines.connector.settings import process_metrics
+from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import kvorum_config
 from tests.integration.support.usage import billed, flush
 
-VOCABULARY = 512
-SIZES = {
-    "vocab_size": VOCABULARY,
-    "hidden_size": 128,
-    "intermediate_size": 128,
-    "num_hidden_layers": 2,
-    "num_attention_heads": 4,
-    "num_key_value_heads": 2,
-    "max_position_embeddings": 4096,
-    "initializer_range": 0.15,  # large enough that any wrong page changes the output
-}
-
-
-def save_model(directory, kind="llama", *, seed=0, **config):
-    torch.manual_seed(seed)
-    config = transformers.AutoConfig.for_model(kind, **(SIZES | config))
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(directory)
-    return directory
-
-
-def tokens(count, seed):
-    return random.Random(seed).choices(range(8, VOCABULARY), k=count)
+__all__ = ["Engine", "intercept", "metric", "sampling", "save_model", "start", "tokens"]
 
 
 class Output(NamedTuple):
@@ -62,8 +44,29 @@ class Engine:
         self.cluster = cluster
         self.llm = llm
         self.core = llm.llm_engine.engine_core.engine_core
-        self.scheduler = self.core.scheduler.connector._scheduler
+        outermost = self.core.scheduler.connector
+        connectors = getattr(outermost, "sub_connectors", [outermost])
+        (self.connector,) = (one for one in connectors if hasattr(one, "_options"))
+        while self.connector._scheduler is None:  # in a MultiConnector
+            llm.llm_engine.step()
+        self.scheduler = self.connector._scheduler
         self.client = self.scheduler.client
+        self.route = "tier" if hasattr(self.connector, "connector_scheduler") else "direct"
+
+    def submit(self, prompt, **options):
+        request = {"prompt_token_ids": prompt}
+        return self.llm.llm_engine.add_request(f"test-{id(prompt)}", request, sampling(**options))
+
+    def step_until(self, condition):
+        while not condition():
+            self.llm.llm_engine.step()
+
+    def forget(self):
+        """Empty vLLM's prefix cache and its host cache."""
+        assert self.llm.reset_prefix_cache()
+        if self.route == "tier":
+            self.connector.connector_scheduler.reset_cache()
+            self.llm.llm_engine.step()
 
     def generate_all(self, prompts, max_tokens=6, lora=None, **fields):
         requests = [{"prompt_token_ids": prompt, **fields} for prompt in prompts]
@@ -81,8 +84,8 @@ class Engine:
         ]
 
     def generate(self, prompt, **options):
-        """Generate with an empty local cache, so that any cached token comes from Kvorum."""
-        assert self.llm.reset_prefix_cache()
+        """Generate with empty local caches, so that any cached token comes from Kvorum."""
+        self.forget()
         return self.generate_all([prompt], **options)[0]
 
     def recompute(self, prompt, **options):
@@ -113,8 +116,35 @@ class Engine:
         assert list(self.billed() - before)[:2] == [bool(cached_tokens), cached_tokens]
 
 
+def metric(name):
+    families = process_metrics().collect()
+    return sum(one.value for family in families for one in family.samples if one.name == name)
+
+
+def intercept(monkeypatch, method, before, cls=Client):
+    """Call `before` with the arguments of each call of a method."""
+    original = getattr(cls, method)
+
+    def call(instance, *args, **kwargs):
+        before(*args, **kwargs)
+        return original(instance, *args, **kwargs)
+
+    monkeypatch.setattr(cls, method, call)
+
+
+def _scheduling(is_asynchronous):
+    """Override the CPU platform, which turns off asynchronous scheduling, the default on a GPU."""
+    original = CpuPlatform.check_and_update_config
+
+    def update(config):
+        original(config)
+        config.scheduler_config.async_scheduling = is_asynchronous
+
+    return mock.patch.object(CpuPlatform, "check_and_update_config", staticmethod(update))
+
+
 @contextlib.contextmanager
-def start(model, cluster, options=None, kv_role="kv_both", **arguments):
+def start(model, cluster, options=None, kv_role="kv_both", *, asynchronous=False, **arguments):
     # On models this small, recomputing may well be faster than fetching.
     options = {"endpoints": cluster.endpoints[0], "break_even": False} | (options or {})
     defaults = {
@@ -127,7 +157,11 @@ def start(model, cluster, options=None, kv_role="kv_both", **arguments):
     }
     llm = None
     try:
-        llm = LLM(str(model), **(defaults | arguments))
+        with _scheduling(asynchronous):
+            llm = LLM(str(model), **(defaults | arguments))
+        assert (
+            type(llm.llm_engine.engine_core.engine_core.scheduler).__name__ == "AsyncScheduler"
+        ) == asynchronous
         yield Engine(llm, cluster)
     finally:
         if llm is not None:

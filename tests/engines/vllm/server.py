@@ -42,14 +42,16 @@ def read_url(url, body=None):
 
 
 class VllmServer:
-    """The test model in float32. Entering waits until it serves; `launch` starts it earlier."""
+    """A model in float32. Entering waits until it serves; `launch` starts it earlier."""
 
-    def __init__(self, transfer_config=None, *, python=None, flags=(), environment=None):
+    def __init__(
+        self, transfer_config=None, *, model=MODEL, python=None, flags=(), environment=None
+    ):
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
         self._command = [
             python or python_of("vllm"),
-            *("-m", "vllm.entrypoints.openai.api_server", "--model", MODEL),
+            *("-m", "vllm.entrypoints.openai.api_server", "--model", str(model)),
             *("--host", "127.0.0.1", "--port", str(port), "--dtype", "float32", "--enforce-eager"),
             *("--max-model-len", "8192", "--enable-prompt-tokens-details"),
             *(("--kv-transfer-config", json.dumps(transfer_config)) if transfer_config else ()),
@@ -135,6 +137,12 @@ class VllmServer:
                     cached = details["cached_tokens"]
         assert len(tokens) == max_tokens, tokens
         return Completion(tokens, cached, ttft_s)
+
+    def post(self, path, body):
+        request = urllib.request.Request(  # noqa: S310  # a loopback URL
+            self.url + path, json.dumps(body).encode(), {"Content-Type": "application/json"}
+        )
+        return json.loads(read_url(request))
 
     def reset_prefix_cache(self):
         """Empty vLLM's own prefix cache. That succeeds only once pending saves have finished."""

@@ -1,17 +1,24 @@
 """Models and engine configurations: each restores exactly, or is refused at startup."""
 
 import json
+import re
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
+from vllm.config import PoolerConfig
 from vllm.lora.request import LoRARequest
+from vllm.model_executor.models.config import MODELS_CONFIG_MAP, VerifyAndUpdateConfig
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.cli.local.ports import free_ports
+from kvorum.client.engines.connector import settings
 from kvorum.client.engines.vllm.identity import block_tokens_of
+from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,
@@ -19,7 +26,9 @@ from kvorum.core.errors import (
     UnauthenticatedError,
 )
 from tests.engines.environments import MODEL
-from tests.engines.vllm.engine import SIZES, save_model, start, tokens
+from tests.engines.vllm.engine import start
+from tests.engines.vllm.models import FAMILIES, SIZES, save_model, tokens
+from tests.engines.vllm.server import read_url
 from tests.integration.support.usage import billed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -85,7 +94,10 @@ def test_pipeline_parallelism(cluster, llama):
         engine.assert_restores(tokens(700, "stages"), 640)
 
 
-def test_latent_attention_is_stored_once_for_all_ranks(cluster, tmp_path):
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(
+    cluster, tmp_path, monkeypatch, route
+):
     model = save_model(
         tmp_path,
         "deepseek_v2",
@@ -99,7 +111,10 @@ def test_latent_attention_is_stored_once_for_all_ranks(cluster, tmp_path):
         initializer_range=0.05,
     )
     prompt = tokens(300, "latent")
-    with start(model, cluster, dtype="bfloat16", **TWO_RANKS) as engine:
+    ports = free_ports(3)
+    monkeypatch.setattr(settings, "_EXPORTER", settings._Exporter())  # it serves one port only
+    options = {"route": route, "metrics_port": ports[0]}
+    with start(model, cluster, options, dtype="bfloat16", **TWO_RANKS) as engine:
         assert engine.llm.llm_engine.model_config.use_mla
         assert engine.client.fingerprint.parts == 1
         engine.generate(prompt)
@@ -108,13 +123,15 @@ def test_latent_attention_is_stored_once_for_all_ranks(cluster, tmp_path):
         restored = engine.generate(prompt[:257])
         assert (local.cached_tokens, restored.cached_tokens) == (256, 256)
         restored.assert_equals(local, tolerance=0)
-
-
-def test_alternating_sliding_and_full_attention(cluster, tmp_path):
-    layers = ["sliding_attention", "full_attention"]
-    model = save_model(tmp_path, "gemma3_text", head_dim=32, sliding_window=64, layer_types=layers)
-    with start(model, cluster) as engine:
-        engine.assert_restores(tokens(700, "hybrid"), 640)
+        pages = [
+            read_url(f"http://127.0.0.1:{port}/metrics")
+            for port in ports[: 3 if route == "direct" else 1]
+        ]
+        fetched = re.findall(
+            r"^kvorum_client_fetched_blocks_total\S* (\S+)", "".join(pages), re.MULTILINE
+        )
+        assert sum(map(float, fetched)) == 2
+        assert not list(Path(SHARED_MEMORY).glob("kvorum-*/*"))
 
 
 def save_adapter(directory, seed):
@@ -128,12 +145,13 @@ def save_adapter(directory, seed):
     return str(directory)
 
 
-def test_adapters_share_by_content(cluster, llama, tmp_path):
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_adapters_share_by_content(cluster, llama, tmp_path, route):
     prompt = tokens(300, "lora")
     first = LoRARequest("sql", 1, save_adapter(tmp_path / "first", 0))
     renamed = LoRARequest("copy", 2, save_adapter(tmp_path / "copy", 0))
     other = LoRARequest("sql", 3, save_adapter(tmp_path / "other", 1))
-    with start(llama, cluster, enable_lora=True, dtype="bfloat16") as engine:
+    with start(llama, cluster, {"route": route}, enable_lora=True, dtype="bfloat16") as engine:
 
         def cached(lora):
             return engine.generate(prompt, lora=lora).cached_tokens
@@ -177,9 +195,10 @@ def audio(seed):
     return {"multi_modal_data": {"audio": (samples, 16_000)}}
 
 
-def test_other_media_share_only_the_blocks_before_them(cluster, listener):
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_other_media_share_only_the_blocks_before_them(cluster, listener, route):
     model, prompt = listener
-    with start(model, cluster, skip_tokenizer_init=False) as engine:
+    with start(model, cluster, {"route": route}, skip_tokenizer_init=False) as engine:
         engine.assert_restores(prompt, 384, **audio(1))
         other = engine.generate(prompt, **audio(2))
         assert other.cached_tokens == 128
@@ -202,22 +221,73 @@ def test_prompt_embeddings_bypass_the_cache(cluster, llama):
 
 
 @pytest.mark.parametrize(
-    ("kind", "config"), [("mistral", {"sliding_window": 64}), ("mamba", {"state_size": 16})]
+    ("kind", "options", "arguments", "reason"),
+    [
+        ("mamba", {}, {}, "does not support prefix caching"),
+        ("mistral", {"route": "direct"}, {}, "one group of full attention"),
+        (
+            "nemotron_h",
+            {},
+            {"enable_prefix_caching": False},
+            "needs --enable-prefix-caching",
+        ),
+    ],
 )
-def test_models_without_per_token_kv_are_refused(cluster, tmp_path, kind, config):
-    model = save_model(tmp_path, kind, **config)
+def test_models_that_no_route_serves_are_refused(
+    cluster, tmp_path, kind, options, arguments, reason
+):
+    configs = {"mamba": {"state_size": 16}, "mistral": {"sliding_window": 64}}
+    config = configs.get(kind) or FAMILIES[kind].config
     with (
-        pytest.raises(InvalidArgumentError, match="cannot cache this model"),
-        start(model, cluster),
+        pytest.raises(InvalidArgumentError, match=f"Kvorum cannot cache this model: .*{reason}"),
+        start(save_model(tmp_path, kind, **config), cluster, options, **arguments),
     ):
         pass
+
+
+@pytest.mark.parametrize(("pooling", "cached"), [("MEAN", 0), ("CLS", 0), ("LAST", 512)])
+def test_pooling_uses_the_cache_only_if_vllm_would(cluster, llama, pooling, cached):
+    request = {"prompt_token_ids": tokens(600, pooling)}
+    arguments = {
+        "runner": "pooling",
+        "convert": "embed",
+        "pooler_config": PoolerConfig(seq_pooling_type=pooling),
+    }
+    with start(llama, cluster, **arguments) as engine:
+        outputs = []
+        for _ in range(2):
+            engine.forget()
+            outputs += engine.llm.embed(request, use_tqdm=False)
+            engine.settle()
+    assert [output.num_cached_tokens for output in outputs] == [0, cached]
+    assert outputs[1].outputs.embedding == pytest.approx(outputs[0].outputs.embedding, abs=1e-4)
+
+
+def test_a_model_for_which_vllm_turns_prefix_caching_off_bypasses_the_cache(
+    cluster, llama, monkeypatch
+):
+    class Hook(VerifyAndUpdateConfig):
+        @staticmethod
+        def verify_and_update_config(vllm_config):
+            vllm_config.cache_config.enable_prefix_caching = False
+
+    monkeypatch.setitem(MODELS_CONFIG_MAP, "LlamaForCausalLM", Hook)
+    with start(llama, cluster) as engine:
+        engine.assert_restores(tokens(300, "hook"), 0)
 
 
 @pytest.mark.parametrize(
     ("options", "arguments", "error", "message"),
     [
         ({"endpont": "x"}, {}, InvalidArgumentError, "unknown Kvorum option 'endpont'"),
-        ({"memory_bytes": "1MiB"}, {"block_size": 512}, InvalidArgumentError, "at least 2097152"),
+        ({"memory_bytes": "1MiB"}, {"block_size": 1024}, InvalidArgumentError, "at least 2097152"),
+        ({"route": "teir"}, {}, InvalidArgumentError, "auto, direct or tier"),
+        (
+            {"route": "tier", "cpu_bytes_to_use": "64KiB"},
+            {},
+            InvalidArgumentError,
+            "at least 524288",
+        ),
         ({}, {"load_format": "dummy"}, FingerprintError, "weights_revision"),
     ],
 )

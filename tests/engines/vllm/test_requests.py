@@ -6,55 +6,32 @@ from decimal import Decimal
 import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.client import Client
-from kvorum.client.engines.connector.settings import process_metrics
-from kvorum.client.engines.vllm import scheduler
-from tests.engines.vllm.engine import sampling, save_model, start, tokens
+from kvorum.client.engines.vllm import planner, scheduler
+from tests.engines.vllm.engine import intercept, metric, sampling, save_model, start, tokens
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 PAGES = 96
 BLOCK_BYTES = 128 << 10
 
 
-@pytest.fixture(scope="module")
-def engine(cluster, tmp_path_factory):
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(True, marks=pytest.mark.smoke), False],
+    ids=["asynchronous", "synchronous"],
+)
+def engine(request, cluster, tmp_path_factory):
     with start(
-        save_model(tmp_path_factory.mktemp("model")),
+        save_model(tmp_path_factory.mktemp("model"), seed=10 + request.param),
         cluster,
-        {"memory_bytes": 8 * BLOCK_BYTES},  # two blocks per window
+        {"memory_bytes": 12 * BLOCK_BYTES},  # two blocks per window
+        asynchronous=request.param,
         block_size=32,
         max_num_batched_tokens=200,
         max_num_seqs=32,
         num_gpu_blocks_override=PAGES,
     ) as running:
         yield running
-
-
-def metric(name):
-    families = process_metrics().collect()
-    return sum(one.value for family in families for one in family.samples if one.name == name)
-
-
-def intercept(monkeypatch, method, before):
-    original = getattr(Client, method)
-
-    def call(client, *args, **kwargs):
-        before(*args, **kwargs)
-        return original(client, *args, **kwargs)
-
-    monkeypatch.setattr(Client, method, call)
-
-
-def submit(engine, prompt, **options):
-    return engine.llm.llm_engine.add_request(
-        f"test-{id(prompt)}", {"prompt_token_ids": prompt}, sampling(**options)
-    )
-
-
-def step_until(engine, condition):
-    while not condition():
-        engine.llm.llm_engine.step()
 
 
 @pytest.mark.parametrize(("length", "cached"), [(100, 0), (128, 127), (129, 128), (1200, 1152)])
@@ -117,6 +94,69 @@ def test_a_batch_stores_its_common_prefix_once_and_is_restored(engine, monkeypat
         warm.assert_equals(expected)
 
 
+def test_requests_that_share_a_prefix_load_it_once(engine):
+    prefix = tokens(1024, "system prompt")
+    prompts = [prefix + tokens(20, f"user {at}") for at in range(16)]
+    cold = engine.generate_all(prompts)
+    engine.forget()
+    fetched, billed = metric("kvorum_client_fetched_blocks_total"), engine.billed()
+    for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
+        assert warm.cached_tokens == 1024
+        warm.assert_equals(expected)
+    assert metric("kvorum_client_fetched_blocks_total") - fetched == 8
+    assert list(engine.billed() - billed)[:2] == [1, 1024]
+
+
+def test_a_waiting_request_loads_the_prefix_when_the_first_one_is_aborted(engine, monkeypatch):
+    prompt, entered, gate = tokens(600, "handover"), threading.Event(), threading.Event()
+    engine.generate(prompt)
+    engine.forget()
+    intercept(monkeypatch, "fetch", lambda *_, **__: (entered.set(), gate.wait(60)))
+    first = engine.submit(prompt)
+    engine.step_until(entered.is_set)
+    engine.submit([*prompt, 9])
+    engine.llm.llm_engine.step()
+    engine.llm.llm_engine.abort_request([first], internal=True)
+    gate.set()
+    while not (outputs := engine.llm.llm_engine.step()):
+        pass
+    assert outputs[0].num_cached_tokens == 512
+    engine.settle()
+
+
+def test_a_miss_is_scheduled_in_the_first_step(engine, monkeypatch):
+    monkeypatch.setattr(planner, "_FRESH_WAIT_S", 60.0)
+    entered = threading.Event()
+    intercept(monkeypatch, "lookup", lambda *_, **__: entered.set())
+    request_id = engine.submit(tokens(600, "no extra step"))
+    assert entered.wait(60)  # before any step
+    engine.llm.llm_engine.step()
+    assert engine.core.scheduler.requests[request_id].num_computed_tokens > 0
+    engine.settle()
+
+
+def test_an_admitted_prompt_is_saved_whole_and_others_hold_no_pages(engine, monkeypatch):
+    gate, prompts = threading.Event(), [tokens(900, f"admission {at}") for at in range(3)]
+    monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.4)  # one prompt and a half
+    intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
+    for prompt in prompts:
+        engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
+    assert engine.scheduler._held_pages == 896 // 32
+    gate.set()
+    engine.settle()
+    assert [engine.client.lookup(prompt).tokens for prompt in prompts] == [896, 0, 0]
+
+
+def test_a_request_for_prompt_logprobs_loads_nothing(engine):
+    prompt = tokens(300, "prompt logprobs")
+    engine.generate(prompt)
+    engine.forget()
+    request = {"prompt_token_ids": prompt}
+    (result,) = engine.llm.generate(request, sampling(1, prompt_logprobs=0), use_tqdm=False)
+    engine.settle()
+    assert (result.num_cached_tokens, len(result.prompt_logprobs)) == (0, 300)
+
+
 def test_preempted_requests_resume_and_store_the_right_pages(engine, monkeypatch):
     prompts = [tokens(500, f"preempt {at}") for at in range(6)]  # they fit until they grow
     preempted = []
@@ -139,8 +179,8 @@ def test_preempted_requests_resume_and_store_the_right_pages(engine, monkeypatch
 def test_a_slow_save_keeps_its_pages_after_an_abort(engine, monkeypatch):
     prompt, gate = tokens(1000, "abort save"), threading.Event()
     intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
-    request_id = submit(engine, prompt, max_tokens=500)
-    step_until(engine, lambda: len(engine.scheduler._saves) == 5)
+    request_id = engine.submit(prompt, max_tokens=500)
+    engine.step_until(lambda: len(engine.scheduler._saves) == 5)
     engine.llm.llm_engine.abort_request([request_id], internal=True)
     for at in range(12):  # overwrites every free page; too short to be saved
         fillers = [{"prompt_token_ids": tokens(100, f"filler {at} {one}")} for one in range(4)]
@@ -156,11 +196,12 @@ def test_a_stalled_cluster_holds_a_limited_share_of_the_pages(engine, monkeypatc
     gate = threading.Event()
     monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.25)
     intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
+    unsaved = metric("kvorum_client_unsaved_tokens_total")
     for at in range(16):  # their blocks would fill the pool
         prompt = {"prompt_token_ids": tokens(300, f"stalled {at}")}
         engine.llm.generate(prompt, sampling(1), use_tqdm=False)
-    pool = engine.core.scheduler.kv_cache_manager.block_pool
-    assert pool.get_num_free_blocks() == PAGES - 1 - PAGES // 4
+    assert engine.scheduler._held_pages == PAGES // 4
+    assert metric("kvorum_client_unsaved_tokens_total") - unsaved == 13 * 256
     gate.set()
     engine.settle()
     engine.assert_restores(tokens(300, "after the stall"), 256)
@@ -172,9 +213,9 @@ def test_others_run_while_a_request_waits_and_it_can_be_aborted(engine, monkeypa
     engine.generate(prompt)
     assert engine.llm.reset_prefix_cache()
     intercept(monkeypatch, method, lambda *_, **__: (entered.set(), gate.wait(60)))
-    request_id = submit(engine, prompt)
-    step_until(engine, entered.is_set)
-    submit(engine, tokens(50, "short"))
+    request_id = engine.submit(prompt)
+    engine.step_until(entered.is_set)
+    engine.submit(tokens(50, "short"))
     while not any(output.finished for output in engine.llm.llm_engine.step()):
         pass
     assert list(engine.core.scheduler.requests) == [request_id]
@@ -227,7 +268,7 @@ def test_a_block_of_the_wrong_size_is_not_loaded(engine):
 
 def test_a_request_waits_only_so_long_for_its_lookup(engine, monkeypatch):
     gate = threading.Event()
-    monkeypatch.setattr(scheduler, "_LOOKUP_WAIT_S_MAX", 0.05)
+    monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.05)
     intercept(monkeypatch, "lookup", lambda *_, **__: gate.wait())
     try:
         assert len(engine.generate(tokens(300, "stuck")).token_ids) == 6

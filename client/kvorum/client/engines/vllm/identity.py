@@ -6,27 +6,30 @@ as the model.
 
 from __future__ import annotations
 
-import hashlib
-import json
+import asyncio
+import contextlib
 import math
 import secrets
+import socket
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from dataclasses import replace
 from typing import Any, Final
 
 import vllm
 import vllm.envs
-from huggingface_hub import try_to_load_from_cache
-from vllm.v1.kv_cache_interface import FullAttentionSpec, MLAAttentionSpec, iter_layer_specs
+from vllm.platforms import current_platform
 
 from kvorum.client import Fingerprint, KeyExtras, MediaHash
-from kvorum.client.engines.vllm.messages import PageFormat, Session
+from kvorum.client.engines.connector.keyed import keyed_fingerprint
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm.messages import Formats, PageFormat, Session
+from kvorum.client.engines.vllm.weights import digest
 from kvorum.core import limits
-from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
+from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
 
-_OTHER_WEIGHTS: Final = (".bin", ".pt", ".pth", ".gguf")
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 _MODEL_OPTIONS: Final = (
     "dtype",
@@ -36,73 +39,71 @@ _MODEL_OPTIONS: Final = (
     "model_impl",
 )
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
-_HASH_THREADS: Final = 8
+_PLAIN_DTYPES: Final = ("auto", "float16", "bfloat16")
 _ADAPTERS_MAX: Final = 4_096
+_LIST_S: Final = 5.0
 
 
-def check_supported(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raise `InvalidArgumentError` unless each page holds the causal KV of a range of tokens."""
-    groups = kv_cache_config.kv_cache_groups
-    specs = [spec for group in groups for spec in iter_layer_specs(group.kv_cache_spec)]
-    kinds = {type(spec) for spec in specs}
-    if len(groups) != 1 or not kinds <= {FullAttentionSpec, MLAAttentionSpec}:
-        raise InvalidArgumentError(
-            f"Kvorum cannot cache this model: it has {len(groups)} KV cache groups of "
-            f"{sorted(kind.__name__ for kind in kinds)}",
-            field="model",
-            limit="one group of full or latent attention",
-            hint="if every layer has a sliding window, --disable-sliding-window may help",
+def page_format(
+    vllm_config: Any, kv_cache_config: Any, tensors: Mapping[str, Any], page_bytes: int
+) -> PageFormat:
+    """Describe the pages of one worker."""
+    modules = vllm_config.compilation_config.static_forward_context
+    layers = [
+        (
+            name,
+            modules[name].get_attn_backend().get_name(),
+            getattr(modules[name], "isa", None),  # CPU kernels pack pages by instruction set
+            str(tensor.dtype),
+            tuple(tensor.shape[1:]),
         )
-    if any(spec.non_causal for spec in specs):
-        raise InvalidArgumentError(
-            "Kvorum cannot cache this model: its attention is not causal", field="model"
-        )
-    _check_processes(vllm_config)
+        for name, tensor in tensors.items()
+    ]
+    return PageFormat(
+        device=next(iter(tensors.values())).device.type,
+        layout=kv_cache_config.kv_cache_layout,
+        layers=layers,
+        encodings=[encoding for name in tensors if (encoding := _encoding(modules[name]))],
+        page_bytes=page_bytes,
+        replicas=kv_cache_config.kv_tp_replicas,
+        host=socket.gethostname(),
+        prefix_caching=vllm_config.cache_config.enable_prefix_caching,
+    )
 
 
-def _check_processes(vllm_config: Any) -> None:
-    parallel = vllm_config.parallel_config
-    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
-        # Each rank has its own scheduler, and the timing of lookups would make them disagree.
-        raise InvalidArgumentError(
-            "Kvorum does not support several ranks under an external launcher",
-            field="distributed_executor_backend",
-        )
-    if vllm_config.model_config.enable_sleep_mode and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
-        # Such an engine does not step between calls, so saves would still hold their pages.
-        raise InvalidArgumentError(
-            "Kvorum does not support sleep mode in an in-process engine",
-            field="enable_sleep_mode",
-            hint="unset VLLM_ENABLE_V1_MULTIPROCESSING",
-        )
-    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if (size := getattr(parallel, name)) > 1:
-            raise InvalidArgumentError(
-                f"Kvorum does not support context parallelism: {name} is {size}",
-                field=name,
-                limit="1",
-            )
+def _encoding(layer: Any) -> str:
+    """Describe what a layer's bytes mean, if its tensor's type does not say so."""
+    if hasattr(layer, "get_state_dtype"):
+        layout = vllm.envs.VLLM_SSM_CONV_STATE_LAYOUT
+        return f"{layer.get_state_dtype()} {layer.get_state_shape()} {layout}"
+    if (dtype := getattr(layer, "kv_cache_dtype", "auto")) in _PLAIN_DTYPES:
+        return ""
+    scales = [
+        getattr(layer, name).tolist() for name in ("_k_scale", "_v_scale") if hasattr(layer, name)
+    ]
+    return f"{dtype} {current_platform.fp8_dtype()} {scales}"  # AMD's MI300 has its own FP8
 
 
 def session_of(
     vllm_config: Any,
     page_tokens: int,
-    formats: Mapping[tuple[int, int], PageFormat],
+    formats: Formats,
+    settings: ConnectorSettings,
     weights_revision: str | None,
 ) -> Session:
-    """Build the session from the workers' page formats, by pipeline and tensor-parallel rank.
+    """Build the session of the direct route.
 
     Raises:
         KvorumError: the weights cannot be identified, or a page is too large.
     """
     model, parallel = vllm_config.model_config, vllm_config.parallel_config
-    replicas = math.gcd(*(one.replicas for one in formats.values()))
-    shards = parallel.tensor_parallel_size // replicas
-    pages = sorted((pp, tp // replicas, one.description) for (pp, tp), one in formats.items())
-    page_bytes = max(one.page_bytes for one in formats.values())
+    replicas = math.gcd(*(page.replicas for page in formats.values()))
+    pages = sorted({(pp, tp // replicas, page.description) for (pp, tp), page in formats.items()})
+    page_bytes = max(page.page_bytes for page in formats.values())
+    computation, encodings = _model_settings(vllm_config), _encodings(formats)
     fingerprint = Fingerprint(
         model=model.architecture,
-        weights_revision=weights_revision or _model_weights(vllm_config),
+        weights_revision=_weights(vllm_config, weights_revision),
         tokenizer="none",  # requests arrive as token ids
         adapter="none",  # LoRA is per request
         kv_dtype="uint8",
@@ -110,14 +111,87 @@ def session_of(
         layers=model.get_total_num_hidden_layers(),
         kv_heads=model.get_total_num_kv_heads(),
         head_size=model.get_head_size(),
-        rope=f"vllm {vllm.__version__} {_digest(_model_settings(vllm_config), sorted(set(pages)))}",
-        tp_size=shards,
+        rope=_release_and(computation, pages, *encodings),
+        tp_size=parallel.tensor_parallel_size // replicas,
         pp_size=parallel.pipeline_parallel_size,
         cp_size=1,
         block_tokens=block_tokens_of(page_tokens, page_bytes),
         codec_class="lossless",
     )
-    return Session(fingerprint, secrets.token_hex(8), replicas)
+    # Kvorum 0.2.0 left out the encodings and named the draft by its path. Keep its namespaces,
+    # unless they could mix two kinds of FP8.
+    draft = vllm_config.speculative_config
+    computation["draft"] = draft and (draft.method, draft.model)
+    earlier = replace(fingerprint, rope=_release_and(computation, pages))
+    may_keep = earlier != fingerprint and "fnuz" not in str(encodings)
+    if may_keep and earlier in stored_fingerprints(vllm_config, settings, weights_revision):
+        fingerprint = earlier
+    hosts = {ranks: page.host for ranks, page in formats.items()}
+    return Session(fingerprint, secrets.token_hex(8), replicas, hosts)
+
+
+def tier_fingerprint(
+    vllm_config: Any,
+    formats: Formats,
+    rows: object,
+    weights_revision: str | None,
+    *,
+    is_portable: bool,
+) -> Fingerprint:
+    """Return the fingerprint of the tier route. `rows` describes the rows of vLLM's host cache.
+
+    A portable row has the same bytes at every tensor-parallel size.
+    """
+    pages: list[object] = [(ranks, formats[ranks].description) for ranks in sorted(formats)]
+    if is_portable:
+        pages = [*sorted({page.description_without_shapes for page in formats.values()})]
+    return replace(
+        keyed_fingerprint(vllm_config.model_config.architecture, "vllm rows"),
+        weights_revision=_weights(vllm_config, weights_revision),
+        rope=_release_and(_model_settings(vllm_config), pages, rows, *_encodings(formats)),
+    )
+
+
+def is_direct(fingerprint: Fingerprint) -> bool:
+    """Return whether a fingerprint of `stored_fingerprints` is the direct route's."""
+    return fingerprint.adapter == "none"
+
+
+def stored_fingerprints(
+    vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None
+) -> list[Fingerprint]:
+    """Return those that the cluster has for these weights and this vLLM; none if it is down."""
+
+    async def list_namespaces() -> list[Fingerprint]:
+        async with settings.open_admin(_LIST_S) as admin:
+            return [
+                namespace.fingerprint
+                for namespace in await admin.namespaces()
+                if settings.namespace in (None, namespace.name)
+                and namespace.fingerprint.model == vllm_config.model_config.architecture
+                and namespace.fingerprint.rope.startswith(f"vllm {vllm.__version__} ")
+            ]
+
+    # In a thread, because the caller's may be running an event loop.
+    with contextlib.suppress(KvorumError, OSError), ThreadPoolExecutor(1) as thread:
+        stored = thread.submit(asyncio.run, list_namespaces()).result()
+        revision = stored and _weights(vllm_config, weights_revision)
+        return [fingerprint for fingerprint in stored if fingerprint.weights_revision == revision]
+    return []
+
+
+def _weights(vllm_config: Any, revision: str | None) -> str:
+    return revision or weights.model_digest(vllm_config.model_config, vllm_config.load_config)
+
+
+def _release_and(*values: object) -> str:
+    return f"vllm {vllm.__version__} {digest(*values)}"
+
+
+def _encodings(formats: Formats) -> list[list[str]]:
+    """Return the distinct encodings of the ranks, in order."""
+    distinct = dict.fromkeys(tuple(formats[ranks].encodings) for ranks in sorted(formats))
+    return [list(encodings) for encodings in distinct if encodings]
 
 
 def block_tokens_of(page_tokens: int, page_bytes: int) -> int:
@@ -137,15 +211,28 @@ def block_tokens_of(page_tokens: int, page_bytes: int) -> int:
 
 def _model_settings(vllm_config: Any) -> dict[str, Any]:
     """Return the settings that change the KV of given weights."""
-    model, draft = vllm_config.model_config, vllm_config.speculative_config
+    model = vllm_config.model_config
     config = _without(model.hf_config.to_dict(), _CONFIG_IGNORED)
     settings = {name: getattr(model, name) for name in _MODEL_OPTIONS}
     settings |= {name: getattr(model.multimodal_config, name, None) for name in _MEDIA_OPTIONS}
     settings |= {"config": config, "cache_dtype": vllm_config.cache_config.cache_dtype}
-    settings["draft"] = draft and (draft.method, draft.model)
+    settings["draft"] = _draft(vllm_config)
     if "long_factor" in str(config):  # LongRoPE selects its factors by the maximum length
         settings["max_model_len"] = model.max_model_len
     return settings
+
+
+def _draft(vllm_config: Any) -> tuple[str, str] | None:
+    """Identify the draft model, if it has KV. Its KV changes only how many drafts are accepted."""
+    draft = vllm_config.speculative_config
+    if draft is None or not (draft.use_eagle() or draft.uses_draft_model()):
+        return None
+    if draft.model == vllm_config.model_config.model:  # its layers are among the model's weights
+        return draft.method, ""
+    try:
+        return draft.method, weights.model_digest(draft.draft_model_config, vllm_config.load_config)
+    except FingerprintError:
+        return draft.method, draft.model
 
 
 def _without(config: Mapping[Any, Any], names: Iterable[str]) -> dict[str, Any]:
@@ -156,56 +243,14 @@ def _without(config: Mapping[Any, Any], names: Iterable[str]) -> dict[str, Any]:
     }
 
 
-def _digest(*values: object) -> str:
-    return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()
-
-
-def _model_weights(vllm_config: Any) -> str:
-    model = vllm_config.model_config
-    files = _weight_files(model.model, "config.json", model.revision)
-    if not files or vllm_config.load_config.load_format == "dummy":
-        raise FingerprintError(
-            f"cannot identify the weights of {model.model!r}: they are not loaded from local files",
-            field="weights_revision",
-            hint="set weights_revision in kv_connector_extra_config to a text that identifies them",
-        )
-    return _files_digest(files)
-
-
-def _weight_files(location: str, config_name: str, revision: str | None = None) -> list[Path]:
-    """Return the weight files of a directory, a single file or a downloaded Hub repository."""
-    path = Path(location).expanduser()
-    if path.is_file():
-        return [path]
-    if not path.is_dir():
-        try:
-            config = try_to_load_from_cache(location, config_name, revision=revision)
-        except ValueError:  # not a repository name either
-            return []
-        if not isinstance(config, str):
-            return []
-        path = Path(config).parent
-    others = (file for file in path.iterdir() if file.suffix in _OTHER_WEIGHTS)
-    return sorted(path.glob("*.safetensors")) or sorted(others)
-
-
-def _files_digest(files: list[Path]) -> str:
-    with ThreadPoolExecutor(_HASH_THREADS) as pool:
-        return "sha256:" + _digest(*pool.map(_file_digest, files))
-
-
-def _file_digest(file: Path) -> str:
-    target = file.resolve()
-    if target.parent.name == "blobs" and len(target.name) == 64:
-        return target.name  # the Hub's cache names a large file by its SHA-256
-    with file.open("rb") as data:
-        return hashlib.file_digest(data, "sha256").hexdigest()
-
-
 class RequestKeys:
-    """Computes what separates the KV of requests with equal tokens. Thread-safe."""
+    """Computes what separates the KV of requests with equal tokens. Thread-safe.
 
-    def __init__(self, vllm_config: Any) -> None:
+    With a `bypass_reason`, every request bypasses the cache.
+    """
+
+    def __init__(self, vllm_config: Any, bypass_reason: str | None = None) -> None:
+        self._bypass_reason = bypass_reason
         media = vllm_config.model_config.multimodal_config
         # With both of its caches off, vLLM numbers media instead of hashing them.
         self._hashes_media = bool(
@@ -227,25 +272,25 @@ class RequestKeys:
             KvorumError: the request's KV cannot be identified, so it must bypass the cache.
             OSError: the adapter's files cannot be read.
         """
+        if self._bypass_reason:
+            raise FingerprintError(self._bypass_reason)
         if request.prompt_embeds is not None or request.resumable:
             raise FingerprintError("the request has prompt embeddings or streaming input")
         if request.mm_features and not self._hashes_media:
             raise FingerprintError("vLLM does not hash media while both of its caches are off")
         adapter = self._adapter(request.lora_request) if request.lora_request else ""
         return KeyExtras(
-            cache_salt=_digest(request.cache_salt) if request.cache_salt else None,
+            cache_salt=digest(request.cache_salt) if request.cache_salt else None,
             adapter=self._generation + adapter or None,
             media=[
-                MediaHash(
-                    item.mm_position.offset, item.mm_position.length, _digest(item.identifier)
-                )
+                MediaHash(item.mm_position.offset, item.mm_position.length, digest(item.identifier))
                 for item in request.mm_features
             ],
         )
 
     def _adapter(self, lora: Any) -> str:
         """Identify an adapter by its files. vLLM keeps the weights first loaded under an id."""
-        files = _weight_files(lora.lora_path, "adapter_config.json")
+        files = weights.weight_files(lora.lora_path)
         if not files:
             raise FingerprintError("the files of a LoRA adapter are not on this machine")
         files.append(files[0].with_name("adapter_config.json"))
@@ -256,9 +301,9 @@ class RequestKeys:
         if known is None:
             if is_full:
                 raise FingerprintError(f"more than {_ADAPTERS_MAX} LoRA adapters were used")
-            digest = _files_digest(files)
+            content = weights.files_digest(files)
             with self._lock:
-                known = self._adapters.setdefault(lora.lora_int_id, (state, digest))
+                known = self._adapters.setdefault(lora.lora_int_id, (state, content))
         if known[0] != state:
             with self._lock:  # for good: either version may now be loaded
                 self._adapters[lora.lora_int_id] = (None, "")

@@ -5,8 +5,9 @@ A *page* is one of vLLM's KV blocks. A *block* is one of Kvorum's, and holds one
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorHandshakeMetadata,
@@ -26,22 +27,58 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
     """How one worker stores its pages.
 
     Attributes:
-        description: everything that determines the order and meaning of their bytes.
-        page_bytes: size of one page, over all of the worker's layers.
+        device: type of its device.
+        layout: vLLM's name for the order of the axes.
+        layers: the name, backend, instruction set, type and page shape of each layer.
+        encodings: what the bytes mean, for layers with FP8 or recurrent state.
+        page_bytes: size of one page, over all of the worker's layers; 0 on the tier route.
         replicas: number of consecutive tensor-parallel ranks that hold the same KV.
+        host: name of its host.
+        prefix_caching: False if it is off in this worker, which an attention backend can cause.
     """
 
-    description: str
+    device: str
+    layout: str
+    layers: Sequence[tuple[object, ...]]
+    encodings: list[str]
     page_bytes: int
     replicas: int
+    host: str
+    prefix_caching: bool
+
+    @property
+    def description(self) -> str:
+        """What determines the order of the bytes."""
+        return repr((self.device, self.layout, self.layers))
+
+    @property
+    def description_without_shapes(self) -> str:
+        """The part of `description` that is equal at all tensor-parallel sizes."""
+        return repr((self.device, self.layout, [layer[:-1] for layer in self.layers]))
+
+
+Formats: TypeAlias = Mapping[tuple[int, int], PageFormat]
+"""The format of each worker, by its pipeline and tensor-parallel rank."""
+
+
+@dataclass
+class Handshake(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is untyped here
+    """The formats as the result of a first step, since `MultiConnector` has only one handshake."""
+
+    formats: Formats
+
+    def aggregate(self, other: Handshake) -> Handshake:
+        """Combine the formats of two workers."""
+        return Handshake({**self.formats, **other.formats})
 
 
 class Session(NamedTuple):
-    """What every worker needs to open its client. `replicas` is common to all workers."""
+    """What every worker needs to open its client. See `PageFormat` for the last two fields."""
 
     fingerprint: Fingerprint
     writer: str
     replicas: int
+    hosts: Mapping[tuple[int, int], str]
 
 
 class Load(NamedTuple):
@@ -67,26 +104,26 @@ class Save(NamedTuple):
 
 @dataclass
 class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped here
-    """The transfers to start after one forward pass."""
+    """The transfers to start after one forward pass. There is no session before the handshake."""
 
-    session: Session
+    session: Session | None
     loads: list[Load]
     saves: list[Save]
 
 
 class LoadResult(NamedTuple):
-    """How many leading pages of a load one worker filled, and how long that took."""
+    """How many leading pages of a load one worker filled."""
 
     request_id: str
     pages: int
-    seconds: float
 
 
 class SaveResult(NamedTuple):
-    """One worker no longer reads the pages of a save."""
+    """One worker no longer reads the pages of a save. It spent `seconds` of all threads' time."""
 
     save_id: int
     is_stored: bool
+    seconds: float
 
 
 @dataclass

@@ -1,12 +1,14 @@
-"""Copies between vLLM's paged KV tensors and a host buffer, layer by layer.
+"""Copies between vLLM's paged KV tensors and a host buffer.
 
-In the buffer a block is [layer, page, the page's elements]. CPUs and GPUs run the same code; on a
-GPU the buffer is pinned and has its own CUDA stream.
+In the buffer a block is [layer, page, the page's elements]. On a GPU, a window of blocks takes one
+DMA between pinned memory and a device buffer, and one indexed copy over all layers, because each
+call into torch competes with the engine's thread for the GIL. A CPU needs only the indexed copy.
 """
 
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -16,7 +18,12 @@ from kvorum.core.errors import InvalidArgumentError
 
 
 class PagedKv:
-    """The KV tensors of one worker, each viewed as [pages, ...] of integers.
+    """The KV tensors of one worker.
+
+    Attributes:
+        stacks: views of [layer, page, ...] as integers. vLLM puts all layers in one allocation, so
+            there is one stack unless they differ in shape.
+        uses_device_buffer: whether indexed copies cannot reach host memory.
 
     Raises:
         InvalidArgumentError: the tensors have an unknown shape or device.
@@ -24,21 +31,53 @@ class PagedKv:
 
     def __init__(self, tensors: Iterable[torch.Tensor], pages: int) -> None:
         distinct = {tensor.data_ptr(): tensor for tensor in tensors}  # layers may share their KV
-        self.layers = [_by_page(tensor, pages) for tensor in distinct.values()]
-        self.device = self.layers[0].device
-        self.page_bytes = sum(layer[0].nbytes for layer in self.layers)
+        self.stacks: list[torch.Tensor] = []
+        for tensor in distinct.values():
+            layer = _by_page(tensor, pages)
+            if self.stacks and (longer := _extended(self.stacks[-1], layer)) is not None:
+                self.stacks[-1] = longer
+            else:
+                self.stacks.append(layer[None])
+        self.device = self.stacks[0].device
+        self.page_bytes = sum(stack[:, 0].nbytes for stack in self.stacks)
+        self.uses_device_buffer = self.device.type == "cuda"
+        self._stream = torch.cuda.Stream(self.device) if self.device.type == "cuda" else None
+        self._lock = threading.Lock()
+        self._device_buffer: torch.Tensor | None = None
 
     def record_event(self) -> Any:
         """Return an event that marks the end of the forward passes launched so far, on a GPU."""
-        if self.device.type != "cuda":
+        if self._stream is None:
             return None
         return torch.cuda.current_stream(self.device).record_event()
+
+    @contextlib.contextmanager
+    def on_device(self, host: torch.Tensor, after: Any) -> Iterator[torch.Tensor]:
+        """Yield memory like `host` on the device once the event `after` has passed.
+
+        All threads take turns with one buffer, since vLLM has not set memory aside for it. Leaving
+        waits for the copies.
+        """
+        with torch.inference_mode(), contextlib.ExitStack() as stack:
+            if not self.uses_device_buffer:
+                yield host
+                return
+            if after is not None:
+                after.synchronize()
+            stack.enter_context(self._lock)
+            if self._stream is not None:
+                stack.enter_context(torch.cuda.device(self.device))
+                stack.enter_context(torch.cuda.stream(self._stream))
+                stack.callback(self._stream.synchronize)
+            if self._device_buffer is None or len(self._device_buffer) < len(host):
+                self._device_buffer = torch.empty_like(host, device=self.device)
+            yield self._device_buffer[: len(host)]
 
 
 def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
     if tensor.device.type not in ("cpu", "cuda") or tensor.shape[0] % pages:
         raise InvalidArgumentError(
-            f"unsupported KV tensor: shape {list(tensor.shape)} on {tensor.device}",
+            f"Kvorum does not support KV tensors of shape {list(tensor.shape)} on {tensor.device}",
             field="kv_caches",
             limit=f"a multiple of {pages} blocks on the first axis, on a CPU or CUDA device",
         )
@@ -50,59 +89,67 @@ def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
         return by_page.view(torch.uint8)
 
 
+def _extended(stack: torch.Tensor, layer: torch.Tensor) -> torch.Tensor | None:
+    """Return a view of `stack` and then `layer`, if their spacing in one allocation allows it."""
+    last, following = (
+        (view.untyped_storage().data_ptr(), view.dtype, view.shape, view.stride())
+        for view in (stack[-1], layer)
+    )
+    step = layer.storage_offset() - stack[-1].storage_offset()
+    if last != following or step <= 0 or (len(stack) > 1 and step != stack.stride(0)):
+        return None
+    return stack.as_strided((len(stack) + 1, *layer.shape), (step, *layer.stride()))
+
+
 class StagingBuffer:
-    """Host memory for `blocks` blocks of `block_pages` pages. One thread uses it at a time."""
+    """Host memory for `blocks` blocks of `block_pages` pages. One thread uses it at a time.
+
+    Attributes:
+        memory: all of it.
+        blocks: a view of each block.
+    """
 
     def __init__(self, kv: PagedKv, blocks: int, block_pages: int) -> None:
         self._kv = kv
         self._block_pages = block_pages
         is_cuda = kv.device.type == "cuda"
-        self._stream = torch.cuda.Stream(kv.device) if is_cuda else None
-        with self._copying(None):
+        with torch.cuda.device(kv.device) if is_cuda else contextlib.nullcontext():
             shape = (blocks, block_pages * kv.page_bytes)
-            memory = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_cuda)
-        self.blocks: list[memoryview] = [row.data for row in memory.numpy()]
-        sizes = [block_pages * layer[0].nbytes for layer in kv.layers]
-        self._layers = [
-            piece.view(layer.dtype).view(blocks, block_pages, *layer.shape[1:])
-            for piece, layer in zip(memory.split(sizes, dim=1), kv.layers, strict=True)
-        ]
+            self._host = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_cuda)
+        self.memory: memoryview = self._host.numpy().reshape(-1).data
+        self.blocks: list[memoryview] = [row.data for row in self._host.numpy()]
 
     def gather(self, pages: Sequence[int], after: Any) -> None:
         """Copy the pages of whole blocks into the buffer, once the event `after` has passed."""
-        with self._copying(after):
-            blocks = self._indexes(pages, 0)
-            for layer, staged in zip(self._kv.layers, self._layers, strict=True):
-                for block, (_, index) in enumerate(blocks):
-                    staged[block].copy_(layer.index_select(0, index), non_blocking=True)
+        host = self._host[: len(pages) // self._block_pages]
+        with self._kv.on_device(host, after) as window:
+            index = torch.tensor(pages, device=window.device).view(len(host), -1)
+            for stack, staged in self._stacks(window):
+                torch.ops.aten.index.Tensor_out(stack, [None, index], out=staged)
+            if window is not host:
+                host.copy_(window, non_blocking=True)
 
     def scatter(self, pages: Sequence[int], skipped: int, after: Any) -> None:
         """Copy from the buffer into `pages`, without the buffer's first `skipped` pages."""
-        with self._copying(after):
-            blocks = self._indexes(pages, skipped)
-            for layer, staged in zip(self._kv.layers, self._layers, strict=True):
-                for block, (first, index) in enumerate(blocks):
-                    source = staged[block, first : first + len(index)]
-                    layer.index_copy_(0, index, source.to(layer.device, non_blocking=True))
+        size = self._block_pages
+        host = self._host[: -(-(skipped + len(pages)) // size)]
+        # A partial first block, the whole blocks, and a partial last block.
+        head = min(-skipped % size, len(pages))
+        tail = len(pages) - (len(pages) - head) % size
+        with self._kv.on_device(host, after) as window:
+            index = torch.tensor(pages, device=window.device)
+            if window is not host:
+                window.copy_(host, non_blocking=True)
+            for stack, staged in self._stacks(window):
+                for begin, end in ((0, head), (head, tail), (tail, len(pages))):
+                    if width := min(end - begin, size):
+                        block, page = divmod(skipped + begin, size)
+                        rows = index[begin:end].view(-1, width)
+                        stack[:, rows] = staged[:, block : block + len(rows), page : page + width]
 
-    def _indexes(self, pages: Sequence[int], skipped: int) -> list[tuple[int, torch.Tensor]]:
-        """Split `pages` by block, each with the position of its first page in the block."""
-        index = torch.tensor(pages, dtype=torch.int64, device=self._kv.device)
-        head = self._block_pages - skipped
-        rest = range(head, len(pages), self._block_pages)
-        return [(skipped, index[:head]), *((0, index[at : at + self._block_pages]) for at in rest)]
-
-    @contextlib.contextmanager
-    def _copying(self, after: Any) -> Iterator[None]:
-        """Run copies on this buffer's stream, and wait for them."""
-        with torch.inference_mode():
-            if self._stream is None:
-                yield
-                return
-            with torch.cuda.device(self._kv.device), torch.cuda.stream(self._stream):
-                if after is not None:
-                    self._stream.wait_event(after)
-                try:
-                    yield
-                finally:
-                    self._stream.synchronize()
+    def _stacks(self, window: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yield each stack with its part of a window, as [layer, block, page, ...]."""
+        sizes = [self._block_pages * stack[:, 0].nbytes for stack in self._kv.stacks]
+        for stack, piece in zip(self._kv.stacks, window.split(sizes, dim=1), strict=True):
+            shape = (len(stack), self._block_pages, *stack.shape[2:])
+            yield stack, piece.view(stack.dtype).unflatten(1, shape).transpose(0, 1)

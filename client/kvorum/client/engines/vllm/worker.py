@@ -1,17 +1,19 @@
-"""The worker side: moves pages between vLLM and the cluster in background threads.
+"""The worker side of the direct route: moves pages between vLLM and the cluster.
 
-A transfer is split into windows that fit a staging buffer. There are four threads with one buffer
-each, which bounds the memory: three fetch windows in parallel, and one stores them in prompt order.
+A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
+the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
 """
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 import time
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final
 
 from kvorum.client import Client
@@ -25,12 +27,13 @@ from kvorum.client.engines.vllm.messages import (
     Session,
 )
 from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
+from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
+from kvorum.client.engines.vllm.routes import SHARED_MEMORY
+from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from kvorum.core import limits
 
 _LOG: Final = logging.getLogger(__name__)
 
-_LOAD_THREADS: Final = 3
-BUFFERS: Final = _LOAD_THREADS + 1
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
 
@@ -39,11 +42,12 @@ _WINDOW_BYTES_MAX: Final = 64 << 20
 class _RunningLoad:
     """A load and its windows. `valid` is the number of leading pages that have not failed."""
 
+    number: int
     load: Load
     after: Any
     valid: int
     windows: int
-    started_s: float | None = None
+    deadline: float = 0.0
 
 
 class Worker:
@@ -69,14 +73,23 @@ class Worker:
         self._kv = kv
         self._block_tokens = fingerprint.block_tokens
         self._block_pages = fingerprint.block_tokens // page_tokens
-        window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // BUFFERS)
-        self._window = window_bytes // (self._block_pages * kv.page_bytes)
+        block_bytes = self._block_pages * kv.page_bytes
+        self._threads = min(settings.transfer_threads, settings.memory_bytes // (2 * block_bytes))
+        window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // (2 * self._threads))
+        self._window = window_bytes // block_bytes
         shard, replica = divmod(tp_rank, session.replicas)
         self._is_writer = replica == 0
-        self._loader = ThreadPoolExecutor(_LOAD_THREADS, "kvorum-load")
-        self._saver = ThreadPoolExecutor(1, "kvorum-save")
+        part = pp_rank * fingerprint.tp_size + shard
+        hosts = [session.hosts[pp_rank, tp_rank - replica + at] for at in range(session.replicas)]
+        directory = Path(
+            SHARED_MEMORY, f"kvorum-{session.writer}-{part}-{hosts.index(hosts[replica])}"
+        )
+        self._shared = SharedWindows(directory, hosts.count(hosts[replica]))
+        self._load_numbers = itertools.count()
+        self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
+        self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
         self._client: Future[Client] = self._saver.submit(
-            settings.open_client, fingerprint, pp_rank * fingerprint.tp_size + shard, session.writer
+            settings.open_client, fingerprint, part, session.writer
         )
         self._local = threading.local()
         self._lock = threading.Lock()
@@ -86,17 +99,17 @@ class Worker:
     def start_load(self, load: Load) -> None:
         """Queue the windows of a load."""
         firsts = range(0, len(load.hit.blocks), self._window)
-        running = _RunningLoad(load, self._kv.record_event(), len(load.pages), len(firsts))
+        number, after = next(self._load_numbers), self._kv.record_event()
+        running = _RunningLoad(number, load, after, len(load.pages), len(firsts))
         for first in firsts:
             self._loader.submit(self._run_window, running, first)
 
     def start_save(self, save: Save) -> None:
         """Queue a save, unless another rank stores the same KV."""
         if self._is_writer:
-            deadline = time.monotonic() + save.timeout_s
-            self._saver.submit(self._run_save, save, self._kv.record_event(), deadline)
+            self._saver.submit(self._run_save, save, self._kv.record_event(), time.monotonic())
         else:
-            self._saved.append(SaveResult(save.save_id, is_stored=True))
+            self._saved.append(SaveResult(save.save_id, is_stored=True, seconds=0.0))
 
     def take_results(self) -> tuple[Results, set[int]]:
         """Return the transfers that ended since the last call, and the pages that did not load."""
@@ -108,6 +121,7 @@ class Worker:
     def close(self) -> None:
         """Drop queued loads, and wait for saves until their deadlines."""
         self._loader.shutdown(cancel_futures=True)
+        self._shared.close()
         self._saver.shutdown()
         if self._client.exception() is None:
             self._client.result().close()
@@ -121,14 +135,21 @@ class Worker:
     def _run_window(self, running: _RunningLoad, first: int) -> None:
         load = running.load
         with self._lock:
-            started_s = running.started_s = running.started_s or time.monotonic()
+            running.deadline = running.deadline or time.monotonic() + load.timeout_s
         begin = max(0, first * self._block_pages - load.skipped)
         end = min(len(load.pages), (first + self._window) * self._block_pages - load.skipped)
-        filled = 0
+        skipped, filled = 0 if first else load.skipped, 0
         try:
-            if begin < running.valid:
-                deadline = started_s + load.timeout_s
-                filled = self._fill(running, first, load.pages[begin:end], deadline)
+            buffer = self._buffer()
+            size = self._shared.fill(
+                f"{running.number}-{first}",
+                buffer.memory,
+                lambda: self._fetch(running, first, buffer) if begin < running.valid else 0,
+            )
+            intact = size // self._kv.page_bytes - skipped
+            if pages := load.pages[begin:end][: max(0, intact)]:
+                buffer.scatter(pages, skipped, running.after)
+            filled = len(pages)
         except Exception:  # noqa: BLE001  # an unreported load would leave its request waiting forever
             _LOG.exception("Kvorum load failed, recomputing: request=%s", load.request_id)
         with self._lock:
@@ -136,43 +157,42 @@ class Worker:
                 running.valid = min(running.valid, begin + filled)
             running.windows -= 1
             if not running.windows:
-                result = LoadResult(load.request_id, running.valid, time.monotonic() - started_s)
+                result = LoadResult(load.request_id, running.valid)
                 self._loaded.append((result, load.pages[running.valid :]))
 
-    def _fill(self, running: _RunningLoad, first: int, pages: list[int], deadline: float) -> int:
-        """Fetch the window from block `first` into `pages`; return how many were filled."""
-        client, buffer, hit = self._client.result(), self._buffer(), running.load.hit
+    def _fetch(self, running: _RunningLoad, first: int, buffer: StagingBuffer) -> int:
+        """Fetch the window from block `first`; return the bytes of its leading intact blocks."""
+        client, hit = self._client.result(), running.load.hit
         window = slice(first, first + self._window)
         blocks = hit.blocks[window]
         hit = replace(
             hit, tokens=len(blocks) * self._block_tokens, blocks=blocks, zones=hit.zones[window]
         )
-        fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=_remaining_s(deadline))
+        deadline_s = _remaining_s(running.deadline)
+        fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=deadline_s)
         if fetched.reason is not None:
             _LOG.warning(
                 "Kvorum load incomplete, recomputing the rest: request=%s reason=%s",
                 running.load.request_id,
                 fetched.reason.name,
             )
-        intact = fetched.tokens // self._block_tokens
-        skipped = 0 if first else running.load.skipped
-        if pages := pages[: max(0, intact * self._block_pages - skipped)]:
-            buffer.scatter(pages, skipped, running.after)
-        return len(pages)
+        return fetched.tokens // self._block_tokens * len(buffer.blocks[0])
 
-    def _run_save(self, save: Save, after: Any, deadline: float) -> None:
-        is_stored = False
+    def _run_save(self, save: Save, after: Any, queued_s: float) -> None:
+        started_s, is_stored = time.monotonic(), False
+        deadline = started_s + save.timeout_s * (started_s < queued_s + SAVE_QUEUE_S_MAX)
         try:
             firsts = range(0, len(save.pages) // self._block_pages, self._window)
             is_stored = all(self._store(save, first, after, deadline) for first in firsts)
         except Exception:  # noqa: BLE001  # an unreported save would hold its pages forever
             _LOG.exception("Kvorum save failed")
-        self._saved.append(SaveResult(save.save_id, is_stored))
+        seconds = (time.monotonic() - started_s) / self._threads
+        self._saved.append(SaveResult(save.save_id, is_stored, seconds))
 
     def _store(self, save: Save, first: int, after: Any, deadline: float) -> bool:
         """Store the window from block `first` of a save; return whether all of it was accepted."""
         if not _remaining_s(deadline):
-            _LOG.warning("Kvorum save dropped: not stored within %.0f s", save.timeout_s)
+            _LOG.warning("Kvorum save dropped: its time limit has passed")
             return False
         pages = save.pages[first * self._block_pages : (first + self._window) * self._block_pages]
         blocks, first_block = len(pages) // self._block_pages, save.first_block + first

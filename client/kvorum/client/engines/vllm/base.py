@@ -1,0 +1,119 @@
+"""What the connectors of both routes share: the handshake, the start and the accounting."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import replace
+from typing import Any, Final, Generic, TypeVar
+
+import vllm.envs
+from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
+from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.logger import init_logger
+
+from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
+from kvorum.client.engines.vllm import identity, routes
+from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
+from kvorum.client.engines.vllm.planner import Planner
+
+_LOG: Final = init_logger("vllm.kvorum")  # vLLM prints only its own loggers at the info level
+
+SchedulerSide = TypeVar("SchedulerSide", bound=Planner[Any])
+
+
+class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  # type: ignore[misc]  # vLLM is untyped here
+    """A connector whose scheduler side starts once every worker has described its pages.
+
+    That happens in vLLM's handshake. In a `MultiConnector`, where NIXL needs the handshake for
+    itself, it happens in a first step, and requests wait for that.
+    """
+
+    _options: routes.Options
+    _scheduler: SchedulerSide | None = None
+    _format: PageFormat | None = None
+    """A worker's format, until it has been sent."""
+
+    @abstractmethod
+    def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[SchedulerSide, str]:
+        """Connect, and return the scheduler side and its description for the log."""
+
+    @property
+    def requires_kv_delivery(self) -> bool:
+        """A lost save is only a later miss."""
+        return False
+
+    def _process_settings(self, offset: int) -> ConnectorSettings:
+        """Give each process its own metrics port: an engine's scheduler, then its workers."""
+        settings, parallel = self._options.settings, self._vllm_config.parallel_config
+        if settings.metrics_port is None:
+            return settings
+        engine = parallel.data_parallel_index * (parallel.world_size + 1)
+        return replace(settings, metrics_port=settings.metrics_port + engine + offset)
+
+    # The scheduler's methods.
+
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: Formats) -> None:
+        """Derive the fingerprint from the workers' page formats, and connect."""
+        if self._scheduler or not all(isinstance(page, PageFormat) for page in metadata.values()):
+            return
+        reason = routes.reuse_obstacle(self._vllm_config)
+        is_off = not all(page.prefix_caching for page in metadata.values())
+        if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
+            reason = "vLLM turns prefix caching off for batch invariance"
+        keys = identity.RequestKeys(self._vllm_config, reason)
+        self._scheduler, details = self._open(metadata, keys)
+        namespace = self._scheduler.client.namespace
+        _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
+        if reason:
+            _LOG.warning("every request bypasses Kvorum: %s", reason)
+
+    def on_new_request(self, request: Any) -> None:
+        """Start the request's lookup."""
+        super().on_new_request(request)
+        if self._scheduler:
+            self._scheduler.state(request)
+
+    def update_connector_output(self, connector_output: Any) -> None:
+        """Pass on what the workers have reported."""
+        if isinstance(report := connector_output.kv_connector_worker_meta, Handshake):
+            self.set_xfer_handshake_metadata_pp_aware(report.formats)
+        else:
+            super().update_connector_output(connector_output)
+
+    def has_pending_push_work(self) -> bool:
+        """Make an idle engine take the step that has the handshake."""
+        return not self._scheduler or bool(super().has_pending_push_work())
+
+    def reset_cache(self) -> bool:
+        """Stop using the stored KV: vLLM calls this when its weights may have changed."""
+        _LOG.warning("cache reset: this engine shares no KV with others until it restarts")
+        if self._scheduler:
+            self._scheduler.isolate()
+        super().reset_cache()
+        return self._scheduler is not None
+
+    # The workers' methods.
+
+    def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0) -> None:
+        config = self._vllm_config
+        self._format = identity.page_format(config, self._kv_cache_config, kv_caches, page_bytes)
+
+    def get_handshake_metadata(self) -> Any:
+        """Describe this worker's pages to the scheduler, unless this is in a `MultiConnector`."""
+        if get_kv_transfer_group() is not self:
+            return None
+        page_format, self._format = self._format, None
+        return page_format
+
+    def build_connector_worker_meta(self) -> Any:
+        """Describe this worker's pages if the handshake did not. No transfer has started then."""
+        if self._format is None:
+            return super().build_connector_worker_meta()
+        page_format, self._format = self._format, None
+        return Handshake({worker_ranks(): page_format})
+
+
+def worker_ranks() -> tuple[int, int]:
+    """Return this worker's pipeline and tensor-parallel rank."""
+    return get_pp_group().rank_in_group, get_tp_group().rank_in_group

@@ -1,0 +1,301 @@
+"""The scheduler side of both routes: background lookups, break-even, admission and accounting.
+
+vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engine step.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from abc import ABC, abstractmethod
+from concurrent import futures
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+
+from kvorum.client import Client, KeyExtras
+from kvorum.client.engines.connector.admission import SaveAdmission
+from kvorum.client.engines.connector.break_even import BreakEven
+from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
+from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.identity import RequestKeys
+from kvorum.client.results import LocatedBlock
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+
+_LOG: Final = logging.getLogger(__name__)
+
+_LOOKUP_THREADS: Final = 4
+_LOOKUP_WAIT_S_MAX: Final = 5.0
+"""Longest delay of a request by its lookup, including the wait for a thread."""
+_FRESH_WAIT_S: Final = 0.005
+"""Time that a step waits for a new lookup. Otherwise the request loses a step, 15 ms or more."""
+_REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
+"""Age at which the lookup of a waiting request is repeated, which renews its lease."""
+_LOAD_BASE_S: Final = 1.0
+BYTES_PER_S_MIN: Final = 100 << 20
+"""Slowest transfer that the time limits allow for."""
+SAVE_QUEUE_S_MAX: Final = 60.0
+"""A save that waited this long for a thread is dropped: the cluster slowed down after admission."""
+_BYPASS_REASONS_MAX: Final = 32
+_WARN_INTERVAL_S: Final = 10.0
+
+
+class _Prefix(Protocol):
+    @property
+    def tokens(self) -> int: ...
+
+
+Found = TypeVar("Found", bound=_Prefix)
+
+
+class Lookup(NamedTuple, Generic[Found]):
+    """What the cluster had of a request's tokens at the time `started_s`."""
+
+    found: Found
+    extras: KeyExtras
+    started_s: float
+
+
+@dataclass(slots=True)
+class RequestState(Generic[Found]):
+    """The progress of one request since it arrived or was last preempted.
+
+    Attributes:
+        is_remote: whether another connector loads its KV from a prefill engine, which saves it.
+        pending: the lookup in progress. Its result is None if the request bypasses the cache.
+        lookup: the latest finished lookup.
+        may_load: False once the request has pages, so that a failed load is not repeated.
+        is_admitted: whether the whole prompt is to be saved.
+        worthwhile: the break-even decision for its hit.
+        local_tokens: tokens found in vLLM's own cache.
+        hit_tokens: end of the tokens that were offered to vLLM.
+        saved_tokens: leading tokens that the cluster holds or that are being saved.
+        complete_tokens: leading tokens that were ready to be saved.
+    """
+
+    request: Any
+    preemptions: int
+    is_remote: bool
+    pending: futures.Future[Lookup[Found] | None] | None = None
+    pending_since_s: float = 0.0
+    lookup: Lookup[Found] | None = None
+    may_load: bool = True
+    may_save: bool = True
+    is_admitted: bool = False
+    worthwhile: bool | None = None
+    local_tokens: int = 0
+    hit_tokens: int = 0
+    saved_tokens: int = 0
+    complete_tokens: int = 0
+
+
+@dataclass(slots=True)
+class Timing:
+    """Measurements of one request, until it is first scheduled and has its first token.
+
+    Of `load_tokens`, `cached_tokens` arrived. They start at position `cached_start`.
+    """
+
+    load_tokens: int = 0
+    load_started_s: float = 0.0
+    cached_tokens: int = 0
+    cached_start: int = 0
+    cached_blocks: tuple[LocatedBlock, ...] = ()
+    prefill_tokens: int = 0
+    prefill_started_s: float = 0.0
+    ttft_s: float | None = None
+
+
+class Planner(ABC, Generic[Found]):
+    """Tracks the requests of one engine. A route adds its transfers."""
+
+    def __init__(self, settings: ConnectorSettings, client: Client, keys: RequestKeys) -> None:
+        self.client = client
+        self.break_even = BreakEven()
+        self._admission = SaveAdmission()
+        self._uses_break_even = settings.break_even
+        self._keys = keys
+        self._threads = futures.ThreadPoolExecutor(_LOOKUP_THREADS, "kvorum-lookup")
+        self._states: dict[str, RequestState[Found]] = {}
+        self._timings: dict[str, Timing] = {}
+        self._prefilling: dict[str, Any] = {}
+        self._waited_s = 0.0
+        self._bypass_reasons: set[str] = set()
+        self._unsaved_tokens = 0
+        self._warn_at_s = 0.0
+
+    @abstractmethod
+    def _find(self, tokens: list[int], extras: KeyExtras) -> Found:
+        """Look tokens up. Runs in a thread."""
+
+    def state(self, request: Any) -> RequestState[Found]:
+        """Return a request's state. A new or preempted request starts its lookup."""
+        state = self._states.get(request.request_id)
+        if state is None or state.preemptions != request.num_preemptions:
+            is_remote = bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
+            state = RequestState(request, request.num_preemptions, is_remote)
+            self._states[request.request_id] = state
+            self._timings.setdefault(request.request_id, Timing())
+            if is_remote:
+                state.may_load = False
+            else:
+                self._start_lookup(state)
+        return state
+
+    def observe_step(self, output: Any) -> None:
+        """Take the measurements of the step that `output` describes."""
+        self._waited_s = 0.0
+        for request in list(self._prefilling.values()):
+            self._observe_first_token(request)
+        for request_id in output.num_scheduled_tokens:
+            self._observe_scheduled(self._states[request_id].request)
+
+    def finished(self, request: Any) -> None:
+        """Record a request's metrics."""
+        self._observe_first_token(request)
+        self._prefilling.pop(request.request_id, None)
+        timing = self._timings.pop(request.request_id, None) or Timing()
+        if (reason := request.get_finished_reason().name) != "ABORT":
+            process_metrics().record_request(
+                max(0.0, time.time() - request.arrival_time),
+                request.num_prompt_tokens,
+                request.num_output_tokens,
+                ok=reason != "ERROR",
+                cached_tokens=timing.cached_tokens,
+                ttft_s=timing.ttft_s,
+            )
+
+    def forget(self, request_id: str) -> None:
+        """Drop the state of a request that will start no further transfer."""
+        if (state := self._states.pop(request_id, None)) is not None:
+            if state.pending is not None:
+                state.pending.cancel()
+            self._count_unsaved(state.complete_tokens - state.saved_tokens)
+
+    def isolate(self) -> None:
+        """Stop sharing blocks with earlier requests and other engines."""
+        self._keys.isolate()
+        for state in self._states.values():
+            state.pending = state.lookup = None
+            state.may_load = state.may_save = False
+
+    def close(self) -> None:
+        """End the lookups and close the client."""
+        self._threads.shutdown(cancel_futures=True)
+        self._warn_unsaved()
+        self.client.close()
+
+    def _needs_lookup(self, state: RequestState[Found], usable_tokens: int) -> bool:
+        """Return whether the cluster could extend vLLM's own hit towards `usable_tokens`."""
+        is_short = state.local_tokens >= usable_tokens
+        return state.may_load and not is_short and not releases.skips_loads(state.request)
+
+    def _is_waiting(self, state: RequestState[Found]) -> bool:
+        """Return whether the request must wait for its lookup until a later step."""
+        lookup, now = self._poll(state), time.monotonic()
+        if lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
+            self._start_lookup(state)
+        if state.pending is not None:
+            wait_s = _FRESH_WAIT_S - max(now - state.pending_since_s, self._waited_s)
+            if wait_s > 0:
+                futures.wait([state.pending], wait_s)
+                self._waited_s += time.monotonic() - now
+        is_pending = self._poll(state) is None and state.pending is not None
+        return is_pending and now < state.pending_since_s + _LOOKUP_WAIT_S_MAX
+
+    def _start_lookup(self, state: RequestState[Found]) -> None:
+        state.pending_since_s = time.monotonic()
+        tokens = state.request.all_token_ids[:]
+        state.pending = self._threads.submit(self._look_up, state.request, tokens)
+
+    def _look_up(self, request: Any, tokens: list[int]) -> Lookup[Found] | None:
+        """Run in a thread. None means that the request bypasses the cache."""
+        try:
+            extras, started_s = self._keys.extras(request), time.monotonic()
+            return Lookup(self._find(tokens, extras), extras, started_s)
+        except (KvorumError, OSError) as error:
+            reasons = self._bypass_reasons
+            if str(error) not in reasons and len(reasons) < _BYPASS_REASONS_MAX:
+                reasons.add(str(error))
+                _LOG.warning("request bypasses Kvorum: %s", error)
+        except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
+            _LOG.exception("Kvorum lookup failed")
+        return None
+
+    def _poll(self, state: RequestState[Found]) -> Lookup[Found] | None:
+        """Return the request's latest finished lookup."""
+        if state.pending is not None and state.pending.done():
+            state.lookup, state.pending = state.pending.result(), None
+            found_tokens = state.lookup.found.tokens if state.lookup else 0
+            state.saved_tokens = max(found_tokens, min(state.saved_tokens, state.complete_tokens))
+        return state.lookup
+
+    def _is_worthwhile(self, state: RequestState[Found], tokens: int) -> bool:
+        if state.worthwhile is None:  # once, although vLLM may repeat its question at every step
+            state.worthwhile = not self._uses_break_even or self.break_even.should_fetch(tokens)
+            if not state.worthwhile:
+                process_metrics().record_skipped_fetch(tokens)
+        return state.worthwhile
+
+    def _start_load(self, state: RequestState[Found], size_bytes: int) -> float:
+        """Record that the request waits for its hit from now on; return the load's time limit."""
+        if state.pending is not None:  # a refresh would undo what a failed load records
+            state.pending.cancel()
+            state.pending = None
+        tokens = state.hit_tokens - state.local_tokens
+        timing = self._timings.get(state.request.request_id)
+        if timing is not None and not timing.load_started_s:
+            timing.load_tokens, timing.load_started_s = tokens, time.monotonic()
+        prefill_s = self.break_even.prefill_s(tokens) or 0.0
+        return max(_LOAD_BASE_S + size_bytes / BYTES_PER_S_MIN, prefill_s)
+
+    def _record_cached(
+        self, state: RequestState[Found], start: int, end: int, blocks: tuple[LocatedBlock, ...]
+    ) -> None:
+        """Record the positions that came from the cluster. They are billed if the request runs."""
+        timing = self._timings.get(state.request.request_id)
+        if timing is not None and not timing.prefill_started_s:
+            timing.cached_tokens = max(0, min(end, state.request.num_tokens - 1) - start)
+            timing.cached_start, timing.cached_blocks = start, blocks
+
+    def _admits(self, state: RequestState[Found], size: float, backlog: int, limit: float) -> bool:
+        """Decide once for a whole prompt of `size`, and then for each save of generated tokens."""
+        if state.is_admitted and state.saved_tokens < state.request.num_prompt_tokens:
+            return backlog < 2 * limit  # several prompts may have been admitted at once
+        state.is_admitted = self._admission.admits(size, backlog, limit)
+        return state.is_admitted
+
+    def _count_unsaved(self, tokens: int) -> None:
+        if tokens > 0:
+            process_metrics().record_unsaved(tokens)
+            self._unsaved_tokens += tokens
+            if time.monotonic() >= self._warn_at_s:
+                self._warn_unsaved()
+
+    def _warn_unsaved(self) -> None:
+        if self._unsaved_tokens:
+            message = "Kvorum saves skipped, because stores are too slow or fail: tokens=%d"
+            _LOG.warning(message, self._unsaved_tokens)
+            self._unsaved_tokens, self._warn_at_s = 0, time.monotonic() + _WARN_INTERVAL_S
+
+    def _observe_scheduled(self, request: Any) -> None:
+        timing = self._timings[request.request_id]
+        if timing.prefill_started_s:
+            return
+        timing.prefill_started_s = time.monotonic()
+        timing.prefill_tokens = request.num_tokens - request.num_computed_tokens
+        self._prefilling[request.request_id] = request
+        if timing.load_tokens:  # its time includes the steps that passed until vLLM saw its end
+            seconds = timing.prefill_started_s - timing.load_started_s
+            share = max(timing.cached_tokens, 1) / timing.load_tokens
+            self.break_even.observe_fetch(timing.load_tokens, seconds / share)
+        # Only now are the tokens used: every rank has loaded them, and the request runs.
+        start, usage = timing.cached_start, self.client.core.operations.usage
+        usage.record(timing.cached_blocks, start, start + timing.cached_tokens)
+
+    def _observe_first_token(self, request: Any) -> None:
+        if request.num_output_tokens and self._prefilling.pop(request.request_id, None):
+            timing = self._timings[request.request_id]
+            timing.ttft_s = max(0.0, time.time() - request.arrival_time)
+            prefill_s = time.monotonic() - timing.prefill_started_s
+            self.break_even.observe_prefill(timing.prefill_tokens, prefill_s)

@@ -1,0 +1,183 @@
+"""The supported releases of vLLM, and everything that differs between them.
+
+Differences are detected by feature, not by version number, so that nightly builds work too.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import vllm
+
+from kvorum.core.errors import InvalidArgumentError
+
+OLDEST: Final = (0, 31)
+NEWEST: Final = (0, 36)
+"""The newest release that was tested. A later one must have the names below."""
+
+_CONNECTORS: Final = "distributed.kv_transfer.kv_connector.v1"
+NEEDS: Final = {
+    f"{_CONNECTORS}.base:KVConnectorBase_V1": "_kv_cache_manager get_handshake_metadata "
+    "set_xfer_handshake_metadata_pp_aware build_connector_worker_meta get_finished on_new_request "
+    "get_block_ids_with_load_errors has_pending_push_work has_pending_block_frees reset_cache",
+    f"{_CONNECTORS}.base:SupportsHMA": "request_finished_all_groups",
+    f"{_CONNECTORS}.base:KVConnectorHandshakeMetadata": "",
+    f"{_CONNECTORS}.base:KVConnectorWorkerMetadata": "aggregate",
+    "config:ModelConfig": "is_prefix_caching_supported is_hybrid model_weights",
+    "config:KVTransferConfig": "kv_load_failure_policy",
+    "v1.core.block_pool:BlockPool": "blocks touch free_blocks",
+    "v1.core.sched.output:KVConnectorBlockState": "get_block_ids",
+    "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
+    "prefix_cacheable_group_ids",
+    "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
+    "num_preemptions prompt_embeds resumable",
+}
+"""Classes of vLLM, and the attributes of each that both routes use."""
+TIER_NEEDS: Final = {
+    f"{_CONNECTORS}.offloading_connector:OffloadingConnector": "connector_scheduler "
+    "connector_worker",
+    f"{_CONNECTORS}.offloading.config:build_offloading_config": "",
+    "v1.kv_offload.base:ReqContext": "get_offload_key_position",
+    "v1.kv_offload.tiering.base:JobResult": "successful_keys",
+    "v1.kv_offload.tiering.base:SecondaryTierManager": "_primary_kv_view lookup submit_load "
+    "submit_store get_finished_jobs on_request_finished drain_jobs",
+    "v1.kv_offload.tiering.base:TransferJob": "keys chunk_ids req_context",
+    "v1.request:Request": "shared_prefix_boundary",
+}
+
+
+def check(needs: Mapping[str, str] = NEEDS) -> None:
+    """Raise `InvalidArgumentError` if vLLM is too old, or untested and lacks one of `needs`."""
+    match = re.match(r"(\d+)\.(\d+)\.\d", vllm.__version__)  # a build without tags is 0.1.devN
+    release = match and (int(match[1]), int(match[2]))
+    if release and release < OLDEST:
+        raise _unsupported("it is too old")
+    if not release or release > NEWEST:
+        missing = [name for path, names in needs.items() for name in _missing(path, names)]
+        if missing:
+            raise _unsupported(f"it lacks {', '.join(missing)}")
+
+
+def check_implemented(*classes: Any) -> None:
+    """Raise `InvalidArgumentError` if vLLM has added an abstract method to a base class."""
+    if missing := sorted(name for cls in classes for name in cls.__abstractmethods__):
+        raise _unsupported(f"it requires {', '.join(missing)}")
+
+
+def _unsupported(reason: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"Kvorum does not support vLLM {vllm.__version__}: {reason}",
+        field="vllm",
+        limit="vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST),
+        hint="pip install 'vllm=={}.{}.*'".format(*NEWEST),
+    )
+
+
+def _missing(path: str, attributes: str) -> list[str]:
+    module, name = path.split(":")
+    try:
+        cls = getattr(importlib.import_module(f"vllm.{module}"), name)
+    except (ImportError, AttributeError):
+        return [name]
+    assigned = getattr(getattr(cls.__init__, "__code__", None), "co_names", ())
+    present = {*dir(cls), *getattr(cls, "__dataclass_fields__", ()), *assigned}
+    return [f"{name}.{attribute}" for attribute in attributes.split() if attribute not in present]
+
+
+class Group(NamedTuple):
+    """One of vLLM's KV cache groups.
+
+    Attributes:
+        kinds: names of its spec and manager classes, without those suffixes.
+        page_tokens: its block size.
+        page_bytes: the size of a page, if all layers are like the first.
+    """
+
+    kinds: frozenset[str]
+    page_tokens: int
+    page_bytes: int
+
+
+def groups_of(kv_cache_config: Any) -> list[Group]:
+    """Describe the KV cache groups."""
+    groups = []
+    for group in kv_cache_config.kv_cache_groups:
+        if hasattr(group, "manager_config"):  # since 0.35
+            specs, page_tokens = list(group.kv_cache_specs.values()), group.block_size
+            names = [group.manager_cls.__name__]
+        else:
+            spec, names = group.kv_cache_spec, []
+            specs = list(getattr(spec, "kv_cache_specs", {"": spec}).values())
+            page_tokens = spec.block_size
+        names += [type(spec).__name__ for spec in specs]
+        names += ["NonCausal" for spec in specs if getattr(spec, "non_causal", False)]
+        kinds = frozenset(re.sub("(Spec|Manager)$", "", name) for name in names)
+        groups.append(
+            Group(kinds, page_tokens, sum(specs[0].page_size_bytes for _ in group.layer_names))
+        )
+    return groups
+
+
+def skips_loads(request: Any) -> bool:
+    """Return whether a request must compute its prompt, for example for its logprobs."""
+    if hasattr(request, "skip_reading_external_kv"):  # since 0.34
+        return bool(request.skip_reading_external_kv)
+    return bool(request.skip_reading_prefix_cache)
+
+
+def lookahead_tokens(vllm_config: Any) -> int:
+    """Return the tokens after a block that vLLM includes in its hash, for a draft model's KV."""
+    return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))  # since 0.34
+
+
+def offloads_pipeline_stages() -> bool:
+    """Return whether all pipeline stages agree on the layout of the host cache."""
+    return not _missing("v1.kv_cache_interface:KVCacheConfig", "max_stage_bytes_per_block")
+
+
+def tier_request_context(policy: Any) -> Any:
+    """Return the result of a tier's `on_new_request`."""
+    base = importlib.import_module("vllm.v1.kv_offload.tiering.base")
+    context = getattr(base, "SecondaryTierRequestContext", None)  # since 0.35
+    return (context or base.RequestOffloadingContext)(policy=policy)
+
+
+def allocate_rows(job: Any) -> bool:
+    """Give a load its rows in the host cache; return False if there is no room."""
+    return not hasattr(job, "materialize") or bool(job.materialize())  # since 0.36
+
+
+def map_host_cache(spec: Any) -> Any:
+    """Return a worker's mapping of the host cache, as `TieringOffloadingSpec` creates it."""
+    module = importlib.import_module("vllm.v1.kv_offload.cpu.shared_offload_region")
+    config, options = spec.config, {}
+    if hasattr(module, "REGION_SEGMENTS"):  # since 0.35
+        options["num_segments"] = module.REGION_SEGMENTS
+    rank = config.parallel.rank // getattr(config, "canonical_kv_replicas", 1)  # since 0.36
+    return module.SharedOffloadRegion(
+        engine_id=config.engine_id,
+        num_chunks=spec.num_chunks,
+        rank=0 if spec.replicated_layout else rank,
+        kv_bytes_per_chunk=spec.kv_bytes_per_chunk,
+        cpu_page_size=spec.cpu_page_size_per_worker,
+        **options,
+    )
+
+
+def pages_by_group(transfer: Any, caches: Any) -> Iterable[list[int]]:
+    """Yield the engine's page ids in a transfer to or from the host cache, for each group."""
+    begin = 0
+    if hasattr(transfer, "block_ids"):
+        for count in transfer.group_sizes:
+            yield transfer.block_ids[begin : begin + count].tolist()
+            begin += count
+        return
+    # Since 0.34: addresses, ordered by group, layer and page.
+    for layers, count in zip(caches.group_data_refs, transfer.group_block_counts, strict=True):
+        tensor = caches.tensors[layers[0].tensor_idx].tensor
+        addresses = transfer.ptrs[begin : begin + count].tolist()
+        yield [(address - tensor.data_ptr()) // tensor.stride(0) for address in addresses]
+        begin += count * len(layers)

@@ -1,0 +1,206 @@
+"""The connector's options, and the choice between its two routes.
+
+The *direct* route copies between vLLM's KV cache and the cluster, and addresses blocks by tokens.
+It serves one group of full attention. The *tier* route is a secondary tier of vLLM's
+`OffloadingConnector`, which also serves sliding windows and recurrent state.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+import vllm.envs
+from vllm.platforms import current_platform
+
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm import identity, releases
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.values import parse_boolean, parse_size
+
+AUTO: Final = "auto"
+DIRECT: Final = "direct"
+TIER: Final = "tier"
+SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108  # where vLLM creates its host cache
+
+FULL_KINDS: Final = frozenset({"Attention", "FullAttention", "MLAAttention"})
+_TIER_KINDS: Final = FULL_KINDS | {
+    "ChunkedLocalAttention",
+    "DFlashSlidingWindow",
+    "Mamba",
+    "SlidingWindow",
+    "SlidingWindowMLA",
+}
+_SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The contents of `kv_connector_extra_config`; docs/guides/vllm.md describes them."""
+
+    settings: ConnectorSettings
+    route: str
+    weights_revision: str | None
+    cpu_bytes_to_use: int | None
+    canonical_layout: bool
+
+    @classmethod
+    def of(cls, vllm_config: Any) -> Self:
+        """Parse the options; raises `InvalidArgumentError`."""
+        given: Mapping[str, Any] = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
+        options = {str(name).replace("-", "_"): value for name, value in given.items()}
+        route = str(options.pop("route", None) or AUTO).strip().lower()
+        if route not in (AUTO, DIRECT, TIER):
+            raise InvalidArgumentError(
+                f"unknown Kvorum route {shown(route)}", field="route", limit="auto, direct or tier"
+            )
+        revision = str(options.pop("weights_revision", None) or "") or None
+        size = options.pop("cpu_bytes_to_use", None)
+        is_canonical = options.pop("canonical_layout", None) or False
+        return cls(
+            ConnectorSettings.parse(options),
+            route,
+            revision,
+            parse_size(str(size), "cpu_bytes_to_use") if size else None,
+            parse_boolean(str(is_canonical), "canonical_layout"),
+        )
+
+
+def prepare(vllm_config: Any) -> bool:
+    """Return whether to expect the tier route. Call it before vLLM groups the model's layers.
+
+    Otherwise this makes vLLM put sliding-window layers in one group with full attention, which
+    the direct route can serve.
+    """
+    options, model = Options.of(vllm_config), vllm_config.model_config
+    scheduler = vllm_config.scheduler_config
+    if options.route == TIER or model.is_hybrid:
+        return True
+    if scheduler.disable_hybrid_kv_cache_manager:
+        return False
+    if (
+        options.route == DIRECT
+        or _tier_obstacle(vllm_config, options)
+        or (model.get_sliding_window() and _is_stored_directly(vllm_config, options))
+    ):
+        scheduler.disable_hybrid_kv_cache_manager = True
+        return False
+    return "sliding_attention" in (getattr(model.hf_text_config, "layer_types", None) or ())
+
+
+def _is_stored_directly(vllm_config: Any, options: Options) -> bool:
+    """Return whether only the direct route has stored this model's KV, and perhaps pinned it."""
+    stored = identity.stored_fingerprints(vllm_config, options.settings, options.weights_revision)
+    return bool(stored) and all(map(identity.is_direct, stored))
+
+
+def choose(vllm_config: Any, kv_cache_config: Any) -> str:
+    """Return the route for these KV cache groups. All processes of an engine choose the same.
+
+    Raises:
+        InvalidArgumentError: no permitted route can serve the engine.
+    """
+    options, groups = Options.of(vllm_config), releases.groups_of(kv_cache_config)
+    _check_processes(vllm_config)
+    if options.route != TIER and len(groups) == 1 and groups[0].kinds <= FULL_KINDS:
+        _, page_tokens, page_bytes = groups[0]
+        fits = page_tokens <= limits.BLOCK_TOKENS_MAX and page_bytes <= limits.PART_BYTES_MAX
+        # The pages of pipeline stages may differ in size.
+        if (
+            fits
+            or options.route == DIRECT
+            or vllm_config.parallel_config.pipeline_parallel_size > 1
+        ):
+            return DIRECT
+    kinds = {kind for at in kv_cache_config.prefix_cacheable_group_ids for kind in groups[at].kinds}
+    reason = _tier_obstacle(vllm_config, options)
+    if options.route == DIRECT:
+        reason = "the direct route needs one group of full attention; set route to auto"
+    elif unknown := sorted(kinds - _TIER_KINDS):
+        reason = f"it has layers of the kind {', '.join(unknown)}"
+    elif not kinds:
+        reason = reason or "it has no KV that vLLM reuses"
+    if reason:
+        raise InvalidArgumentError(f"Kvorum cannot cache this model: {reason}", field="model")
+    return TIER
+
+
+def _tier_obstacle(vllm_config: Any, options: Options) -> str | None:
+    """Return why this engine cannot use the tier route, whatever its layers are."""
+    parallel, shared_bytes = vllm_config.parallel_config, shutil.disk_usage(SHARED_MEMORY).total
+    is_hybrid = vllm_config.model_config.is_hybrid
+    is_ray = "ray" in str(parallel.distributed_executor_backend).lower()
+    obstacles = {
+        "recurrent state needs --enable-prefix-caching": (
+            is_hybrid and not vllm_config.cache_config.enable_prefix_caching
+        ),
+        "the tier route needs all ranks on one host, under --distributed-executor-backend mp": (
+            parallel.nnodes_within_dp > 1 or (is_ray and parallel.world_size > 1)
+        ),
+        "the tier route needs a newer vLLM for pipeline parallelism": (
+            parallel.pipeline_parallel_size > 1 and not releases.offloads_pipeline_stages()
+        ),
+        f"{SHARED_MEMORY} has {shared_bytes >> 20} MiB; raise it or set cpu_bytes_to_use": (
+            options.cpu_bytes_to_use is None and shared_bytes < _SHARED_MEMORY_BYTES_MIN
+        ),
+    }
+    reasons = (reason for reason, applies in obstacles.items() if applies)
+    return reuse_obstacle(vllm_config) or next(reasons, None)
+
+
+def reuse_obstacle(vllm_config: Any) -> str | None:
+    """Return why vLLM itself would not reuse a prefix. A user's flag is no such reason."""
+    if not vllm_config.model_config.is_prefix_caching_supported:
+        return "vLLM does not support prefix caching for this model or its pooling"
+    if vllm_config.cache_config.enable_prefix_caching:
+        return None
+    if current_platform.is_cpu() and not vllm_config.scheduler_config.enable_chunked_prefill:
+        return "vLLM computes each prompt in one step on this CPU"
+    if vllm.envs.VLLM_BATCH_INVARIANT or _model_disables_prefix_caching(vllm_config):
+        return "vLLM turns prefix caching off for this model or for batch invariance"
+    return None
+
+
+def _model_disables_prefix_caching(vllm_config: Any) -> bool:
+    """Run the model's configuration hook on a copy that has prefix caching on."""
+    from vllm.model_executor.models.config import MODELS_CONFIG_MAP  # noqa: PLC0415  # rarely used
+
+    hook = MODELS_CONFIG_MAP.get(vllm_config.model_config.architecture)
+    if hook is None:
+        return False
+    trial = copy.copy(vllm_config)
+    vars(trial).update({name: copy.copy(part) for name, part in vars(trial).items()})
+    trial.cache_config.enable_prefix_caching = True
+    try:
+        hook.verify_and_update_config(trial)
+    except (ValueError, AssertionError, NotImplementedError):
+        return True
+    return not trial.cache_config.enable_prefix_caching
+
+
+def _check_processes(vllm_config: Any) -> None:
+    parallel = vllm_config.parallel_config
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        # Each rank has its own scheduler, and the timing of lookups would make them disagree.
+        raise InvalidArgumentError(
+            "Kvorum does not support several ranks under an external launcher",
+            field="distributed_executor_backend",
+        )
+    if vllm_config.model_config.enable_sleep_mode and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
+        # Such an engine does not step between calls, so saves would still hold their pages.
+        raise InvalidArgumentError(
+            "Kvorum does not support sleep mode in an in-process engine",
+            field="enable_sleep_mode",
+            hint="unset VLLM_ENABLE_V1_MULTIPROCESSING",
+        )
+    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
+        if (size := getattr(parallel, name)) > 1:
+            raise InvalidArgumentError(
+                f"Kvorum does not support context parallelism: {name} is {size}",
+                field=name,
+                limit="1",
+            )

@@ -1,0 +1,1 @@
+"""The tier route: Kvorum as a secondary tier of vLLM's `OffloadingConnector`."""

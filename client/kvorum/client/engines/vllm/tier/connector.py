@@ -1,0 +1,280 @@
+"""Configures vLLM's `OffloadingConnector`, and adapts its tier interface to `TierScheduler`.
+
+vLLM copies between the KV cache and a host cache in shared memory, and decides which rows each
+request needs. The scheduler's process moves those rows to and from the cluster.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import shutil
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import vllm.envs
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
+from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadPolicy
+from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
+
+from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.vllm import identity, releases, routes
+from kvorum.client.engines.vllm.base import RouteConnector
+from kvorum.client.engines.vllm.messages import Formats
+from kvorum.client.engines.vllm.tier import cpu
+from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError
+
+_LOG: Final = logging.getLogger(__name__)
+
+_CACHE_BYTES_MAX: Final = 8 << 30
+_CACHE_REQUESTS: Final = 4
+"""Requests of the maximum length that the host cache holds, if the limits allow it."""
+_ROWS_PER_GROUP_MIN: Final = 4
+
+
+class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped here
+    """The tier. vLLM creates it before the handshake, and starts no job until after it."""
+
+    medium = Medium.STORAGE
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self.locality = Locality.REMOTE
+        self.spec = arguments["offloading_spec"]
+        self.scheduler: TierScheduler | None = None
+
+    def memory(self) -> memoryview:
+        """Return the host cache as bytes."""
+        view: memoryview = self._primary_kv_view.cast("B")
+        return view
+
+    def on_new_request(self, req_context: Any) -> Any:
+        """Ask also for rows that the host cache already has, since the cluster may lack them."""
+        return releases.tier_request_context(OffloadPolicy.REQUEST_LEVEL)
+
+    def lookup(self, key: bytes, req_context: Any) -> Any:
+        """Answer from the request's lookup, which has ended."""
+        is_hit = self.scheduler and self.scheduler.has(key, req_context)
+        return LookupResult.HIT if is_hit else LookupResult.MISS
+
+    def submit_load(self, job_metadata: Any) -> None:
+        """Start a load."""
+        if self.scheduler:
+            self.scheduler.load(job_metadata)
+
+    def submit_store(self, job_metadata: Any) -> None:
+        """Start a save."""
+        if self.scheduler:
+            self.scheduler.save(job_metadata)
+
+    def get_finished_jobs(self) -> Iterable[Any]:
+        """Return the results of the jobs that have ended."""
+        return list(self.scheduler.take_results()) if self.scheduler else ()
+
+    def on_request_finished(self, req_context: Any) -> None:
+        """Forget a request."""
+        if self.scheduler:
+            self.scheduler.forget(req_context.req_id)
+
+    def drain_jobs(self) -> None:
+        """Wait for all jobs."""
+        if self.scheduler:
+            self.scheduler.drain()
+
+    def shutdown(self) -> None:
+        """Finish the saves and close the client."""
+        if self.scheduler:
+            self.scheduler.close()
+
+
+class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type: ignore[misc]  # vLLM is untyped here
+    """The connector of the tier route."""
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        self._options = routes.Options.of(vllm_config)
+        config = _offloading_config(vllm_config, kv_cache_config, self._options)
+        super().__init__(config, role, kv_cache_config)
+        self._file = Path(
+            routes.SHARED_MEMORY, f"vllm_offload_{self._kv_transfer_config.engine_id}.mmap"
+        )
+        self._copying: set[int] = set()
+
+    def shutdown(self) -> None:
+        """Finish the saves and release the host cache."""
+        if self._copying:
+            _LOG.warning("Kvorum saves dropped at shutdown: copies=%d", len(self._copying))
+        self._file.touch()  # or vLLM logs an error when it removes the file
+        super().shutdown()
+        self._file.unlink(missing_ok=True)
+
+    # The scheduler's methods.
+
+    def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[TierScheduler, str]:
+        # Every process has mapped the files. A killed engine would leave their memory allocated.
+        for file in (self._file, *self._file.parent.glob(f"{self._file.name}.*")):
+            file.unlink(missing_ok=True)
+        (tier,) = self.connector_scheduler.manager.secondary_tiers
+        config, settings, layout = self._vllm_config, self._process_settings(0), tier.spec.config
+        groups = {
+            group.group_idx: RowGroup(
+                group.tokens_per_chunk,
+                is_sparse=group.sliding_window_size_in_chunks is not None,
+                extra_rows=int(getattr(group, "is_eagle_group", False)),
+            )
+            for group in self.connector_scheduler.config.kv_group_configs
+        }
+        layers = [group.layer_names for group in layout.groups]
+        fingerprint = identity.tier_fingerprint(
+            config,
+            formats,
+            (
+                groups,
+                layers,
+                tier.block_size_bytes,
+                layout.canonical_layout,
+                layout.replicated_layout,
+            ),
+            self._options.weights_revision,
+            is_portable=layout.canonical_layout,
+        )
+        row_tokens = max(group.tokens for group in groups.values())
+        store = KeyedStore(settings, fingerprint, row_tokens)
+        rows = RowStore(store, groups, tier.block_size_bytes, releases.lookahead_tokens(config))
+        tier.scheduler = scheduler = TierScheduler(settings, rows, keys, tier.memory())
+        scheduler.may_save = self._kv_transfer_config.is_kv_producer
+        hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
+        size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
+        return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
+
+    def get_num_new_matched_tokens(
+        self, request: Any, num_computed_tokens: int
+    ) -> tuple[int | None, bool]:
+        """Return the tokens to load from the host cache; None until they are there."""
+        scheduler, may_load = self._scheduler, self._kv_transfer_config.is_kv_consumer
+        if not scheduler or not scheduler.match(request, num_computed_tokens, may_load=may_load):
+            return None, False
+        match = super().get_num_new_matched_tokens
+        if scheduler.state(request).is_remote:
+            match = lambda *arguments: self.connector_scheduler.get_num_new_matched_tokens(  # noqa: E731
+                *arguments, max_num_new_tokens=0
+            )
+        tokens, is_async = match(request, num_computed_tokens)
+        # vLLM keeps a window or state where its own prompts diverge. Add where the fleet's do.
+        shared = scheduler.shared_tokens(request)
+        if tokens is not None and num_computed_tokens + tokens < shared < request.num_tokens:
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
+        return tokens, is_async
+
+    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+        """Plan the copy into the allocated pages."""
+        super().update_state_after_alloc(request, blocks, num_external_tokens)
+        if self._scheduler:
+            self._scheduler.allocated(request, num_external_tokens)
+
+    def build_connector_meta(self, scheduler_output: Any) -> Any:
+        """Return this step's copies."""
+        if self._scheduler:
+            self._scheduler.observe_step(scheduler_output)
+        copies = super().build_connector_meta(scheduler_output)
+        self._copying.update(copies.store_jobs)
+        return copies
+
+    def update_connector_output(self, connector_output: Any) -> None:
+        """Start the saves of the rows that have reached the host cache."""
+        report = connector_output.kv_connector_worker_meta
+        self._copying.difference_update(getattr(report, "completed_jobs", ()))
+        super().update_connector_output(connector_output)
+
+    def request_finished(self, request: Any, block_ids: Any) -> Any:
+        """See `request_finished_all_groups`."""
+        return self.request_finished_all_groups(request, (block_ids,))
+
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
+        """Record the request's metrics."""
+        if self._scheduler:
+            self._scheduler.finished(request)
+        return super().request_finished_all_groups(request, block_ids)
+
+    def get_kv_connector_stats(self) -> None:
+        """Discard vLLM's statistics: its API server decodes them only for its own connectors."""
+        super().get_kv_connector_stats()
+
+    # The workers' methods.
+
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        """Map the host cache."""
+        super().register_kv_caches(kv_caches)
+        self._describe(kv_caches)
+
+    def wait_for_save(self) -> None:
+        """Queue this step's copies to the host cache, which vLLM starts in the next step."""
+        super().wait_for_save()
+        copies = self._get_connector_metadata()
+        if copies.store_jobs and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
+            # An in-process engine takes no next step after a batch's last token.
+            self.connector_worker.start_kv_transfers(replace(copies, load_jobs={}))
+            self.connector_worker.worker.wait(set(copies.store_jobs))
+
+
+def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.Options) -> Any:
+    """Return a copy of the configuration, with the options of `OffloadingConnector`."""
+    groups = releases.groups_of(kv_cache_config)
+    is_sparse = any(not group.kinds <= routes.FULL_KINDS for group in groups)
+    extra = {
+        "spec_name": "TieringOffloadingSpec",
+        "secondary_tiers": [{"type": KvorumTier.__name__, "module_path": __name__}],
+        # A longer row of a sparse group could include pages that vLLM has already freed.
+        "blocks_per_chunk": 1
+        if is_sparse
+        else max(1, limits.BLOCK_TOKENS_DEFAULT // groups[0].page_tokens),
+        # Generated tokens would lack the window or state that a hit needs.
+        "offload_prompt_only": is_sparse,
+        "canonical_layout": options.canonical_layout,
+    }
+    if vllm_config.device_config.device_type == "cpu":
+        extra |= {"spec_name": cpu.CpuTieringSpec.__name__, "spec_module_path": cpu.__name__}
+    config = copy.copy(vllm_config)
+    transfer = config.kv_transfer_config = copy.copy(vllm_config.kv_transfer_config)
+    transfer.engine_id = f"{transfer.engine_id}_kvorum"  # it names the host cache's file
+    transfer.kv_connector_extra_config = extra
+    layout = build_offloading_config(config, kv_cache_config)
+    if options.canonical_layout and not layout.parallel.is_parallelism_agnostic:
+        raise InvalidArgumentError(
+            "Kvorum cannot share this model's KV across tensor-parallel sizes",
+            field="canonical_layout",
+            limit="attention layers only, without pipeline parallelism",
+        )
+    extra["cpu_bytes_to_use"] = _cache_bytes(
+        layout, vllm_config.model_config.max_model_len, options
+    )
+    return config
+
+
+def _cache_bytes(layout: Any, tokens_max: int, options: routes.Options) -> int:
+    """Size the host cache from values that are equal in all processes of an engine."""
+    pages, ranks = layout.cache.blocks_per_chunk, layout.parallel.world_size
+    row_bytes = (
+        layout.worker_kv_bytes_per_block * pages * (1 if layout.replicated_layout else ranks)
+    )
+    rows = sum(-(-tokens_max // (group.tokens_per_block * pages)) for group in layout.groups)
+    needed = _ROWS_PER_GROUP_MIN * len(layout.groups) * row_bytes
+    room = min(shutil.disk_usage(routes.SHARED_MEMORY).total, get_cgroup_memory_limit() or 1 << 62)
+    room //= max(4, 2 * layout.parallel.data_parallel_size)
+    size: int = options.cpu_bytes_to_use or min(
+        max(_CACHE_REQUESTS * rows * row_bytes, needed), _CACHE_BYTES_MAX, room
+    )
+    if size < needed:
+        raise InvalidArgumentError(
+            f"Kvorum's host cache has {size} bytes",
+            field="cpu_bytes_to_use",
+            limit=f"at least {needed} for this model",
+            hint=f"raise it, and the size of {routes.SHARED_MEMORY}",
+        )
+    return size

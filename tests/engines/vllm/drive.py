@@ -1,0 +1,204 @@
+"""Drives the real scheduler and connectors of any vLLM release, with stamps in place of a model.
+
+`python -m tests.engines.vllm.drive MODEL ENDPOINT` prints a JSON object of checks as its last line.
+Each "computed" page is filled with a stamp of its prefix, and every page that a request starts
+with must have the right one.
+"""
+
+import collections
+import json
+import secrets
+import sys
+import types
+import zlib
+from unittest import mock
+
+import torch
+import vllm
+from vllm import SamplingParams
+from vllm import config as configs
+from vllm.distributed import kv_transfer, parallel_state
+from vllm.utils.hashing import sha256
+from vllm.v1 import kv_cache_interface as specs
+from vllm.v1 import outputs
+from vllm.v1.attention.backends.utils import resolve_kv_cache_layout
+from vllm.v1.core import kv_cache_utils
+from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+from vllm.v1.engine import core
+from vllm.v1.request import Request
+from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from kvorum.client import Client
+from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.core import limits
+from tests.engines.vllm.models import tokens
+from tests.engines.vllm.server import kvorum_config
+
+BLOCK = 128
+ATTENTION = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": 16, "dtype": torch.float32}
+STATE = {"block_size": BLOCK, "shapes": ((8192,),), "dtypes": (torch.float32,)}
+HAS_MANAGER_CONFIGS = hasattr(specs, "ManagerConfig")
+
+
+def layer(kind):
+    if not HAS_MANAGER_CONFIGS:
+        if kind == "window":
+            return specs.SlidingWindowSpec(**ATTENTION, sliding_window=BLOCK)
+        if kind == "state":
+            return specs.MambaSpec(**STATE, mamba_cache_mode="align")
+        return specs.FullAttentionSpec(**ATTENTION)
+    manager, parameters = {
+        "full": (managers.FullAttentionManager, {}),
+        "window": (managers.SlidingWindowManager, {"sliding_window": BLOCK}),
+        "state": (managers.MambaManager, {"enable_prefix_caching": True}),
+    }[kind]
+    spec = specs.MambaSpec(**STATE) if kind == "state" else specs.AttentionSpec(**ATTENTION)
+    policy = specs.ManagerConfig(manager, manager.Params(**parameters))
+    return specs.KVCacheLayerConfig(policy, spec)
+
+
+def plan_caches(config, layers):
+    """Return the scheduler's and the worker's KV cache configuration, as the engine core does."""
+    arguments = [config, [layers], [8 << 20]]
+    if hasattr(core, "get_global_kv_cache_groups"):
+        arguments.append(core.get_global_kv_cache_groups(config, [layers]))
+    if hasattr(core, "plan_kv_cache"):
+        scheduler, (worker,) = core.plan_kv_cache(*arguments)
+    else:
+        (worker,) = core.get_kv_cache_configs(*arguments)
+        scheduler = core.generate_scheduler_kv_cache_config([worker])
+    for caches in (scheduler, worker):
+        caches.hash_block_size = caches.cache_hit_alignment_tokens = BLOCK
+    config.cache_config.num_gpu_blocks = scheduler.num_blocks
+    return scheduler, worker
+
+
+class Engine:
+    """One engine with a GPU's defaults: a layout with strided views, and two steps in flight."""
+
+    def __init__(self, model, endpoint, kinds):
+        transfer = kvorum_config(endpoints=endpoint, break_even=False)
+        config = configs.VllmConfig(
+            model_config=configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
+            device_config=configs.DeviceConfig("cpu"),
+            cache_config=configs.CacheConfig(block_size=BLOCK),
+            scheduler_config=configs.SchedulerConfig(2048, False, async_scheduling=False),
+            kv_transfer_config=configs.KVTransferConfig(**transfer),
+        )
+        config.scheduler_config.async_scheduling = True
+        config.scheduler_config.disable_hybrid_kv_cache_manager = False  # off without a platform
+        if "state" in kinds and not HAS_MANAGER_CONFIGS:
+            config.cache_config.mamba_cache_mode = "align"
+        layers = {f"layers.{at}": layer(kind) for at, kind in enumerate(kinds)}
+        backend = types.SimpleNamespace(get_name=lambda: "STAMPS")
+        module = types.SimpleNamespace(get_attn_backend=lambda: backend)
+        config.compilation_config.static_forward_context.update(dict.fromkeys(layers, module))
+        if not HAS_MANAGER_CONFIGS:
+            managers.register_all_kvcache_specs(config)
+        layout = resolve_kv_cache_layout(config, [["LBNHC"]], list(layers.values()))
+        planned, self.caches = plan_caches(config, layers)
+        self.pages = allocate_kv_cache(self.caches, torch.device("cpu"), layout)
+        kv_transfer.ensure_kv_transfer_initialized(config, self.caches)
+        self.worker = kv_transfer.get_kv_transfer_group()
+        self.worker.register_kv_caches(self.pages)
+        self.scheduler = AsyncScheduler(config, planned, StructuredOutputManager(config), BLOCK)
+        formats = {(0, 0): self.worker.get_handshake_metadata()}
+        self.scheduler.connector.set_xfer_handshake_metadata_pp_aware(formats)
+
+    def serve(self, prompt):
+        """Run a request and its saves, close the engine, and return the cached tokens."""
+        hasher = kv_cache_utils.get_request_block_hasher(BLOCK, sha256)
+        request = Request("one", prompt, SamplingParams(max_tokens=1), None, block_hasher=hasher)
+        self.scheduler.add_request(request)
+        in_flight, starts = collections.deque(), []
+        while self.scheduler.has_requests() or in_flight:
+            if self.scheduler.has_requests():
+                step = self.scheduler.schedule()
+                if count := step.num_scheduled_tokens.get("one"):
+                    starts.append(request.num_computed_tokens - count)
+                in_flight.append((step, self._execute(step, request, prompt)))
+            if len(in_flight) == 2 or not self.scheduler.has_requests():
+                self.scheduler.update_from_output(*in_flight.popleft())
+        self.scheduler.shutdown()
+        kv_transfer.ensure_kv_transfer_shutdown()
+        return starts[0]
+
+    def _execute(self, step, request, prompt):
+        worker = self.worker
+        worker.handle_preemptions(step.kv_connector_metadata)
+        worker.bind_connector_metadata(step.kv_connector_metadata)
+        if count := step.num_scheduled_tokens.get("one"):
+            self._compute(prompt, request.num_computed_tokens - count, request.num_computed_tokens)
+        worker.start_load_kv(None)
+        worker.wait_for_save()
+        report = outputs.KVConnectorOutput(
+            finished_recving=worker.get_transfer_results(step.finished_req_ids).finished_recving,
+            invalid_block_ids=worker.get_block_ids_with_load_errors(),
+            kv_connector_worker_meta=worker.build_connector_worker_meta(),
+        )
+        worker.clear_connector_metadata()
+        ids = list(step.num_scheduled_tokens)
+        fields = {
+            "req_ids": ids,
+            "sampled_token_ids": [[9] * (request.num_computed_tokens >= len(prompt))] * len(ids),
+            "kv_connector_output": report,
+        }
+        if "req_id_to_index" in outputs.ModelRunnerOutput.__dataclass_fields__:
+            fields["req_id_to_index"] = dict.fromkeys(ids, 0)
+        return outputs.ModelRunnerOutput(**fields)
+
+    def _compute(self, prompt, begin, end):
+        tables = self.scheduler.kv_cache_manager.get_block_ids("one")
+        for group, table in zip(self.caches.kv_cache_groups, tables, strict=True):
+            assert not begin or table[begin // BLOCK - 1], "the last cached page is missing"
+            for name in group.layer_names:
+                for at, page_id in enumerate(table[: -(-end // BLOCK)]):
+                    stamp = zlib.crc32(repr((name, prompt[: (at + 1) * BLOCK])).encode()) % 127 + 1
+                    page = self.pages[name][page_id]
+                    if page_id and at >= begin // BLOCK:  # page 0 is vLLM's null block
+                        page.fill_(stamp)
+                    assert not page_id or (page == stamp).all(), f"wrong page {at} of {name}"
+
+
+def fail(*_, **__):
+    raise OSError("a failed load")
+
+
+def check(model, endpoint, kinds):
+    def serve(prompt):
+        return Engine(model, endpoint, kinds).serve(prompt)
+
+    run = secrets.token_hex()
+    prompt = tokens(700, run)
+    restored = [serve(prompt), serve(prompt)]
+    with (
+        mock.patch.object(Client, "fetch", fail),
+        mock.patch.object(KeyedStore, "get", fail),
+    ):
+        failed = serve(prompt)
+    shared = [serve(tokens(600, f"{run} system") + tokens(400, f"{run} {at}")) for at in range(3)]
+    return restored == [0, 640] and failed == 0 and shared[2] == 512
+
+
+def main():
+    model, endpoint = sys.argv[1:]
+    limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP  # a busy machine is no miss
+    parallel_state._TP = parallel_state._PP = types.SimpleNamespace(
+        rank_in_group=0, world_size=1, is_last_rank=True, broadcast_object=lambda value, **_: value
+    )
+    kv_cache_utils.init_none_hash(sha256)
+    result = {
+        name: check(model, endpoint, kinds)
+        for name, kinds in {
+            "full_attention": ["full", "full"],
+            "sliding_window": ["window", "full"],
+            "recurrent_state": ["state", "full"],
+        }.items()
+    }
+    sys.stdout.write(f"\n{json.dumps({'version': vllm.__version__} | result)}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,151 @@
+"""Which releases of vLLM start, and what the fingerprint depends on."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import huggingface_hub.constants
+import pytest
+import torch
+import vllm
+from vllm.config import LoadConfig
+from vllm.platforms import current_platform
+from vllm.v1.core.block_pool import BlockPool
+
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm import identity, releases, weights
+from kvorum.core.errors import FingerprintError, InvalidArgumentError
+from tests.engines.vllm.engine import start
+from tests.engines.vllm.models import save_model
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("version", ["0.30.0", "0.9.2", "0.30.1rc1.dev5+g1234"])
+def test_an_old_release_is_refused_by_name(monkeypatch, version):
+    monkeypatch.setattr(vllm, "__version__", version)
+    with pytest.raises(InvalidArgumentError, match="too old") as caught:
+        releases.check()
+    assert f"Kvorum does not support vLLM {version}" in str(caught.value)
+
+
+@pytest.mark.parametrize("version", ["0.99.0", "1.0.0", "0.1.dev1+g1234", "dev"])
+def test_an_untested_release_is_refused_only_if_it_lacks_something(monkeypatch, version):
+    monkeypatch.setattr(vllm, "__version__", version)
+    releases.check()
+    releases.check(releases.TIER_NEEDS)
+    monkeypatch.delattr(BlockPool, "touch")
+    with pytest.raises(InvalidArgumentError, match=r"it lacks BlockPool\.touch"):
+        releases.check()
+
+
+def write(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(content)
+    return str(directory)
+
+
+def digest(model, *, model_weights="", revision=None, **load):
+    config = SimpleNamespace(model=model, model_weights=model_weights, revision=revision)
+    return weights.model_digest(config, LoadConfig(**load))
+
+
+def test_equal_weights_have_one_digest_wherever_they_are(tmp_path, monkeypatch):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    files = {"model.safetensors": "weights"}
+    expected = digest(write(tmp_path / "plain", files))
+    write(
+        tmp_path / "hub/models--org--name",
+        {"refs/main": "abc", "snapshots/abc/model.safetensors": "others"},
+    )
+    write(tmp_path / "hub/models--org--name/snapshots/def", files)
+    write(tmp_path / "download/models--org--name/snapshots/abc", files)
+    index = json.dumps({"weight_map": {"w": "tensors/0.safetensors"}})
+    nested = {"model.safetensors.index.json": index, "tensors/0.safetensors": "weights"}
+    both = write(tmp_path / "both", {"model.safetensors": "others", "model.pt": "weights"})
+    serialized = {"tensorizer_uri": write(tmp_path / "serialized", {"model.tensors": "weights"})}
+
+    assert digest("org/name") != expected
+    assert digest("org/name", revision="def") == expected
+    assert digest("org/name", download_dir=str(tmp_path / "download")) == expected
+    assert digest(write(tmp_path / "nested", nested)) == expected
+    assert digest(both, load_format="pt") == expected != digest(both)
+    assert digest(both, load_format="tensorizer", model_loader_extra_config=serialized) == expected
+    assert (
+        digest(
+            write(tmp_path / "config", {"config.json": "{}"}), model_weights=str(tmp_path / "plain")
+        )
+        == expected
+    )
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        {"model_weights": "s3://bucket/model"},
+        {"load_format": "tensorizer", "model_loader_extra_config": {"tensorizer_uri": "s3://b/m"}},
+    ],
+)
+def test_local_files_do_not_identify_weights_that_are_streamed(tmp_path, source):
+    with pytest.raises(FingerprintError, match="weights_revision"):
+        digest(write(tmp_path, {"model.safetensors": "unused"}), **source)
+
+
+class TestFingerprint:
+    @pytest.fixture(scope="class")
+    def engine(self, cluster, tmp_path_factory):
+        with start(save_model(tmp_path_factory.mktemp("model"), seed=30), cluster) as running:
+            yield running
+
+    @pytest.fixture
+    def fingerprint(self, engine):
+        """Return a function for the fingerprint of the engine's present configuration."""
+        config = engine.core.vllm_config
+
+        def compute(endpoint="127.0.0.1:1"):
+            layers = config.compilation_config.static_forward_context
+            tensors = {name: layer.kv_cache for name, layer in layers.items()}
+            page = identity.page_format(
+                config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17
+            )
+            settings = ConnectorSettings.parse({"endpoints": endpoint})
+            return identity.session_of(config, 128, {(0, 0): page}, settings, None).fingerprint
+
+        assert compute() == engine.client.fingerprint
+        return compute
+
+    def test_it_has_the_fp8_variant_and_scales(self, engine, cluster, fingerprint, monkeypatch):
+        layer = next(
+            iter(engine.core.vllm_config.compilation_config.static_forward_context.values())
+        )
+        monkeypatch.setattr(layer, "kv_cache_dtype", "fp8")
+        seen = {engine.client.fingerprint, fingerprint()}
+        monkeypatch.setattr(layer, "_v_scale", torch.tensor(0.5))
+        seen.add(fingerprint())
+        # The engine's namespace stands for one of 0.2.0, whose fingerprint had neither.
+        assert fingerprint(cluster.endpoints[0]) == engine.client.fingerprint
+        monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
+        seen.add(fingerprint(cluster.endpoints[0]))
+        assert len(seen) == 4
+
+    def test_it_has_the_weights_of_a_draft_model_and_not_their_path(
+        self, engine, fingerprint, tmp_path, monkeypatch
+    ):
+        def with_draft(method, path):
+            draft = SimpleNamespace(
+                method=method,
+                model=str(path),
+                draft_model_config=SimpleNamespace(
+                    model=str(path), model_weights="", revision=None
+                ),
+                use_eagle=lambda: method == "eagle",
+                uses_draft_model=lambda: False,
+            )
+            monkeypatch.setattr(engine.core.vllm_config, "speculative_config", draft)
+            return fingerprint()
+
+        first, other = save_model(tmp_path / "first"), save_model(tmp_path / "other", seed=1)
+        copy = shutil.copytree(first, tmp_path / "copy")
+        assert with_draft("ngram", "ngram") == engine.client.fingerprint
+        assert with_draft("eagle", first) == with_draft("eagle", copy) != with_draft("eagle", other)

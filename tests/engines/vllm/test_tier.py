@@ -1,0 +1,277 @@
+"""The tier route in real engines: sliding windows and recurrent state."""
+
+import threading
+from pathlib import Path
+
+import pytest
+
+from kvorum.client import KeyExtras
+from kvorum.client.engines.connector import keyed
+from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.vllm import routes
+from kvorum.client.engines.vllm.tier import scheduler
+from kvorum.client.engines.vllm.tier.rows import Row
+from tests.engines.vllm.engine import intercept, metric, sampling, start
+from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+
+
+def stored_rows(engine, prompt):
+    return engine.scheduler._rows.find(prompt, KeyExtras())
+
+
+def delete_row(engine, prompt, row):
+    name = stored_rows(engine, prompt).names[row.group][row.number]
+    assert engine.scheduler._rows.store.delete([name])
+
+
+def attention_group(engine):
+    return next(at for at, group in engine.scheduler._rows.groups.items() if not group.is_sparse)
+
+
+class TestFamilies:
+    @pytest.fixture(
+        scope="class", params=["gemma3_text", "granitemoehybrid", "nemotron_h", "qwen3_next"]
+    )
+    def engine(self, request, cluster, tmp_path_factory):
+        family = FAMILIES[request.param]
+        model = save_family(tmp_path_factory.mktemp("model"), request.param)
+        with start(model, cluster, **family.arguments) as running:
+            assert running.route == "tier"
+            running.block_tokens = family.block_tokens
+            yield running
+
+    def test_a_prompt_is_restored_and_billed(self, engine):
+        cached = 700 - 700 % engine.block_tokens
+        before = metric("kvorum_client_cached_tokens_total")
+        engine.assert_restores(tokens(700, "restore"), cached)
+        assert metric("kvorum_client_cached_tokens_total") - before == cached
+
+    def test_a_zeroed_state_changes_the_output(self, engine):
+        prompt, rows = tokens(700, "zeroed"), engine.scheduler._rows
+        cold, found = engine.generate(prompt), stored_rows(engine, prompt)
+        assert rows.put(found.names, dict.fromkeys(found.sparse, memoryview(bytes(rows.row_bytes))))
+        warm = engine.generate(prompt)
+        assert warm.cached_tokens > 0
+        assert warm.logprobs != pytest.approx(cold.logprobs, abs=2e-3)
+
+    def test_a_shared_system_prompt_hits_on_a_cold_engine(self, engine):
+        prompts = [tokens(1100, "system") + tokens(400, f"user {at}") for at in range(4)]
+        outputs = [engine.generate(prompt) for prompt in prompts]
+        # The second prompt shows where they diverge, and stores the state at that position.
+        assert [output.cached_tokens for output in outputs] == [0, 0, 1024, 1024]
+        engine.generate(prompts[3][:1025])  # in bfloat16, only an equal split rounds equally
+        (local,) = engine.generate_all([tokens(1100, "system") + tokens(400, "user 4")])
+        engine.generate(tokens(1100, "system") + tokens(400, "user 4")).assert_equals(local)
+
+    @pytest.mark.parametrize("is_sparse", [False, True])
+    def test_a_row_lost_after_the_lookup_is_stored_again(self, engine, monkeypatch, is_sparse):
+        prompt = tokens(700, f"lost {is_sparse}")
+        cold = engine.generate(prompt)
+        row = (
+            max(stored_rows(engine, prompt).sparse)
+            if is_sparse
+            else Row(attention_group(engine), 1)
+        )
+        with monkeypatch.context() as patch:
+            intercept(
+                patch, "load", lambda _: delete_row(engine, prompt, row), type(engine.scheduler)
+            )
+            before = engine.billed()
+            output = engine.generate(prompt)
+        assert (output.token_ids, output.cached_tokens) == (cold.token_ids, 0)
+        assert not any(engine.billed() - before)
+        assert engine.generate(prompt).cached_tokens == 700 - 700 % engine.block_tokens
+
+    def test_a_batch_is_stored_although_the_engine_stops_stepping(self, engine):
+        prompt = tokens(600, "offline")
+        engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
+        engine.scheduler.drain()
+        assert stored_rows(engine, prompt).restorable(599) == 512
+        engine.settle()
+
+
+@pytest.mark.smoke
+class TestRequests:
+    """A sliding-window model with small pages, under asynchronous scheduling."""
+
+    @pytest.fixture(scope="class")
+    def engine(self, cluster, tmp_path_factory):
+        model = save_family(tmp_path_factory.mktemp("model"), "gemma3_text", seed=1)
+        arguments = {"block_size": 32, "max_num_batched_tokens": 200, "max_num_seqs": 32}
+        with (
+            pytest.MonkeyPatch.context() as patch,
+            start(
+                model, cluster, asynchronous=True, num_gpu_blocks_override=128, **arguments
+            ) as running,
+        ):
+            patch.setattr(keyed, "PIECE_BYTES", 20_000)  # a row has 32 KiB
+            yield running
+
+    @pytest.mark.parametrize(("length", "cached"), [(20, 0), (128, 96), (129, 128), (1200, 1184)])
+    def test_a_prompt_is_restored_in_whole_rows(self, engine, length, cached):
+        engine.assert_restores(tokens(length, f"whole {length}"), cached)
+
+    def test_a_killed_engine_leaves_no_shared_memory(self, engine):
+        engine_id = engine.core.vllm_config.kv_transfer_config.engine_id
+        assert engine_id in Path("/proc/self/maps").read_text()
+        assert not list(Path(routes.SHARED_MEMORY).glob(f"*{engine_id}*"))
+
+    def test_a_hit_in_the_host_cache_is_not_billed(self, engine):
+        prompt = tokens(500, "host")
+        engine.generate(prompt)
+        assert engine.llm.reset_prefix_cache()
+        before = engine.billed()
+        assert engine.generate_all([prompt])[0].cached_tokens == 480
+        assert not any(engine.billed() - before)
+
+    def test_a_batch_moves_its_common_prefix_once(self, engine, monkeypatch):
+        prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
+        stored, fetched = [], []
+        intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
+        intercept(monkeypatch, "get", fetched.extend, KeyedStore)
+        cold = engine.generate_all(prompts)
+        engine.forget()
+        for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
+            assert warm.cached_tokens == 512
+            warm.assert_equals(expected)
+        assert len(stored) == len(fetched) == (512 + 128) // 32
+
+    def test_preempted_requests_resume(self, engine, monkeypatch):
+        prompts, preempted = [tokens(400, f"preempt {at}") for at in range(6)], []
+        intercept(
+            monkeypatch,
+            "_preempt_request",
+            lambda *_, **__: preempted.append(1),
+            type(engine.core.scheduler),
+        )
+        outputs = engine.generate_all(prompts, max_tokens=200)
+        assert preempted
+        for prompt, output in zip(prompts, outputs, strict=True):
+            restored = engine.generate(prompt)
+            assert (restored.cached_tokens, restored.token_ids) == (384, output.token_ids[:6])
+
+    @pytest.mark.parametrize("method", ["prefix", "get"])
+    def test_a_waiting_request_can_be_aborted(self, engine, monkeypatch, method):
+        prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()
+        engine.generate(prompt)
+        engine.forget()
+        intercept(monkeypatch, method, lambda *_: (entered.set(), gate.wait(60)), KeyedStore)
+        request_id = engine.submit(prompt)
+        engine.step_until(entered.is_set)
+        engine.llm.llm_engine.abort_request([request_id], internal=True)
+        engine.llm.llm_engine.step()
+        gate.set()
+        engine.settle()
+        assert not engine.scheduler._loaded
+
+    @pytest.mark.parametrize("method", ["prefix", "get", "put"])
+    def test_an_unexpected_error_fails_no_request(self, engine, monkeypatch, method):
+        prompt = tokens(400, f"error {method}")
+        cold = engine.recompute(prompt) if method == "put" else engine.generate(prompt)
+        intercept(monkeypatch, method, lambda *_: 1 / 0, KeyedStore)
+        engine.generate(prompt).assert_equals(cold)
+
+    def test_a_skipped_prompt_is_counted_and_saved_by_a_later_request(self, engine, monkeypatch):
+        gate, prompts = threading.Event(), [tokens(650, f"admission {at}") for at in range(2)]
+        with monkeypatch.context() as patch:
+            patch.setattr(scheduler, "_HELD_SHARE_MAX", 30 / engine.scheduler._slots)
+            intercept(patch, "put", lambda *_: gate.wait(60), KeyedStore)
+            before = metric("kvorum_client_unsaved_tokens_total")
+            for prompt in prompts:
+                engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
+            gate.set()
+            engine.settle()
+        assert metric("kvorum_client_unsaved_tokens_total") - before == 640
+        assert [stored_rows(engine, prompt).restorable(649) for prompt in prompts] == [640, 0]
+        assert engine.generate_all([prompts[1]])[0].cached_tokens == 640  # in vLLM's own cache
+        assert stored_rows(engine, prompts[1]).restorable(649) == 640
+
+    def test_only_requests_with_the_same_salt_share(self, engine):
+        prompt = tokens(300, "salt")
+        engine.assert_restores(prompt, 288, cache_salt="alice")
+        assert engine.generate(prompt, cache_salt="bob").cached_tokens == 0
+
+    def test_a_fetch_slower_than_the_prefill_is_skipped(self, engine, monkeypatch):
+        prompt = tokens(300, "break-even")
+        engine.generate(prompt)
+        monkeypatch.setattr(engine.scheduler, "_uses_break_even", True)
+        for _ in range(5):
+            engine.scheduler.break_even.observe_fetch(288, 3_600.0)
+        assert engine.generate(prompt).cached_tokens == 0
+
+    def test_a_reset_for_new_weights_stops_using_earlier_rows(self, engine):
+        prompt = tokens(300, "reset")
+        engine.assert_restores(prompt, 288)
+        assert engine.llm.reset_prefix_cache(reset_connector=True)
+        engine.assert_restores(prompt, 288)
+
+
+@pytest.mark.parametrize("prefix_caching", [True, False])
+def test_a_sliding_window_in_every_layer(cluster, tmp_path, prefix_caching):
+    model = save_model(tmp_path, "mistral", sliding_window=64)
+    with start(model, cluster, enable_prefix_caching=prefix_caching) as engine:
+        engine.assert_restores(tokens(700, f"windows {prefix_caching}"), 640)
+
+
+def test_full_attention_stores_generated_tokens(cluster, tmp_path):
+    prompt = tokens(200, "turns")
+    with start(save_model(tmp_path), cluster, {"route": "tier"}, block_size=32) as engine:
+        second = prompt + engine.generate(prompt, max_tokens=70).token_ids + tokens(9, "question")
+        output = engine.generate(second)
+        assert (engine.route, output.cached_tokens) == ("tier", 256)
+        output.assert_equals(engine.recompute(second))
+
+
+def test_blocks_of_more_than_2048_tokens_and_64_mib(cluster, tmp_path):
+    model = save_model(tmp_path, head_dim=256, num_key_value_heads=4, num_hidden_layers=4)
+    arguments = {"block_size": 2304, "max_model_len": 4096, "kv_cache_memory_bytes": 300 << 20}
+    with start(model, cluster, **arguments) as engine:
+        assert engine.scheduler._rows.row_bytes == 72 << 20
+        engine.assert_restores(tokens(2400, "large"), 2304)
+
+
+def test_roles(cluster, tmp_path):
+    model, prompt = save_family(tmp_path, "gemma3_text", seed=2), tokens(300, "roles")
+
+    def cached(kv_role):
+        with start(model, cluster, kv_role=kv_role) as engine:
+            return engine.generate(prompt).cached_tokens
+
+    roles = ["kv_consumer", "kv_producer", "kv_producer", "kv_consumer"]
+    assert [cached(role) for role in roles] == [0, 0, 0, 256]
+
+
+@pytest.mark.parametrize(("is_canonical", "cached"), [(False, 0), (True, 640)])
+def test_a_store_at_two_ranks_and_a_load_at_one(cluster, tmp_path, is_canonical, cached):
+    model, prompt = save_family(tmp_path, "gemma3_text", seed=3), tokens(700, "ranks")
+    options = {"canonical_layout": is_canonical}
+    with start(model, cluster, options, **TWO_RANKS) as engine:
+        engine.assert_restores(prompt, 640)
+    with start(model, cluster, options) as engine:
+        output = engine.generate(prompt)
+        assert output.cached_tokens == cached
+        output.assert_equals(engine.recompute(prompt))
+
+
+@pytest.mark.parametrize("options", [{}, {"namespace": "gemma"}])
+def test_a_model_that_the_direct_route_has_stored_keeps_it_and_its_pins(cluster, tmp_path, options):
+    model, prompt = save_family(tmp_path, "gemma3_text", seed=4 + len(options)), tokens(700, "pins")
+    with start(model, cluster, options | {"route": "direct"}) as engine:
+        engine.generate(prompt)
+        assert engine.client.pin(prompt) == 5
+    with start(model, cluster, options) as engine:
+        assert (engine.route, engine.generate(prompt).cached_tokens) == ("direct", 640)
+        assert engine.client.unpin(prompt) == 5
+
+
+def test_sliding_windows_take_the_direct_route_without_room_for_a_host_cache(
+    cluster, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
+    with start(save_family(tmp_path, "gemma3_text", seed=6), cluster) as engine:
+        assert engine.route == "direct"
+        engine.assert_restores(tokens(700, "no room"), 640)
