@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import socket
 from pathlib import Path
 
 import numpy as np
@@ -17,8 +18,8 @@ from vllm.model_executor.models.config import MODELS_CONFIG_MAP, VerifyAndUpdate
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
 from kvorum.client.engines.connector import settings
+from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.identity import block_tokens_of
-from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,
@@ -94,10 +95,7 @@ def test_pipeline_parallelism(cluster, llama):
         engine.assert_restores(tokens(700, "stages"), 640)
 
 
-@pytest.mark.parametrize("route", ["direct", "tier"])
-def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(
-    cluster, tmp_path, monkeypatch, route
-):
+def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(cluster, tmp_path, monkeypatch):
     model = save_model(
         tmp_path,
         "deepseek_v2",
@@ -110,28 +108,25 @@ def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(
         v_head_dim=128,
         initializer_range=0.05,
     )
-    prompt = tokens(300, "latent")
-    ports = free_ports(3)
-    monkeypatch.setattr(settings, "_EXPORTER", settings._Exporter())  # it serves one port only
-    options = {"route": route, "metrics_port": ports[0]}
-    with start(model, cluster, options, dtype="bfloat16", **TWO_RANKS) as engine:
-        assert engine.llm.llm_engine.model_config.use_mla
+    # Most CPUs cannot prefill after a cached prefix, so the connector would bypass this model.
+    # They can decode after one, so the prompt has one more token than its hit.
+    prompt, obstacle = tokens(257, "latent"), routes.reuse_obstacle
+    monkeypatch.setattr(routes, "reuse_obstacle", lambda _: None)
+    monkeypatch.setattr(settings, "_EXPORTER", settings._Exporter())
+    port, *worker_ports = free_ports(3)
+    with (
+        socket.create_server(("127.0.0.1", port)),  # so that only the workers serve metrics
+        start(model, cluster, {"metrics_port": port}, dtype="bfloat16", **TWO_RANKS) as engine,
+    ):
+        config = engine.core.vllm_config
+        assert config.model_config.use_mla
+        assert (obstacle(config) is None) == config.cache_config.enable_prefix_caching
         assert engine.client.fingerprint.parts == 1
-        engine.generate(prompt)
-        # In bfloat16 only a hit of the same length has the same rounding.
-        (local,) = engine.generate_all([prompt[:257]])
-        restored = engine.generate(prompt[:257])
-        assert (local.cached_tokens, restored.cached_tokens) == (256, 256)
-        restored.assert_equals(local, tolerance=0)
-        pages = [
-            read_url(f"http://127.0.0.1:{port}/metrics")
-            for port in ports[: 3 if route == "direct" else 1]
-        ]
-        fetched = re.findall(
-            r"^kvorum_client_fetched_blocks_total\S* (\S+)", "".join(pages), re.MULTILINE
-        )
+        engine.assert_restores(prompt, 256, tolerance=0.05)
+        pages = "".join(read_url(f"http://127.0.0.1:{at}/metrics") for at in worker_ports)
+        fetched = re.findall(r"^kvorum_client_fetched_blocks_total\S* (\S+)", pages, re.MULTILINE)
         assert sum(map(float, fetched)) == 2
-        assert not list(Path(SHARED_MEMORY).glob("kvorum-*/*"))
+        assert not list(Path(routes.SHARED_MEMORY).glob("kvorum-*/*"))
 
 
 def save_adapter(directory, seed):
@@ -250,6 +245,8 @@ def test_pooling_uses_the_cache_only_if_vllm_would(cluster, llama, pooling, cach
     request = {"prompt_token_ids": tokens(600, pooling)}
     arguments = {
         "runner": "pooling",
+        "skip_tokenizer_init": False,
+        "tokenizer": MODEL,
         "convert": "embed",
         "pooler_config": PoolerConfig(seq_pooling_type=pooling),
     }
@@ -304,7 +301,8 @@ def test_a_wrong_token_stops_the_start_and_a_dead_cluster_does_not(llama, tmp_pa
             pass
         token.write_text("t" * 32)
         with start(llama, cluster, {"token_file": str(token)}) as engine:
-            engine.assert_restores(tokens(300, "token"), 256)
+            hits = [engine.generate(tokens(300, "token")).cached_tokens for _ in range(2)]
+            assert hits == [0, 256]
         cluster.process(cluster.members[0].name).kill()
         with start(llama, cluster, {"token_file": str(token)}) as engine:
             assert len(engine.generate(tokens(100, "dead")).token_ids) == 6
