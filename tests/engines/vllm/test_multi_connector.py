@@ -5,7 +5,9 @@ import re
 
 import pytest
 from vllm.config import KVTransferConfig
+from vllm.distributed.kv_transfer import get_kv_transfer_group
 
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client
 from kvorum.client.engines.connector.keyed import KeyedStore
@@ -14,6 +16,7 @@ from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.families import TinyServer
 from tests.engines.vllm.models import save_family, tokens
 from tests.engines.vllm.server import kvorum_config, read_url
+from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -94,3 +97,23 @@ def test_prefill_uses_kvorum_and_decode_gets_the_prompt_from_prefill(cluster, tm
         )
         nixl_bytes = r"^vllm:nixl_bytes_transferred_sum\S* [1-9]"
         assert re.search(nixl_bytes, read_url(f"{decode.url}/metrics"), re.MULTILINE)
+
+
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_options_select_nixl_as_kvorums_own_transport(tmp_path, monkeypatch, route):
+    monkeypatch.setenv("KVORUM_NODE_ONE_SIDED_TRANSPORT", "nixl")
+    options = {"route": route, "transport": "tcp", "one_sided_transport": "nixl"}
+    with (
+        LocalCluster(LocalSettings(zones=1)) as cluster,
+        start(save_family(tmp_path, "llama"), cluster, options) as engine,
+    ):
+        prompt = tokens(700, "one-sided")
+        cold = engine.generate(prompt)
+
+        def is_read_through_nixl():
+            engine.generate(prompt).assert_equals(cold)
+            worker = getattr(get_kv_transfer_group(), "_worker", None)
+            client = worker._client.result() if worker else engine.client
+            return client.stats.fetched_bytes_by_transport.get("nixl")
+
+        eventually(is_read_through_nixl, "the transport has connected", deadline_s=60)

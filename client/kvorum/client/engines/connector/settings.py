@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -94,8 +94,10 @@ class ConnectorSettings:
         )
 
     @classmethod
-    def parse(cls, options: Mapping[str, object] | None) -> Self:
+    def parse(cls, options: Mapping[str, object] | None, *, others: Sequence[str] = ()) -> Self:
         """Build settings from an engine's JSON or YAML options. Null or "" selects the default.
+
+        The error for an unknown option also lists `others`, the connector's own options.
 
         Raises:
             InvalidArgumentError: an option is unknown or invalid.
@@ -107,7 +109,7 @@ class ConnectorSettings:
                 raise InvalidArgumentError(
                     f"unknown Kvorum option {shown(key)}",
                     field="options",
-                    limit="one of " + ", ".join(one.name for one in fields(cls)),
+                    limit="one of " + ", ".join([*_PARSERS, *others]),
                 )
             if text := _text(value):
                 values[name] = _PARSERS[name](text, name)

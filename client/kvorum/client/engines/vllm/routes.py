@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
 import vllm.envs
@@ -60,13 +60,19 @@ class Options:
             )
         revision = str(options.pop("weights_revision", None) or "") or None
         size = options.pop("cpu_bytes_to_use", None)
-        is_canonical = options.pop("canonical_layout", None) or False
+        canonical = str(options.pop("canonical_layout", None) or False)
+        if is_canonical := parse_boolean(canonical, "canonical_layout"):
+            if route == DIRECT:
+                raise InvalidArgumentError(
+                    "Kvorum's canonical_layout needs the tier route", field="route"
+                )
+            route = TIER
         return cls(
-            ConnectorSettings.parse(options),
+            ConnectorSettings.parse(options, others=[field.name for field in fields(cls)[1:]]),
             route,
             revision,
             parse_size(str(size), "cpu_bytes_to_use") if size else None,
-            parse_boolean(str(is_canonical), "canonical_layout"),
+            is_canonical,
         )
 
 

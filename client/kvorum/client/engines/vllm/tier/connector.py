@@ -35,7 +35,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _CACHE_BYTES_MAX: Final = 8 << 30
 _CACHE_REQUESTS: Final = 4
-"""Requests of the maximum length that the host cache holds, if the limits allow it."""
+"""Requests or steps of the maximum length that the host cache holds, if the limits allow it."""
 _ROWS_PER_GROUP_MIN: Final = 4
 
 
@@ -251,9 +251,9 @@ def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.O
             field="canonical_layout",
             limit="attention layers only, without pipeline parallelism",
         )
-    extra["cpu_bytes_to_use"] = _cache_bytes(
-        layout, vllm_config.model_config.max_model_len, options
-    )
+    step_tokens = vllm_config.scheduler_config.max_num_batched_tokens
+    tokens_max = max(vllm_config.model_config.max_model_len, step_tokens)
+    extra["cpu_bytes_to_use"] = _cache_bytes(layout, tokens_max, options)
     return config
 
 
@@ -275,6 +275,6 @@ def _cache_bytes(layout: Any, tokens_max: int, options: routes.Options) -> int:
             f"Kvorum's host cache has {size} bytes",
             field="cpu_bytes_to_use",
             limit=f"at least {needed} for this model",
-            hint=f"raise it, and the size of {routes.SHARED_MEMORY}",
+            hint=f"give a size such as 8GiB that fits in {routes.SHARED_MEMORY}",
         )
     return size
