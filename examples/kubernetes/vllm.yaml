@@ -21,6 +21,8 @@ spec:
           args:
             - HuggingFaceTB/SmolLM2-135M-Instruct
             - --enable-prompt-tokens-details
+            # Otherwise vLLM kills its engine at once, with the saves in progress.
+            - --shutdown-timeout=20
             - --kv-transfer-config
             - >-
               {"kv_connector": "KvorumConnector",
