@@ -7,15 +7,13 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import pytest
-
 from kvorum.consensus.machines import Kind
 from kvorum.consensus.machines.control.migrations import cancel_moves
-from kvorum.node.migration import coordinator
-from kvorum.node.migration.coordinator import EVENTUAL, STRONG
+from kvorum.node.migration.coordinator import EVENTUAL, STRONG, TTL_S
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.moves import ACTIONS
 from tests.integration.support.settling import eventually_async
+from tests.unit.client import virtual
 from tests.unit.node.migration.fake_control import Control, Hands, mover
 
 WAY = (
@@ -78,9 +76,8 @@ async def test_a_cancelled_batch_is_broken_off_and_given_back() -> None:
     assert (MoveStep.CANCEL, Action.DROP) in eventual.done
 
 
-async def test_another_node_takes_over_from_one_that_died(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "TTL_S", 0.2)
-    monkeypatch.setattr(coordinator, "RENEW_S", 0.05)
+@virtual.timed
+async def test_another_node_takes_over_from_one_that_died() -> None:
     control, first, second = Control(), Hands(), Hands()
     first.blocks = {Action.COMPARE}
     async with driving(control, first, first, "a") as dying:
@@ -89,7 +86,7 @@ async def test_another_node_takes_over_from_one_that_died(monkeypatch: pytest.Mo
             lambda: bool(first.done) and control.log.entries[0].step is MoveStep.VERIFY
         )
         async with driving(control, second, second, "b"):
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(3 * TTL_S)
             assert not second.done  # the lease is renewed
             dying.cancel()
             await control.over()
@@ -97,9 +94,8 @@ async def test_another_node_takes_over_from_one_that_died(monkeypatch: pytest.Mo
     assert max(first.tokens) < min(second.tokens)
 
 
-async def test_who_lost_the_lease_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "TTL_S", 0.2)
-    monkeypatch.setattr(coordinator, "RENEW_S", 0.05)
+@virtual.timed
+async def test_who_lost_the_lease_stops() -> None:
     control, hands = Control(), Hands()
     hands.blocks = {Action.CARRY}
     async with driving(control, hands, hands):
