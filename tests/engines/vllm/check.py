@@ -100,6 +100,7 @@ def fs_tier_config(directory):
     return kvorum_config(**options) | {
         "kv_connector": "OffloadingConnector",
         "kv_connector_module_path": None,
+        "engine_id": Path(directory).name,
     }
 
 
@@ -110,6 +111,8 @@ def compare_with_fs_tier(cases):
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(LocalSettings(memory_bytes=1 << 30)))
         directory = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+        host_cache = Path(directory).with_name(f"vllm_offload_{Path(directory).name}.mmap")
+        stack.callback(host_cache.unlink, missing_ok=True)  # vLLM leaves it when it is terminated
         options = {"route": "tier", "cpu_bytes_to_use": HOST_CACHE_BYTES, "zone": "a"}
         servers = ours, peer = (
             VllmServer(kvorum_config(endpoints=cluster.endpoints[0], **options)),

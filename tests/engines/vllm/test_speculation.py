@@ -1,10 +1,15 @@
-"""Speculative decoding. It runs last: vLLM starts no further engine once it has imported Numba."""
+"""Speculative decoding."""
 
 import pytest
+from llvmlite.binding import ffi
 
 from tests.engines.vllm.engine import save_model, start, tokens
 
 pytestmark = pytest.mark.slow
+
+# Drafting imports Numba. Each later engine of this process calls `vars` on all module attributes
+# at start, and this object would return a C function for it.
+ffi.lib._fntab["__dict__"] = {}
 
 
 def test_speculative_decoding_stores_only_accepted_tokens(cluster, tmp_path):
