@@ -35,6 +35,7 @@ from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.header import STRIPES
 from kvorum.v1.bulk.pulls import parse_pull
 
 _Receiver: TypeAlias = "PutReceiver | CallReceiver | DiscardReceiver"
@@ -168,7 +169,7 @@ class RequestHandler:
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
         flags = bulk.TRAILER | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
         if context.counters.connections <= settings.connections_max // 2:
-            flags |= bulk.STRIPES
+            flags |= STRIPES
         return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
 
     def _call(self, calls: ConnectionCalls, header: bulk.Header, body: memoryview) -> Response:

@@ -637,10 +637,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
 
     async def _bulk_of(self, name: str) -> PeerBulk | None:
         """Return a sender's bulk plane, after a first attempt to get a session."""
-        cluster_map = self._node.map_store.map
-        if self._channels is None or not cluster_map.has_member(name):
+        if self._channels is None or not self._node.map_store.map.has_member(name):
             return None
-        peer = self._channels.bulk(cluster_map.member(name))
+        peer = self._channels.bulk(self._node.map_store.map.member(name))
         if peer is not None:
             await peer.open()
         return peer

@@ -34,7 +34,6 @@ from kvorum.v1.bulk import (
     MODE_SHIFT,
     QUIET,
     REPLY,
-    STRIPES,
     TRAILER,
     AuthResult,
     Header,
@@ -54,6 +53,7 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
+from kvorum.v1.bulk.header import STRIPES
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.bulk.one_sided import RemoteArena
