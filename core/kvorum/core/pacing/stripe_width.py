@@ -46,7 +46,7 @@ class StripeWidth:
         if bytes_per_s >= current * (_WIDER_GAIN if is_wider else _NARROWER_GAIN):
             self._width, self._bytes_per_s, self._probes_wider = width, bytes_per_s, is_wider
             self._interval = _INTERVAL_MIN
+            self._until_probe = 1 if 1 < width < self._limit else _INTERVAL_MIN
         else:
-            self._interval = min(2 * self._interval, _INTERVAL_MAX)
+            self._interval = self._until_probe = min(2 * self._interval, _INTERVAL_MAX)
             self._probes_wider = not is_wider
-        self._until_probe = self._interval
