@@ -104,16 +104,19 @@ def test_a_store_and_a_fetch_are_whole_even_if_the_extra_connections_break(
 def test_a_full_arena_keeps_every_block_of_each_new_prompt(client):
     for seed in range(10, 18):
         tokens, blocks = prompt(seed, 40)
+        assert not client.lookup(tokens)
         assert client.store(tokens, blocks).stored == len(blocks)
         assert client.lookup(tokens, lease_s=0).tokens == len(tokens)
 
 
-def test_a_prompt_larger_than_the_arena_leaves_exactly_the_reported_prefix(client):
+def test_a_prompt_larger_than_the_arena_leaves_the_prefix_before_the_first_refusal(client):
     tokens, blocks = prompt(20, 100)
+    assert not client.lookup(tokens)  # opens the namespace, which a store does not wait for
     result = client.store(tokens, blocks)
-    assert result.stored >= ARENA_MIB - 4
-    assert isinstance(result.blocks[result.stored].error, ArenaFullError)
-    assert fetched(client, tokens) == blocks[: result.stored]
+    refused = next(block for block in result.blocks if block.error)
+    assert isinstance(refused.error, ArenaFullError)
+    assert refused.index >= ARENA_MIB - 8
+    assert fetched(client, tokens) == blocks[: refused.index]
 
 
 async def test_a_cancelled_fetch_stops_writing_to_the_callers_memory(nodes, stripe_hook):

@@ -36,6 +36,8 @@ VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of the arena."""
 _VIEW_BYTES_MAX: Final = 16 << 20
 _ARENA_SHARES: Final = 16
+_SCRATCH: Final = memoryview(bytearray(256 << 10))
+"""Receives discarded payload, from all threads."""
 
 
 class ArenaReader(Protocol):
@@ -400,7 +402,7 @@ class BulkGet:
             if is_kept:
                 end += 1
             else:
-                targets.append(memoryview(bytearray(part.size)))
+                targets += [_SCRATCH[: part.size - at] for at in range(0, part.size, len(_SCRATCH))]
         return targets + runs(begin, end) if end > begin else targets
 
     def _finish(self, present: dict[int, Part], kept: dict[int, Part], sums: FrameSums) -> None:
