@@ -139,18 +139,15 @@ _CONNECTION_FLAGS: Final = tuple(
 )
 
 
-def connection_options(function: FunctionT, *, optional: bool = False) -> FunctionT:
-    """Add the connection flags, passed to the command as `connection`.
-
-    If `optional`, that is None unless the command line itself names endpoints.
-    """
+def connection_options(function: FunctionT) -> FunctionT:
+    """Add the connection flags, passed to the command as `connection`."""
 
     @click.option(
-        *(("--endpoints", "--endpoint") if optional else ("--endpoint",)),
+        "--endpoint",
         "endpoints",
-        envvar=None if optional else "KVORUM_ENDPOINTS",
+        envvar="KVORUM_ENDPOINTS",
         type=ADDRESSES,
-        default=None if optional else ENDPOINTS_DEFAULT,
+        default=ENDPOINTS_DEFAULT,
         show_default=True,
         metavar="HOST:PORT,...",
         help="One or more nodes of the cluster.",
@@ -182,10 +179,7 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         help="Record fetches and stores in this file, for `kvorum check`.",
     )
     @functools.wraps(function)
-    def wrapped(endpoints: tuple[str, ...] | None, token: str | None, **flags: object) -> object:
-        if endpoints is None:
-            others = {name: flags[name] for name in flags.keys() - _CONNECTION_FLAGS}
-            return function(connection=None, **others)
+    def wrapped(endpoints: tuple[str, ...], token: str | None, **flags: object) -> object:
         # The CLI logs only errors, but an unknown --zone is worth a warning.
         if not _DISCOVERY_LOG.isEnabledFor(logging.WARNING):
             _DISCOVERY_LOG.setLevel(logging.WARNING)

@@ -6,18 +6,15 @@ import contextlib
 import socket
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum.client.transport.options import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
+from kvorum.v1 import bulk_pb2
 from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
-from kvorum.v1.proxy import open_tunnel
-
-if TYPE_CHECKING:
-    from kvorum.v1 import bulk_pb2
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # compared, never bound
@@ -29,15 +26,13 @@ _UNIX_BUFFER_BYTES: Final = 2 << 20
 class Endpoint:
     """A bulk endpoint: host:port for `TCP`, a socket path for `UNIX` and `SHM`.
 
-    `ip` is the host's address, once `resolved` has looked it up. `proxy` is the URL of an HTTP
-    proxy to connect through.
+    `ip` is the host's address, once `resolved` has looked it up.
     """
 
     transport: Transport
     address: str
     tls: Tls | None = None
     ip: str = ""
-    proxy: str = field(default="", repr=False)
 
     @property
     def is_unix(self) -> bool:
@@ -65,8 +60,6 @@ def choose_endpoints(
 
     `loopback_only` excludes remote endpoints, which would expose the session token in plain text.
     """
-    from kvorum.v1 import bulk_pb2  # noqa: PLC0415  # a data process does without protobuf
-
     same_host = bool(response.boot_id) and response.boot_id == boot_id()
     endpoints = []
     for offered in response.endpoints:
@@ -114,7 +107,7 @@ def resolved(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     """
     found = []
     for endpoint in endpoints:
-        if endpoint.is_unix or endpoint.proxy:
+        if endpoint.is_unix:
             found.append(endpoint)
             continue
         with contextlib.suppress(OSError, UnicodeError):
@@ -133,7 +126,7 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
     try:
         if endpoint.is_unix:
             return open_stream(_connect_unix(endpoint.address, timeout_s))
-        return _connect_tcp(endpoint, timeout_s, node)
+        return _connect_tcp(endpoint, timeout_s)
     except (OSError, ValueError) as error:
         raise UnavailableError(
             f"cannot connect to the bulk endpoint of {node}: {error}", field="endpoints"
@@ -153,13 +146,10 @@ def _connect_unix(path: str, timeout_s: float) -> socket.socket:
     return sock
 
 
-def _connect_tcp(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
+def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> Stream:
     host, port = split_address(endpoint.address)
     with contextlib.ExitStack() as on_error:
-        if endpoint.proxy:
-            sock = open_tunnel(endpoint.proxy, endpoint.address, node, timeout_s)
-        else:
-            sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
+        sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
         on_error.callback(sock.close)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if endpoint.tls is None:
