@@ -17,7 +17,13 @@ class StubImporter:
     """Provides any module of an engine. Its capitalized names are classes, and the others mocks."""
 
     def find_spec(self, name, *_):
-        is_stub = name.partition(".")[0] in {"lmcache", "sglang", "torch", "vllm"}
+        is_stub = name.partition(".")[0] in {
+            "huggingface_hub",
+            "lmcache",
+            "sglang",
+            "torch",
+            "vllm",
+        }
         return ModuleSpec(name, self, is_package=True) if is_stub else None
 
     def create_module(self, _spec):

@@ -87,7 +87,8 @@ FAMILIES = {
         _FOUR_LAYERS
         | {
             "layer_types": ["linear_attention", "full_attention"] * 2,
-            "head_dim": 64,
+            # A page of 256 tokens then also fits the float32 state of CPUs with AVX-512 BF16.
+            "head_dim": 128,
             "linear_key_head_dim": 128,
             "linear_value_head_dim": 128,
             "linear_num_key_heads": 2,
