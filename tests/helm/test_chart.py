@@ -13,6 +13,7 @@ from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration
+from kvorum.node.bulk.server import UNSENT_BYTES_MAX
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
@@ -133,7 +134,10 @@ def test_the_arena_takes_what_the_limit_leaves(quantity, limit, settings):
     buffers = 3_000_000 * (config.concurrent_gets_max + config.concurrent_puts_max)
     page_tables, processes = config.memory // 256, 250_000_000
     used = config.memory + index + config.staging_max + buffers + page_tables + processes
-    bulk = min(AREA_BYTES + BulkSettings().connections_max * (240 << 10), config.memory // 3)
+    bulk = min(
+        AREA_BYTES + BulkSettings().connections_max * ((240 << 10) + UNSENT_BYTES_MAX),
+        config.memory // 3,
+    )
     # The index and the page tables are sized before the arena is reduced by `bulk`.
     assert limit - 2 * MIB - bulk * 17 // 256 < used + bulk <= limit + 2 * MIB
     resources = pods(objects)[FIRST]["spec"]["containers"][0]["resources"]

@@ -17,6 +17,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
+from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201
@@ -66,7 +67,7 @@ def frame(
 
 def vectors() -> list[dict[str, Any]]:
     """Return all vectors."""
-    return [*_session(), *_reads(), *_writes(), *_others(), *_calls()]
+    return [*_session(), *_reads(), *_writes(), *_others(), *_calls(), *_pulls()]
 
 
 def _session() -> list[dict[str, Any]]:
@@ -279,6 +280,16 @@ def _calls() -> list[dict[str, Any]]:
         frame("call", call, pack_call(*opening), opening, b"\x0a\x00", count=1),
         frame("call ended by the caller", call, b"", {}, flags=bulk.LAST),
         frame("call answered", call, b"", {}, b"\x08\x07", flags=bulk.REPLY, handle=1, count=1),
+    ]
+
+
+def _pulls() -> list[dict[str, Any]]:
+    request = PullArgs("default", "llama", [PullItem(KEY, 9, 4), PullItem(PARENT, 9, 4)])
+    pull, last = bulk.Opcode.PULL, bulk.REPLY | bulk.LAST
+    return [
+        frame("pull", pull, pack_pull(request), request, count=2),
+        frame("pull answered", pull, b"\0", {}, b"data", flags=bulk.REPLY, count=1),
+        frame("pull answered with a miss", pull, b"\2", {}, flags=last, count=1),
     ]
 
 

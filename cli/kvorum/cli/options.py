@@ -139,15 +139,18 @@ _CONNECTION_FLAGS: Final = tuple(
 )
 
 
-def connection_options(function: FunctionT) -> FunctionT:
-    """Add the connection flags, passed to the command as `connection`."""
+def connection_options(function: FunctionT, *, optional: bool = False) -> FunctionT:
+    """Add the connection flags, passed to the command as `connection`.
+
+    If `optional`, that is None unless the command line itself names endpoints.
+    """
 
     @click.option(
-        "--endpoint",
+        *(("--endpoints", "--endpoint") if optional else ("--endpoint",)),
         "endpoints",
-        envvar="KVORUM_ENDPOINTS",
+        envvar=None if optional else "KVORUM_ENDPOINTS",
         type=ADDRESSES,
-        default=ENDPOINTS_DEFAULT,
+        default=None if optional else ENDPOINTS_DEFAULT,
         show_default=True,
         metavar="HOST:PORT,...",
         help="One or more nodes of the cluster.",
@@ -179,7 +182,10 @@ def connection_options(function: FunctionT) -> FunctionT:
         help="Record fetches and stores in this file, for `kvorum check`.",
     )
     @functools.wraps(function)
-    def wrapped(endpoints: tuple[str, ...], token: str | None, **flags: object) -> object:
+    def wrapped(endpoints: tuple[str, ...] | None, token: str | None, **flags: object) -> object:
+        if endpoints is None:
+            others = {name: flags[name] for name in flags.keys() - _CONNECTION_FLAGS}
+            return function(connection=None, **others)
         # The CLI logs only errors, but an unknown --zone is worth a warning.
         if not _DISCOVERY_LOG.isEnabledFor(logging.WARNING):
             _DISCOVERY_LOG.setLevel(logging.WARNING)

@@ -84,7 +84,8 @@ class ClientSettings:
             fallback in every case.
         one_sided_transport: name of a transport plug-in, such as "nixl", for fetches without TLS
             from nodes that offer it; empty for none. See docs/guides/transports.md.
-        bulk_channels_per_node: maximum bulk connections per node.
+        bulk_channels_per_node: maximum bulk connections per node. A large fetch or store uses up
+            to half of them at once.
         poll_s: seconds to busy-poll for a bulk response before sleeping, which avoids wake-up
             latency. Used only while polling succeeds; 0 disables it.
         put_batch_bytes: maximum payload bytes per batch of a store; a batch has at least one block.
@@ -129,7 +130,7 @@ class ClientSettings:
     backoff_max_s: float = 2.0
     channels_per_node: int = 1
     transport: str = "auto"
-    bulk_channels_per_node: int = 8
+    bulk_channels_per_node: int = 16
     poll_s: float = SPAN_S_DEFAULT
     put_batch_bytes: int = 64 * _MIB
     codec_threads: int = 2

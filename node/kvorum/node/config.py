@@ -192,7 +192,7 @@ class NodeConfig:
         pipe_bytes_max: payload in the replication queue of one peer; beyond it the oldest entries
             are dropped.
         pipe_entries_max: entries in the replication queue of one peer.
-        window: unacknowledged payload in flight to one peer.
+        window: unacknowledged payload in flight to one peer; four times that if the peer pulls.
         pipe_compression: compression of raw blocks during replication: "on", "off", or "auto" for
             peers that are in another zone and on another machine. See docs/design/replication.md.
         repair_s: interval between anti-entropy rounds with the other members of the shard.

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x88\x01\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\tJ\x04\x08\x04\x10\x05\"\xea\x01\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\r\x12\x41\n\rmoved_members\x18\x06 \x03(\x0b\x32*.kvorum.v1.HelloResponse.MovedMembersEntry\x1a\x33\n\x11MovedMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\xad\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12*\n\x07\x65victed\x18\x04 \x03(\x0b\x32\x19.kvorum.v1.EvictedSegment\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"5\n\x0e\x45victedSegment\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x16\n\x0esuccessor_keys\x18\x02 \x03(\x0c\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xb2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"x\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\x95\x01\n\x10MergePinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"W\n\x07PinMark\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05\x63lock\x18\x03 \x01(\x06\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\"\x93\x01\n\x11MergePinsResponse\x12\x0f\n\x07lacking\x18\x01 \x03(\r\x12<\n\x08unpinned\x18\x02 \x03(\x0b\x32*.kvorum.v1.MergePinsResponse.UnpinnedEntry\x1a/\n\rUnpinnedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\x9c\x04\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12\x46\n\tMergePins\x12\x1b.kvorum.v1.MergePinsRequest\x1a\x1c.kvorum.v1.MergePinsResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x88\x01\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\tJ\x04\x08\x04\x10\x05\"\xea\x01\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\r\x12\x41\n\rmoved_members\x18\x06 \x03(\x0b\x32*.kvorum.v1.HelloResponse.MovedMembersEntry\x1a\x33\n\x11MovedMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\xad\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12*\n\x07\x65victed\x18\x04 \x03(\x0b\x32\x19.kvorum.v1.EvictedSegment\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"5\n\x0e\x45victedSegment\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x16\n\x0esuccessor_keys\x18\x02 \x03(\x0c\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xc2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\x12\x0e\n\x06pulled\x18\x0f \x01(\x08\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"\x87\x01\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\x12\r\n\x05pulls\x18\x04 \x01(\x08\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\x95\x01\n\x10MergePinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"W\n\x07PinMark\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05\x63lock\x18\x03 \x01(\x06\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\"\x93\x01\n\x11MergePinsResponse\x12\x0f\n\x07lacking\x18\x01 \x03(\r\x12<\n\x08unpinned\x18\x02 \x03(\x0b\x32*.kvorum.v1.MergePinsResponse.UnpinnedEntry\x1a/\n\rUnpinnedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\x9c\x04\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12\x46\n\tMergePins\x12\x1b.kvorum.v1.MergePinsRequest\x1a\x1c.kvorum.v1.MergePinsResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,8 +38,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_options = b'8\001'
   _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._loaded_options = None
   _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_options = b'8\001'
-  _globals['_WIRECODEC']._serialized_start=2979
-  _globals['_WIRECODEC']._serialized_end=3064
+  _globals['_WIRECODEC']._serialized_start=3011
+  _globals['_WIRECODEC']._serialized_end=3096
   _globals['_HELLOREQUEST']._serialized_start=67
   _globals['_HELLOREQUEST']._serialized_end=203
   _globals['_HELLORESPONSE']._serialized_start=206
@@ -61,37 +61,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPLICATEOPEN']._serialized_start=1116
   _globals['_REPLICATEOPEN']._serialized_end=1212
   _globals['_REPLICATEENTRY']._serialized_start=1215
-  _globals['_REPLICATEENTRY']._serialized_end=1521
-  _globals['_REPLICATEPART']._serialized_start=1524
-  _globals['_REPLICATEPART']._serialized_end=1659
-  _globals['_REPLICATECHUNK']._serialized_start=1661
-  _globals['_REPLICATECHUNK']._serialized_end=1741
-  _globals['_REPLICATERESPONSE']._serialized_start=1743
-  _globals['_REPLICATERESPONSE']._serialized_end=1863
-  _globals['_DIGESTREQUEST']._serialized_start=1865
-  _globals['_DIGESTREQUEST']._serialized_end=1959
-  _globals['_DIGESTRESPONSE']._serialized_start=1961
-  _globals['_DIGESTRESPONSE']._serialized_end=2025
-  _globals['_OUTLINEREQUEST']._serialized_start=2028
-  _globals['_OUTLINEREQUEST']._serialized_end=2170
-  _globals['_OUTLINERESPONSE']._serialized_start=2172
-  _globals['_OUTLINERESPONSE']._serialized_end=2205
-  _globals['_AUDITREQUEST']._serialized_start=2208
-  _globals['_AUDITREQUEST']._serialized_end=2340
-  _globals['_AUDITCLAIM']._serialized_start=2342
-  _globals['_AUDITCLAIM']._serialized_end=2430
-  _globals['_AUDITRESPONSE']._serialized_start=2433
-  _globals['_AUDITRESPONSE']._serialized_end=2586
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2540
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2586
-  _globals['_MERGEPINSREQUEST']._serialized_start=2589
-  _globals['_MERGEPINSREQUEST']._serialized_end=2738
-  _globals['_PINMARK']._serialized_start=2740
-  _globals['_PINMARK']._serialized_end=2827
-  _globals['_MERGEPINSRESPONSE']._serialized_start=2830
-  _globals['_MERGEPINSRESPONSE']._serialized_end=2977
-  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_start=2930
-  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_end=2977
-  _globals['_REPLICATIONSERVICE']._serialized_start=3067
-  _globals['_REPLICATIONSERVICE']._serialized_end=3607
+  _globals['_REPLICATEENTRY']._serialized_end=1537
+  _globals['_REPLICATEPART']._serialized_start=1540
+  _globals['_REPLICATEPART']._serialized_end=1675
+  _globals['_REPLICATECHUNK']._serialized_start=1677
+  _globals['_REPLICATECHUNK']._serialized_end=1757
+  _globals['_REPLICATERESPONSE']._serialized_start=1760
+  _globals['_REPLICATERESPONSE']._serialized_end=1895
+  _globals['_DIGESTREQUEST']._serialized_start=1897
+  _globals['_DIGESTREQUEST']._serialized_end=1991
+  _globals['_DIGESTRESPONSE']._serialized_start=1993
+  _globals['_DIGESTRESPONSE']._serialized_end=2057
+  _globals['_OUTLINEREQUEST']._serialized_start=2060
+  _globals['_OUTLINEREQUEST']._serialized_end=2202
+  _globals['_OUTLINERESPONSE']._serialized_start=2204
+  _globals['_OUTLINERESPONSE']._serialized_end=2237
+  _globals['_AUDITREQUEST']._serialized_start=2240
+  _globals['_AUDITREQUEST']._serialized_end=2372
+  _globals['_AUDITCLAIM']._serialized_start=2374
+  _globals['_AUDITCLAIM']._serialized_end=2462
+  _globals['_AUDITRESPONSE']._serialized_start=2465
+  _globals['_AUDITRESPONSE']._serialized_end=2618
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2572
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2618
+  _globals['_MERGEPINSREQUEST']._serialized_start=2621
+  _globals['_MERGEPINSREQUEST']._serialized_end=2770
+  _globals['_PINMARK']._serialized_start=2772
+  _globals['_PINMARK']._serialized_end=2859
+  _globals['_MERGEPINSRESPONSE']._serialized_start=2862
+  _globals['_MERGEPINSRESPONSE']._serialized_end=3009
+  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_start=2962
+  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_end=3009
+  _globals['_REPLICATIONSERVICE']._serialized_start=3099
+  _globals['_REPLICATIONSERVICE']._serialized_end=3639
 # @@protoc_insertion_point(module_scope)

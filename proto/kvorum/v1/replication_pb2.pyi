@@ -410,6 +410,7 @@ class ReplicateEntry(_message.Message):
     AGE_MS_FIELD_NUMBER: _builtins.int
     OVERWRITE_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    PULLED_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Increasing sequence number, from 1; gaps are obsolete entries."""
     tenant: _builtins.str
@@ -436,6 +437,10 @@ class ReplicateEntry(_message.Message):
     """Whether the block replaces another group (the origin's store was an overwrite)."""
     created: _builtins.int
     """The sender's creation number of the namespace; 0 if unknown."""
+    pulled: _builtins.bool
+    """Whether the receiver reads the payload with a bulk PULL; no chunks follow then. Set only while
+    the receiver reports `pulls`.
+    """
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
         """The block."""
@@ -461,10 +466,11 @@ class ReplicateEntry(_message.Message):
         age_ms: _builtins.int = ...,
         overwrite: _builtins.bool = ...,
         created: _builtins.int = ...,
+        pulled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -559,8 +565,11 @@ class ReplicateResponse(_message.Message):
     ACKNOWLEDGED_SEQUENCE_FIELD_NUMBER: _builtins.int
     REFUSED_SEQUENCES_FIELD_NUMBER: _builtins.int
     WIRE_CODECS_FIELD_NUMBER: _builtins.int
+    PULLS_FIELD_NUMBER: _builtins.int
     acknowledged_sequence: _builtins.int
     """All entries up to this position were applied, or will never be needed."""
+    pulls: _builtins.bool
+    """Whether this node can read payload from the sender's bulk port."""
     @_builtins.property
     def refused_sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Entries that this node could not keep (no room, or a checksum failed), by position. They count
@@ -577,10 +586,11 @@ class ReplicateResponse(_message.Message):
         acknowledged_sequence: _builtins.int = ...,
         refused_sequences: _abc.Iterable[_builtins.int] | None = ...,
         wire_codecs: _abc.Iterable[Global___WireCodec.ValueType] | None = ...,
+        pulls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_sequence", b"acknowledged_sequence", "refused_sequences", b"refused_sequences", "wire_codecs", b"wire_codecs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_sequence", b"acknowledged_sequence", "pulls", b"pulls", "refused_sequences", b"refused_sequences", "wire_codecs", b"wire_codecs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

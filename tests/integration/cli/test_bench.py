@@ -122,6 +122,22 @@ def test_bench_measures_tls_with_many_clients_and_a_baseline(tmp_path: Path) -> 
     assert [line.split()[0] for line in calls.read_text().splitlines()] == ["-m", "-c", "-c", "-c"]
 
 
+def test_bench_measures_a_running_cluster_and_removes_its_namespaces(cluster, kvorum):
+    endpoints = ",".join(cluster.endpoints)
+    called = kvorum("bench", "--endpoints", endpoints, "--rounds", "1", "--json")
+    assert called.code == ExitCode.OK, called.err
+    rows = called.value["prompts"]
+    assert [(row["model"], row["copies"], row["tokens"]) for row in rows] == [
+        (model, copies, tokens)  # a quarter of a 64 MiB arena
+        for model, tokens in (("llama-3-8b", 128), ("llama-3-70b-tp8", 400))
+        for copies in (1, 2)
+    ]
+    assert all(row["store_gb_s"] >= row["replicated_gb_s"] > 0 for row in rows)
+    assert kvorum("namespace", "list", "--json").value["namespaces"] == []
+    refused = kvorum("bench", "--endpoints", endpoints, "--system", "redis")
+    assert (refused.code, "--system cannot be used" in refused.err) == (ExitCode.USAGE, True)
+
+
 def test_tensors_compares_with_a_baseline() -> None:
     value = bench("tensors", "--rounds=1", "--tokens=256", "--path=tls", f"--baseline={sys.prefix}")
     own, baseline = value["rows"]

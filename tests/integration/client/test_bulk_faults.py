@@ -16,7 +16,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, MissReason, NamespacePolicy
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk import pool
+from kvorum.client.transport.bulk import sessions
 from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
 from kvorum.placement import Member
 from tests.integration.support.clusters import MIB
@@ -130,7 +130,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
             before.target_port = int(ways[0].address.rpartition(":")[2])
             return [Endpoint(Transport.TCP, before.address)]
 
-        monkeypatch.setattr(pool, "choose_endpoints", through)
+        monkeypatch.setattr(sessions, "choose_endpoints", through)
         yield before
 
 

@@ -217,7 +217,7 @@ def test_a_value_above_the_part_limit_moves_without_a_copy(open_store, transport
         tracemalloc.stop()
     assert into == data
     assert store.sizes([b"k"]) == [80 * MIB]
-    assert peak < keyed.PIECE_BYTES + 4 * MIB  # a hedged read discards a piece
+    assert peak < 4 * MIB
     assert store.delete([b"k"])
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.certificates import Certificates
+from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
@@ -145,6 +146,31 @@ def test_the_bulk_plane_carries_both_tiers_by_default_and_after_a_restart(tmp_pa
             lambda: rig.counters(C), "repair", holds=lambda now: now[BULK] + now[GRPC] >= 3 * MIB
         )
         rig.wait_for_bulk(A, "eventual")
+
+
+def test_large_blocks_are_pulled_and_pulls_go_through_the_peer_proxy(tmp_path):
+    def wrap(name, command):
+        return ["env", *proxy.environment(name), *command]
+
+    def is_pulled():
+        before = rig.counters(A)["bulk_call_bytes_out"]
+        rig.exchange("eventual", "a")
+        return rig.counters(A)["bulk_call_bytes_out"] - before >= 2 * sum(SIZES[1:])
+
+    def addresses():
+        file = ClusterFile.parse((tmp_path / "cluster" / "cluster.toml").read_text())
+        return {member.address: member.name for member in file.map.members}
+
+    with PartitionProxy(addresses) as proxy, running(tmp_path, wrap=wrap) as rig:
+        eventually(is_pulled, "pulls by both peers")
+        proxy.cut([(B, A)])  # B still receives the stream, but its PULL is held
+        received = rig.counters(B)["bulk_call_bytes_in"]
+        with rig.client("eventual", "a") as client:
+            number = rig.store(client, MIB)
+        assert rig.counters(B)["bulk_call_bytes_in"] - received < MIB
+        proxy.heal()
+        with rig.client("eventual", "b") as client:
+            eventually(lambda: rig.is_local(client, "b", number), "the copy after healing")
 
 
 def short_grace(_, command):

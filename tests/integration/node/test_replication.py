@@ -81,6 +81,9 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
         for caller in made:
             await eventually_async(partial(holds, caller, parts))
             assert [g.group for g in await caller.get_parts(parts)] == [r.group for r in results]
+        await eventually_async(
+            made[0].status, holds=lambda state: not any(peer.lag_entries for peer in state.peers)
+        )
         states = [await caller.status() for caller in made]
         assert [state.counters["replica_blocks"] for state in states] == [0, 5, 5]
         assert all(state.counters["under_replicated_copies"] == 0 for state in states)
@@ -97,7 +100,11 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
         await eventually_async(gone)
         assert await holds(made[2], parts[2:])
         # An operator sees how close deletes are to being forgotten, and that nothing is left open.
-        for state in [await caller.status() for caller in made]:
+        for caller in made:
+            # `SendfilePins` keeps the reads of pulled blocks open for up to half a second.
+            state = await eventually_async(
+                caller.status, holds=lambda state: not state.counters["open_reads"]
+            )
             shown = dict(state.counters)
             assert (shown["tombstones"], shown["tombstones_overflowed"]) == (2, 0)
             assert (shown["open_reads"], shown["open_writes"]) == (0, 0)

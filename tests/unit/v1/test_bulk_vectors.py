@@ -12,6 +12,7 @@ import pytest
 
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import parse_call
+from kvorum.v1.bulk.pulls import parse_pull
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VECTORS: list[dict[str, Any]] = json.loads((FOLDER / "wire.json").read_text(encoding="utf-8"))
@@ -42,6 +43,7 @@ PARSERS: dict[str, Callable[[bulk.Header, bytes], Any]] = {
     "stage answered": lambda _, body: bulk.parse_stage(body),
     "commit": bulk.parse_put,
     "call": lambda _, body: parse_call(body),
+    "pull": parse_pull,
     "error": lambda _, body: bulk.parse_error(body),
     "fatal": lambda _, body: bulk.parse_error(body),
 }

@@ -5,10 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
+from click.core import ParameterSource
 
 from kvorum.cli.bench.installation import Installation
 from kvorum.cli.bench.results import (
@@ -21,8 +23,8 @@ from kvorum.cli.bench.results import (
     block_label,
 )
 from kvorum.cli.errors import ExitCode, UsageError
-from kvorum.cli.options import common_options
-from kvorum.cli.output import is_terminal, print_json
+from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.plots import plot_option
 
 if TYPE_CHECKING:
@@ -35,6 +37,21 @@ ROUNDS_MAX: Final = 1_000
 SYSTEMS: Final = ("kvorum", "socket", "redis", "memcached", "mooncake", "memcpy")
 PATHS: Final = ("grpc", "tcp", "tls", "unix", "shm_copy", "shm_view", "memory")
 _SIZE_NAMES: Final = {block_label(size, 1).replace(" ", ""): size for size in SIZES}
+_PROMPT_TOKENS: Final = 4_096
+_LOCAL_FLAGS: Final = frozenset(
+    {
+        "systems",
+        "paths",
+        "sizes",
+        "clients",
+        "crc",
+        "baseline",
+        "shared_cores",
+        "control_load",
+        "check",
+        "plot",
+    }
+)
 _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 
 
@@ -78,11 +95,14 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
     metavar="PYTHON",
     help="Also measure the Kvorum of this interpreter or virtual environment.",
 )
-@click.option("--quick", is_flag=True, help="Make a quarter of the calls.")
+@click.option(
+    "--quick", is_flag=True, help="Make a quarter of the calls, or use a quarter of the tokens."
+)
 @click.option("--shared-cores", is_flag=True, help="Do not pin clients and servers to cores.")
 @click.option("--control-load", is_flag=True, help="Keep Kvorum's control plane busy meanwhile.")
 @click.option("--check", is_flag=True, help="Exit with 1 if a performance target is missed.")
 @plot_option("the throughput")
+@partial(connection_options, optional=True)
 @common_options
 def command(  # noqa: PLR0913  # one per flag
     *,
@@ -98,6 +118,7 @@ def command(  # noqa: PLR0913  # one per flag
     control_load: bool,
     check: bool,
     plot: Path | None,
+    connection: Connection | None,
     as_json: bool,
 ) -> int:
     """Compare Kvorum's throughput and latency with other systems.
@@ -105,7 +126,12 @@ def command(  # noqa: PLR0913  # one per flag
     Starts each system on loopback: Kvorum with each transport, a raw socket, Redis, memcached,
     Mooncake and memcpy. The path `tls` is TCP with mutual TLS 1.3. Rounds are interleaved and
     medians are shown. See docs/testing/benchmarks.md.
+
+    With `--endpoints`, measures a running cluster from this host instead: whole prompts with one
+    and two copies, in temporary namespaces. This can evict up to 512 MiB from each node.
     """
+    if connection is not None:
+        return _measure_cluster(connection, rounds, quick=quick, as_json=as_json)
     from kvorum.cli.bench import report as plots  # noqa: PLC0415  # only this command needs it
     from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
@@ -145,6 +171,21 @@ def command(  # noqa: PLR0913  # one per flag
         _show(run, judged)
     is_good = not run.failed and all(verdict.holds is not False for verdict in judged)
     return ExitCode.OK if is_good else ExitCode.FAILURE
+
+
+def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
+    from kvorum.cli.bench import cluster  # noqa: PLC0415  # only this form needs it
+
+    context = click.get_current_context()
+    for flag in context.command.params:
+        source = context.get_parameter_source(flag.name or "")
+        if flag.name in _LOCAL_FLAGS and source is ParameterSource.COMMANDLINE:
+            raise UsageError(f"{flag.opts[0]} cannot be used with --endpoints", field=flag.opts[0])
+    tokens = _PROMPT_TOKENS // 4 if quick else _PROMPT_TOKENS
+    rows = cluster.measure(connection, tokens, rounds, _print_progress)
+    table, value = cluster.table(rows), {"rounds": rounds, "prompts": list(map(asdict, rows))}
+    print_result(as_json, value, f"{table.title}\n{table.plain()}")
+    return ExitCode.OK
 
 
 def _cells(

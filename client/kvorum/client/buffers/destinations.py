@@ -118,8 +118,14 @@ class TensorDestination:
         runs: list[memoryview] = []
         for position in range(begin, end):
             rows = self._rows[position]
+            (count, width), stride = rows.shape, rows.strides[0]
             if rows.flags.c_contiguous:
                 runs.append(rows.reshape(-1).data)
+            elif stride > 0:  # slicing a memoryview is several times faster than indexing an array
+                span = np.lib.stride_tricks.as_strided(
+                    rows, ((count - 1) * stride + width,), (1,)
+                ).data
+                runs += [span[at : at + width] for at in range(0, count * stride, stride)]
             else:
                 runs += [row.data for row in rows]
         return runs

@@ -27,8 +27,9 @@ from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
-from kvorum.client.transport.bulk.pool import Transports
-from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
+from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.exceptions import raise_if_cancelled
+from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,

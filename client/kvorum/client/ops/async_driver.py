@@ -46,7 +46,8 @@ from kvorum.client.results import (
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
-from kvorum.client.transport.bulk.pool import BulkTransport, Transports
+from kvorum.client.transport.bulk.exchange import is_large_store
+from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
 from kvorum.client.transport.messages import LookupQuery, PutContext
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.core import limits
@@ -319,7 +320,8 @@ class AsyncDriver:
         self, meta: ClusterMetadata, call: StoreCall, indices: Sequence[int]
     ) -> list[StoredBlock]:
         put, chain = self.put_context(meta, call), meta.chain(call.tokens, call.extras)
-        if indices and (requests := self.planner.announcements(meta, chain)):
+        is_striped = is_large_store(call.source, indices, call.first_block)
+        if indices and (requests := self.planner.announcements(meta, chain, is_striped=is_striped)):
             await self._lookups.broadcast(requests, (time.monotonic() + call.deadline) / 2)
         if meta.codec is CodecPolicy.RAW:
             return await self._store.run(put, chain, call.source, indices, call.deadline)

@@ -30,17 +30,14 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.call import AsyncCall
 from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
-from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, Transports
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
-from kvorum.client.transport.rpc import (
-    CALL_S_MIN,
-    clear_tracebacks,
-    namespace_ref,
-    raise_if_cancelled,
-    request_context,
-)
+from kvorum.client.transport.rpc import CALL_S_MIN, namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError, UnavailableError
 from kvorum.core.miss_reason import MissReason
@@ -266,7 +263,7 @@ class FetchAttempt:
                 list(self._pending.values()),
                 self._sink._replace(done=with_decoding(self._sink.destination, note)),
             )
-            self._bulk_get = BulkGet(conn, request, timeouts, timeouts.stall_s)
+            self._bulk_get = BulkGet(conn, request, timeouts, timeouts.stall_s, bulk.pool(member))
             self._bulk_get.run()
 
         exchange.run_on_connection(bulk, member, conn, get, self._cancel_handle)

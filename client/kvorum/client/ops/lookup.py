@@ -23,7 +23,7 @@ from kvorum.client.ops.planner import (
 from kvorum.client.results import Hit, NodeLease
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.pool import Transports
+from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.messages import BlockInfo, LookupQuery, LookupResponse
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain

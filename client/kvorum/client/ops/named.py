@@ -18,7 +18,8 @@ from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import had_no_effect
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
-from kvorum.client.transport.rpc import RpcClient, raise_if_cancelled, request_context
+from kvorum.client.transport.exceptions import raise_if_cancelled
+from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (

@@ -263,9 +263,15 @@ class RequestPlanner:
             key=lambda one: health.is_suspect(one.name) or health.of(one.name).draining_until > now,
         )
 
-    def announcements(self, meta: ClusterMetadata, chain: Chain) -> LookupRequests:
-        """Return the requests that precede a store: they give each replica its segments' order."""
-        if meta.strong or chain.independent or len(chain.keys) <= meta.segment_blocks:
+    def announcements(
+        self, meta: ClusterMetadata, chain: Chain, *, is_striped: bool = False
+    ) -> LookupRequests:
+        """Return the requests that precede a store: they give each replica its blocks' order.
+
+        They are needed if a block can arrive before its parent, which it must then not evict.
+        """
+        is_serial = len(chain.keys) <= meta.segment_blocks and not is_striped
+        if meta.strong or chain.independent or is_serial:
             return []
         query = LookupQuery.of(meta, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
         spans, members = self.lookup_spans(meta, chain)

@@ -22,10 +22,10 @@ from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.exchange import open_put
-from kvorum.client.transport.bulk.pool import Transports
+from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.client.transport.messages import PutContext
-from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits
 from kvorum.core.errors import (
     ArenaFullError,
@@ -47,6 +47,8 @@ NO_CAPACITY: Final = (ArenaFullError, QuotaError)
 
 _GROUPS_MAX: Final = 4
 _WINDOW_BYTES: Final = 16 << 20
+_WINDOW_BLOCKS: Final = 16
+"""Also a minimum on the eventual tier, so that a window of large blocks can be striped."""
 _STRONG: Final = 2
 """Wire number of the strong tier, where the group is the version."""
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
@@ -139,7 +141,7 @@ class StoreRunner:
     def _groups(self, job: _Job, indices: Sequence[int]) -> list[_Group]:
         """Group blocks by replicas, in windows of whole segments of at least `_WINDOW_BYTES`."""
         meta, groups = job.context.meta, dict[tuple[int, tuple[Member, ...]], _Group]()
-        window = window_bytes = 0
+        window = window_bytes = window_blocks = 0
         for slot, segment in groupby(indices, job.chain.slot):
             replicas = meta.store_order(slot)
             if (window, replicas) not in groups:
@@ -149,9 +151,9 @@ class StoreRunner:
             for index in segment:
                 size = sum(job.source.frame_sizes(index - job.context.first_block))
                 groups[window, replicas].blocks.append(_Block(index, size))
-                window_bytes += size
-            if window_bytes >= _WINDOW_BYTES:
-                window, window_bytes = window + 1, 0
+                window_bytes, window_blocks = window_bytes + size, window_blocks + 1
+            if window_bytes >= _WINDOW_BYTES and (meta.strong or window_blocks >= _WINDOW_BLOCKS):
+                window, window_bytes, window_blocks = window + 1, 0, 0
         return list(groups.values())
 
     async def _store_group(self, group: _Group, job: _Job, slots: asyncio.Semaphore) -> None:

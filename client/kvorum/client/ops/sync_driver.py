@@ -178,7 +178,7 @@ class SyncDriver:
         wait_s, is_hedge = self._planner.first_read_wait(node, replicas)
         attempt, start = _SyncFetch(self._driver, meta, call, member), time.monotonic()
         try:
-            attempt.run(conn, wait_s)
+            attempt.run(conn, wait_s, pool if call.after_send is None else None)
         except KvorumError as error:
             if exchange.is_node_error(self._bulk, member, conn, error):
                 call.record_error(member.name, error, in_transfer=attempt.begun)
@@ -256,7 +256,8 @@ class SyncDriver:
         replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
         if not replicas:
             return None
-        if requests := planner.announcements(meta, chain):
+        is_striped = exchange.is_large_store(source, indices, call.first_block)
+        if requests := planner.announcements(meta, chain, is_striped=is_striped):
             exchange.lookup_all(self._bulk, requests, call.deadline, QUIET_S)
         member, start = replicas[0], time.monotonic()
         deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
@@ -310,14 +311,14 @@ class _SyncFetch:
         self._outcomes: list[MissReason | bool] = [MissReason.NODE_DOWN] * len(call.hit.blocks)
         self._arrived = 0
 
-    def run(self, conn: Connection, wait_s: float) -> None:
+    def run(self, conn: Connection, wait_s: float, pool: ConnectionPool | None) -> None:
         """Read the whole response, waiting up to `wait_s` for its first byte."""
         call = self._call
         timeouts = Timeouts(call.deadline, self._stall_s)
         sink = BlockSink(call.destination, _always, with_decoding(call.destination, self._done))
         blocks = call.hit.blocks
         request = self.get_context.bulk_request(conn, timeouts, range(len(blocks)), blocks, sink)
-        self.bulk_get = BulkGet(conn, request, timeouts, wait_s)
+        self.bulk_get = BulkGet(conn, request, timeouts, wait_s, pool)
         self.bulk_get.after_send = call.after_send
         self.bulk_get.run()
 

@@ -18,7 +18,8 @@ import grpc.aio
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.errors import grpc_write_error, parse_miss_reason
-from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient, raise_if_cancelled
+from kvorum.client.transport.exceptions import raise_if_cancelled
+from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,

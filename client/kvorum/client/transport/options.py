@@ -6,16 +6,16 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self
-
-import grpc
+from typing import TYPE_CHECKING, Self
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_token
-from kvorum.v1.channels import channel_credentials
 from kvorum.v1.tls_files import TlsFiles, TlsMaterial
+
+if TYPE_CHECKING:
+    import grpc
 
 
 class Transport(enum.StrEnum):
@@ -103,6 +103,8 @@ class Tls:
 
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the gRPC channel credentials."""
+        from kvorum.v1.channels import channel_credentials  # noqa: PLC0415  # loads gRPC
+
         return channel_credentials(self.current())
 
     def options(self) -> list[tuple[str, str]]:

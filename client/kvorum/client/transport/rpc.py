@@ -15,6 +15,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
+from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.options import Tls, call_metadata
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
@@ -298,27 +299,6 @@ class RpcClient:
         self.health.record_failure(node, error, time.monotonic())
         self.on_error(error)
         return error
-
-
-def clear_tracebacks(error: BaseException | None) -> None:
-    """Remove the tracebacks of an error and its causes before the error is kept as a value.
-
-    Their frames refer to the caller's tensor and, through futures and results, back to the error.
-    That cycle would hold gigabytes until the next garbage collection.
-    """
-    while error is not None:
-        error.__traceback__ = None
-        error = error.__cause__ or error.__context__
-
-
-def raise_if_cancelled() -> None:
-    """Re-raise `CancelledError` only if the current task was really cancelled.
-
-    gRPC also raises it when a channel closes during a call, which is an ordinary failure.
-    """
-    task = asyncio.current_task()
-    if task is None or task.cancelling():
-        raise asyncio.CancelledError
 
 
 def request_context(map_digest: bytes) -> common_pb2.RequestContext:

@@ -38,10 +38,10 @@ docs/guides/kubernetes.md.
 {{- $arena = include "kvorum.bytes" $settings.memory -}}
 {{- else -}}
 {{- /*
-The call area, and a TLS buffer for each of 1,024 bulk connections. Both are allocated only under
+The call area, and TLS and socket buffers for 1,024 bulk connections. They are allocated only under
 load, so they take at most a quarter of the arena, and nothing that its settings require.
 */ -}}
-{{- $bulk := min (add (mul 66 $mib) (mul 1024 240 1024)) (div $arena 4) -}}
+{{- $bulk := min (add (mul 66 $mib) (mul 1024 (add 240 128) 1024)) (div $arena 4) -}}
 {{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
 {{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
 {{- $left := max (sub $arena $bulk) (mul 64 $mib) $pinned (mul 4 $part) -}}

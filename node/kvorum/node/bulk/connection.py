@@ -369,7 +369,8 @@ class Connection:
                 if not self._outbox.frames:
                     budget -= STEP_BYTES // 4
                     self._step()
-                elif self._wants_thread(self._outbox.front_bytes):
+                # A `sendfile` call is too short for a thread: it neither copies nor waits.
+                elif self._channel.copies and self._wants_thread(self._outbox.front_bytes):
                     front = self._outbox.front(TRANSFER_BYTES_MAX)
                     self._start_transfer(
                         partial(self._channel.send, *front, TRANSFER_S), self._sent

@@ -24,6 +24,7 @@ from kvorum.node.engine.events import (
     CorruptPart,
     EndRead,
     Miss,
+    NamespaceId,
     PartSpan,
 )
 from kvorum.v1 import bulk
@@ -82,7 +83,7 @@ class BatchRead:
         cold = [answer.key for answer in answers if type(answer) is Cold]
         if cold and context.promote is not None:
             self._end_read(grant_id)
-            yield from _promote(context, self._ns, cold)
+            yield from promote(context, self._ns.namespace, cold)
             grant_id, answers = self._request(requested)
         kept = _count_fitting(answers, bytes_max)
         if kept < len(requested):  # larger than estimated
@@ -147,11 +148,11 @@ def _count_fitting(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) ->
     return len(answers)
 
 
-def _promote(context: ServerContext, ns: NamespaceHandle, keys: Sequence[bytes]) -> Job:
+def promote(context: ServerContext, namespace: NamespaceId, keys: Sequence[bytes]) -> Job:
     """Wait for the promotion of cold blocks; those that fail become misses."""
     if context.promote is None:
         return
-    work = context.promote(ns.namespace, list(dict.fromkeys(keys)))
+    work = context.promote(namespace, list(dict.fromkeys(keys)))
     task = asyncio.ensure_future(work, loop=context.loop)
     context.track(task)
     yield task

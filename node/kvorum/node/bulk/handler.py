@@ -23,6 +23,7 @@ from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
 from kvorum.node.bulk.outbox import OutgoingFrame
+from kvorum.node.bulk.pull import pull
 from kvorum.node.bulk.put import BatchWrite, DiscardReceiver, PutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
@@ -34,6 +35,8 @@ from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.header import STRIPES
+from kvorum.v1.bulk.pulls import parse_pull
 
 _Receiver: TypeAlias = "PutReceiver | CallReceiver | DiscardReceiver"
 Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
@@ -91,6 +94,7 @@ class RequestHandler:
             bulk.Opcode.COMMIT: self._commit,
             bulk.Opcode.REPORT: self._report,
             bulk.Opcode.PING: self._ping,
+            bulk.Opcode.PULL: self._pull,
         }
         if calls is not None:
             serve[bulk.Opcode.CALL] = partial(self._call, calls)
@@ -164,6 +168,8 @@ class RequestHandler:
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
         flags = bulk.TRAILER | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
+        if context.counters.connections <= settings.connections_max // 2:
+            flags |= STRIPES
         return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
 
     def _call(self, calls: ConnectionCalls, header: bulk.Header, body: memoryview) -> Response:
@@ -275,6 +281,11 @@ class RequestHandler:
             if answer is not None:
                 return answer
         return get(self._context, ns, request, header.request_id)
+
+    def _pull(self, header: bulk.Header, body: memoryview) -> Response:
+        if self.session is None or not self.session.is_peer:
+            raise PermissionDeniedError("PULL requires a member's session", field="session")
+        return pull(self._context, parse_pull(header, body), header.request_id)
 
     def _report(self, header: bulk.Header, body: memoryview) -> Response:
         reading = bulk.parse_read(header, body)

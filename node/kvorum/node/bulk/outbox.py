@@ -63,7 +63,7 @@ class Counters:
         shared_bytes_in: payload stored through shared memory.
         shared_bytes_out: payload viewed in shared memory, or located there by a lookup.
         call_bytes_in: the part of `bytes_in` that CALL frames make up.
-        call_bytes_out: the same of `bytes_out`.
+        call_bytes_out: the same of `bytes_out`, with the responses to PULL.
         items_read: parts returned by GET or VIEW.
         items_stored: parts accepted.
         crc_failures: received parts that failed their checksum.

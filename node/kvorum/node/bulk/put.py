@@ -14,6 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import Final, Protocol, TypeAlias
 
+from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
@@ -30,8 +31,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.v1 import bulk
 
-WINDOW_BYTES: Final = 4 << 20
-WINDOW_ITEMS: Final = 64
+WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
+WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
 EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
 """Smaller windows evict too few blocks to need `EvictAhead`."""
 

@@ -50,6 +50,8 @@ _LOG: Final = logging.getLogger(__name__)
 SWEEP_S: Final = 0.25
 LEDGER_ENTRIES: Final = 1 << 16
 UNIX_SEND_BYTES: Final = 2 << 20
+UNSENT_BYTES_MAX: Final = 128 << 10
+"""Bytes that wait in a TCP socket for a slow reader. Bytes in flight are not limited."""
 _BACKLOG: Final = 512
 _COPY_THREADS_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 107
@@ -145,6 +147,7 @@ class BulkServer:
     Attributes:
         forwarder: forwards strong-tier writes, if set before `start`.
         relay: serves CALL, if set before `start`.
+        tls: the node's certificates, after `start`.
     """
 
     def __init__(
@@ -166,7 +169,7 @@ class BulkServer:
         self.forwarder: StrongPutForwarder | None = None
         self.relay: CallRelay | None = None
         self._context: ServerContext | None = None
-        self._tls: TlsFiles | None = None
+        self.tls: TlsFiles | None = None
         self._registration: ArenaRegistration | None = None
         self._listeners: list[socket.socket] = []
         self._directory: str = ""
@@ -200,8 +203,8 @@ class BulkServer:
         try:
             if settings.tls:
                 names = (self._role.name, settings.host)
-                self._tls = node_files(settings.tls_cert, settings.tls_key, settings.tls_ca, names)
-                tls_context(self._tls.loaded, server_side=True)  # fail now if they are unusable
+                self.tls = node_files(settings.tls_cert, settings.tls_key, settings.tls_ca, names)
+                tls_context(self.tls.loaded, server_side=True)  # fail now if they are unusable
             field = "bulk.host"
             address = self._listen_tcp() if settings.host else ""
             field = "bulk.unix_dir"
@@ -390,10 +393,9 @@ class BulkServer:
             _log_peer(connection)
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if self._tls is not None and not is_unix:
-            channel = Channel(
-                open_stream(connection, self._tls.current()), self._arena, copies=True
-            )
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+        if self.tls is not None and not is_unix:
+            channel = Channel(open_stream(connection, self.tls.current()), self._arena, copies=True)
         elif is_unix:
             copies = not self._may_share_arena()
             channel = Channel(open_stream(connection), self._arena, copies=copies)
@@ -429,7 +431,7 @@ class BulkServer:
         )
         context.counters.failed(error)
         with connection:
-            if self._tls is None or connection.family == socket.AF_UNIX:
+            if self.tls is None or connection.family == socket.AF_UNIX:
                 connection.send(error_frame(self._role, 0, error, is_fatal=True))
 
     def _closed(self, connection: Connection) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,7 +20,7 @@ from kvorum.node.replication.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, status
 from kvorum.v1.channels import ReopeningChannel, channel_credentials, open_channel
-from kvorum.v1.proxy import PROXY_VARIABLE, proxy_option
+from kvorum.v1.proxy import proxy_option
 from kvorum.v1.tls_files import TlsFiles
 
 _HEAD_BYTES_MAX: Final = 64 << 10
@@ -68,8 +67,7 @@ class PeerChannels:
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
         self.traffic = Counter({BULK: 0, GRPC: 0})
         self._bulk: dict[str, PeerBulk] = {}
-        # Bulk connections would bypass a proxy.
-        self._uses_bulk = config.bulk and not os.environ.get(PROXY_VARIABLE)
+        self._uses_bulk = config.bulk
         self._closed = False
 
     def open(self, member: Member) -> grpc.aio.Channel:

@@ -20,14 +20,17 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.transport.bulk.call import CONNECT_S, AsyncCall, Call
 from kvorum.client.transport.bulk.endpoints import Endpoint, resolved
-from kvorum.client.transport.bulk.pool import TRANSFER_THREADS_MAX, ConnectionPool, IoExecutor
+from kvorum.client.transport.bulk.executor import TRANSFER_THREADS_MAX, IoExecutor
+from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.options import Tls, Transport
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.node.ipc.messages import PullSource
 from kvorum.placement import split_address
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
 from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, serialize
+from kvorum.v1.proxy import peer_proxy
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -35,6 +38,8 @@ BULK: Final = "peer_bulk_bytes"
 GRPC: Final = "peer_grpc_bytes"
 
 _RENEW_AT: Final = 0.5
+PULL_PAUSE_S: Final = 30.0
+"""After a failed pull, the member sends payload in its replication stream for this long."""
 _FIRST_S: Final = 0.5
 _UNLIMITED_S: Final = 30 * 86_400.0
 """The deadline of a stream without one; a frame header holds up to 49 days."""
@@ -69,12 +74,28 @@ class PeerBulk:
         self._executor = IoExecutor()
         self._renewal: asyncio.Task[None] | None = None
         self._is_closed = self._has_tried = False
+        self._pulls_paused_until = 0.0
 
     def is_ready(self) -> bool:
         """Return whether calls can use the bulk plane, and start a renewal that is due."""
         if time.monotonic() >= self._pool.hello_at:
             self._start_renewal()
         return self._pool.takes_calls
+
+    def pull_source(self) -> PullSource | None:
+        """Return what the data process needs to read from the member; None if it cannot."""
+        pool = self._pool
+        self.is_ready()
+        if not pool.ready or time.monotonic() < self._pulls_paused_until:
+            return None
+        return PullSource(
+            pool.node, tuple((one.address, one.ip) for one in pool.endpoints), pool.token
+        )
+
+    def pause_pulls(self) -> None:
+        """Stop pulling for `PULL_PAUSE_S`, and check the session."""
+        self._pulls_paused_until = time.monotonic() + PULL_PAUSE_S
+        _renew_now(self._pool)
 
     async def renew(self) -> None:
         """Open or renew the session now; a failure leaves the member to gRPC."""
@@ -131,7 +152,7 @@ class PeerBulk:
         except grpc.aio.AioRpcError as error:
             raise status.from_rpc_error(error, pool.node) from error
         offered = [
-            Endpoint(Transport.TCP, self._with_port_of(one.address), self._tls)
+            Endpoint(Transport.TCP, self._with_port_of(one.address), self._tls, "", peer_proxy())
             for one in response.endpoints
             if one.transport == bulk_pb2.BULK_TRANSPORT_TCP and one.tls is (self._tls is not None)
         ]
@@ -187,6 +208,12 @@ class PeerCall:
         self._unserved: list[Frame[Any]] = []
         self._changed = asyncio.Event()
         self._is_drained = False
+
+    @property
+    def needs_new_keys(self) -> bool:
+        """Whether the call should be replaced; see `Connection.needs_new_keys`."""
+        call = None if self._bulk is None else self._bulk.call
+        return call is not None and call.conn.needs_new_keys
 
     async def write(self, frame: Frame[Any], *, last: bool = False) -> None:
         """Send a request, whose payload must not change before the peer's first response.

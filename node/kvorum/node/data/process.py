@@ -23,6 +23,7 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.clock import Clock
 from kvorum.node.data.namespace_file import NamespaceFile
+from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
@@ -56,6 +57,7 @@ from kvorum.node.ipc.messages import (
     GetTimings,
     OpenSession,
     PromoteCold,
+    PullReplicas,
     SetBehind,
     SetDraining,
     SetSlots,
@@ -139,6 +141,7 @@ class DataProcess:
             None if fd_socket is None or settings.is_edge else CallRelay(fd_socket, self._forward)
         )
         self._bulk = self._bulk_server(arena) if settings.bulk else None
+        self._puller: ReplicaPuller | None = None
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
         """Start all components and serve until the IPC connection closes.
@@ -186,6 +189,8 @@ class DataProcess:
 
     async def _close(self) -> None:
         """Stop the components in reverse order."""
+        if self._puller is not None:
+            self._puller.close()
         if self._bulk is not None:
             await self._bulk.close()
         await self._scrubber.close()
@@ -206,6 +211,7 @@ class DataProcess:
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
             TakeSnapshot: self._snapshot,
+            PullReplicas: self._pull,
             Delete: self._delete,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms
@@ -282,6 +288,12 @@ class DataProcess:
     async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
         await tiers.promote(request.namespace, (request.key,))
         return self._driver.snapshot(request.namespace, request.key)
+
+    def _pull(self, request: PullReplicas) -> Awaitable[object]:
+        if self._puller is None:
+            files = None if self._bulk is None else self._bulk.tls
+            self._puller = ReplicaPuller(self._driver, self._settings.capacity_bytes, files)
+        return self._puller.pull(request)
 
     def _restore_namespaces(self) -> None:
         """Apply the saved namespaces; the cold tier must already hold the directory lock."""

@@ -115,12 +115,12 @@ class ReplicationQueue:
             self.overflowed += 1
         return self._sequence
 
-    def take(self) -> tuple[QueueEntry, ...]:
-        """Return the entries that fit the window, in order, and mark them as sent."""
+    def take(self, windows: int = 1) -> tuple[QueueEntry, ...]:
+        """Return the entries that fit `windows` windows of bytes, and mark them as sent."""
         taken = []
         while self._waiting and len(self._sent) < self._window_entries:
             entry = next(iter(self._waiting.values()))
-            if self._sent and self._sent_bytes + entry.size_bytes > self._window_bytes:
+            if self._sent and self._sent_bytes + entry.size_bytes > windows * self._window_bytes:
                 break
             self._remove(entry.sequence)
             self._sent[entry.sequence] = entry

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
 
+from kvorum.core.errors import KvorumError
 from kvorum.core.tuning import Tuning
 from kvorum.node.data.settings import DataSettings, Endpoints, OneSidedAccess
 from kvorum.node.edge import events as edge
@@ -16,7 +17,9 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     NamespaceRecord,
+    Outcome,
     Refetch,
+    ReplicaBlock,
     Replicate,
     ReplicateTombstone,
     SegmentEvicted,
@@ -62,6 +65,23 @@ class TakeSnapshot(Event[Snapshot | Miss]):
     namespace: NamespaceId
     key: bytes
     promote: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class PullSource:
+    """A member's bulk session, and its endpoints as pairs of `host:port` and IP address."""
+
+    node: str
+    addresses: tuple[tuple[str, str], ...]
+    token: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class PullReplicas(Event[tuple[Outcome | Miss | KvorumError, ...]]):
+    """Read blocks from a member and store them. A `Miss` says why the member no longer has one."""
+
+    source: PullSource
+    blocks: tuple[ReplicaBlock, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +196,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetTimings,
     GetOneSided,
     TakeSnapshot,
+    PullReplicas,
     PromoteCold,
     OpenSession,
     SetDraining,

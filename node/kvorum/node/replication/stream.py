@@ -5,7 +5,8 @@ connection is dropped when the peer stalls, and the next one resumes at the firs
 entry.
 
 Blocks are read from the arena when they are sent. A block that is gone by then is skipped, and
-counted as lost if the peer should have received it.
+counted as lost if the peer should have received it. Of a large block only the description is sent,
+if the peer can *pull* the payload from this node's data process.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.cluster.peer_calls import PeerCall, PeerMethod
+from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
@@ -55,7 +56,7 @@ from kvorum.v1.frames import Frame, replicate_frames
 
 Write: TypeAlias = "Callable[[Frame[replication_pb2.ReplicateRequest]], Awaitable[None]]"
 
-_LOST: Final = frozenset({Miss.EVICTED, Miss.CHECKSUM, Miss.OFFLOADED})
+LOST: Final = frozenset({Miss.EVICTED, Miss.CHECKSUM, Miss.OFFLOADED})
 """Miss reasons for which the peer should have received the block."""
 
 _ENTRY_HEAD_BYTES: Final = 512
@@ -68,6 +69,11 @@ KEEPALIVE_S: Final = 1.0
 
 PEER_TIMEOUT_S: Final = 10.0
 """Timeout for the peer to respond or to accept a write."""
+
+PULLED_BYTES_MIN: Final = 32 << 10
+"""Smaller blocks travel in the stream, which saves a round trip."""
+_PULL_WINDOWS: Final = 4
+"""By default, this gives each of eight stripes a block of 16 MiB."""
 
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
@@ -114,6 +120,8 @@ class ReplicationEncoder:
 
     Attributes:
         compressor: None to send blocks uncompressed.
+        may_pull: whether the peer pulls large uncompressed blocks.
+        pulled_bytes: their payload, for the caller to reset.
 
     Args:
         driver: reads blocks.
@@ -126,6 +134,8 @@ class ReplicationEncoder:
         self, driver: AsyncDriver, write: Write, on_lost: Callable[[], None], traffic: TrafficStats
     ) -> None:
         self.compressor: Compressor | None = None
+        self.may_pull = False
+        self.pulled_bytes = 0
         self._driver = driver
         self._write = write
         self._on_lost = on_lost
@@ -163,7 +173,7 @@ class ReplicationEncoder:
             return True
         snapshot = await self._read(entry)
         if isinstance(snapshot, Miss):
-            if snapshot in _LOST:
+            if snapshot in LOST:
                 self._on_lost()
             return False
         await self._send_block(entry.sequence, snapshot)
@@ -195,10 +205,17 @@ class ReplicationEncoder:
                     "too many open reads to replicate the block", field="engine.open_reads_max"
                 )
             snapshot = self._opened.pop(entry.sequence)
-            if isinstance(snapshot, Miss) or await self._verify(snapshot):
+            if isinstance(snapshot, Miss) or self._is_pulled(entry.sequence, snapshot):
+                return snapshot
+            if await self._verify(snapshot):
                 return snapshot
             self._coded.pop(entry.sequence, None)
         return Miss.CHECKSUM
+
+    def _is_pulled(self, sequence: int, snapshot: Snapshot) -> bool:
+        """If the peer then finds the block corrupt, it stops pulling, and `_verify` runs."""
+        is_large = sum([extent.size for extent in snapshot.extents]) >= PULLED_BYTES_MIN
+        return self.may_pull and is_large and sequence not in self._coded
 
     async def _verify(self, snapshot: Snapshot) -> bool:
         """Verify a block's checksums and report corruption to the engine."""
@@ -233,6 +250,7 @@ class ReplicationEncoder:
             age_ms=max(self._driver.clock.now_ms() - block.stored_ms, 0),
             overwrite=block.overwrite,
             created=block.created,
+            pulled=self._is_pulled(sequence, snapshot),
         )
         coded = self._coded.pop(sequence, (None,) * len(snapshot.extents))
         for sizes, checksums, extent, compressed in zip(
@@ -249,10 +267,16 @@ class ReplicationEncoder:
         await self._begin(message, frames)
         for part, (extent, compressed) in enumerate(zip(snapshot.extents, coded, strict=True)):
             data = self._driver.view(extent) if compressed is None else memoryview(compressed.data)
-            await self._send_part(sequence, part, data)
+            if message.pulled:
+                self.pulled_bytes += extent.size
+            else:
+                await self._send_part(sequence, part, data)
             self._traffic.payload_bytes += extent.size
             self._traffic.wire_bytes[block.namespace] += data.nbytes
-        self._packed.append(snapshot.grant_id)
+        if message.pulled:
+            self._close_read(snapshot.grant_id)
+        else:
+            self._packed.append(snapshot.grant_id)
 
     async def _send_tombstone(self, entry: QueueEntry, effect: ReplicateTombstone) -> None:
         message = replication_pb2.ReplicateEntry(
@@ -321,7 +345,7 @@ class ReplicationStream:
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
         self._responded = asyncio.Event()
-        self._peer_supports_codecs = False
+        self._peer_supports_codecs = self._peer_pulls = False
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
@@ -370,6 +394,7 @@ class ReplicationStream:
         self.queue.reconnect()
         self._in_flight.clear()
         self._responded.clear()
+        self._peer_pulls = False
         if self._method.bulk is not None:
             await self._method.bulk.renew()
         call = PeerCall(self._method, lambda: self._replicate(metadata=self._metadata))
@@ -414,16 +439,16 @@ class ReplicationStream:
     async def _send(self, call: PeerCall, writer: ReplicationEncoder) -> None:
         await _write(call, Frame(self._opening()))
         await _wait_acknowledged(call)  # so that a fallback to gRPC has no payload to repeat
-        if self._compressor is not None:
-            # The first response lists the peer's codecs. Older releases list none.
-            await _write(call, Frame(replication_pb2.ReplicateRequest()))
-            await _wait_acknowledged(call)
-            await self._responded.wait()
+        # The first response says whether the peer decompresses and pulls.
+        await _write(call, Frame(replication_pb2.ReplicateRequest()))
+        await _wait_acknowledged(call)
+        await self._responded.wait()
         replace_at_s = time.monotonic() + GRPC_S_MIN
         while not self._should_replace(call, replace_at_s):
-            entries = self.queue.take()
+            entries = self.queue.take(_PULL_WINDOWS if self._peer_pulls else 1)
             for run in read_batches(entries):
                 writer.compressor = self._compressor if self._should_compress() else None
+                writer.may_pull = self._peer_pulls and self._method.bulk is not None
                 await writer.open(run)
                 for entry in run:
                     sent = await writer.send(entry)
@@ -431,11 +456,23 @@ class ReplicationStream:
                     if not sent:
                         self._acknowledge(self.queue.acknowledged)
             await writer.flush()
+            if writer.pulled_bytes:
+                # The peer stripes one message at a time, so let the next one grow meanwhile.
+                self._method.traffic[BULK] += writer.pulled_bytes
+                writer.pulled_bytes, started_s = 0, time.monotonic()
+                await _wait_acknowledged(call)
+                self.traffic.writing_s += time.monotonic() - started_s
+                await asyncio.sleep(0)  # `_receive` frees the window
             if not entries:
                 await self._wait_idle(call)
 
     def _should_replace(self, call: PeerCall, replace_at_s: float) -> bool:
-        """Return whether to move from gRPC to the bulk plane. This also keeps the session alive."""
+        """Return whether to reconnect: for new TLS keys, or to move from gRPC to the bulk plane.
+
+        This also keeps the session alive.
+        """
+        if call.needs_new_keys:
+            return True
         is_ready = self._method.bulk is not None and self._method.bulk.is_ready()
         return is_ready and call.grpc_call is not None and time.monotonic() >= replace_at_s
 
@@ -469,6 +506,7 @@ class ReplicationStream:
                 self.connected = True
                 _LOG.info("replication stream connected: peer=%s", self.peer.name)
             self._peer_supports_codecs = set(response.wire_codecs) >= set(WIRE_CODECS)
+            self._peer_pulls = response.pulls
             self._responded.set()
             self._acknowledge(response.acknowledged_sequence, set(response.refused_sequences))
 

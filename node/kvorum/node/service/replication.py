@@ -2,7 +2,7 @@
 
 Entries arrive in order, each followed by its payload. An entry that cannot be stored is rejected
 and its payload skipped. Entries that are uncommitted when the stream ends are aborted, and the
-sender resends them.
+sender resends them. The payload of a *pulled* entry does not pass through this process.
 
 Independent entries of one message go to the engine as a batch. One round trip per entry would
 exceed the sender's timeout on a busy machine.
@@ -32,7 +32,9 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.validation import check_count, check_range
+from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.peer_calls import PeerBulk
 from kvorum.node.cluster.prefix_pruner import handle_prune
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
@@ -49,6 +51,7 @@ from kvorum.node.engine.events import (
     GetDigest,
     GetSketch,
     MergePins,
+    Miss,
     NamespaceId,
     Outcome,
     PinMark,
@@ -56,8 +59,9 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     slots_of,
 )
-from kvorum.node.ipc.messages import SyncDeletes
+from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
 from kvorum.node.replication.compression import WIRE_CODECS
+from kvorum.node.replication.stream import LOST
 from kvorum.node.service.blocks.put_stream import PartWriter, check_next
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
@@ -180,9 +184,13 @@ class ReplicaStream:
     Args:
         driver: stores the entries.
         quiet: log no warning about rejected entries.
+        peer: the sender's bulk plane, for pulled entries.
     """
 
-    def __init__(self, driver: AsyncDriver, *, quiet: bool = False) -> None:
+    def __init__(
+        self, driver: AsyncDriver, *, quiet: bool = False, peer: PeerBulk | None = None
+    ) -> None:
+        self._peer = peer
         self.acknowledged = 0
         self._rejected: list[int] = []
         self._has_rejected = quiet
@@ -259,7 +267,7 @@ class ReplicaStream:
         self._begin(entries.popleft())
 
     async def _prepare(self, run: Sequence[replication_pb2.ReplicateEntry]) -> None:
-        """Allocate memory for a batch of blocks, or apply a batch of tombstones."""
+        """Allocate memory for a batch of blocks, or else pull it, or apply its tombstones."""
         if self._coding is None and any(part.wire_sizes for one in run for part in one.parts):
             # Slow to import, and needed only on nodes that receive compressed blocks.
             self._coding = await asyncio.to_thread(importlib.import_module, _CODING)
@@ -272,9 +280,27 @@ class ReplicaStream:
             else:
                 wanted[message.sequence] = self._event(message)
                 self._has_deleted |= message.tombstone
-        replies = await self._driver.tell_all(list(wanted.values()))
+        replies: Sequence[_Reply | None]
+        if _is_pulled(run[0]):
+            blocks = [one.block for one in wanted.values() if isinstance(one, BeginReplica)]
+            replies = await self._pull(blocks)
+        else:
+            replies = await self._driver.tell_all(list(wanted.values()))
         for sequence, reply in zip(wanted, replies, strict=True):
             self._prepared[sequence] = Outcome.STORED if reply is None else reply
+
+    async def _pull(self, blocks: Sequence[ReplicaBlock]) -> list[_Reply]:
+        """Have the data process store blocks. After a failure the sender includes the payload."""
+        source = None if self._peer is None else self._peer.pull_source()
+        if self._peer is None or source is None:
+            raise UnavailableError("cannot pull from the sender", field="entries.pulled")
+        try:
+            replies = await self._driver.tell(PullReplicas(source, tuple(blocks)))
+        except KvorumError as error:
+            _LOG.warning("replica pull failed: peer=%s: %s", source.node, error)
+            self._peer.pause_pulls()
+            raise UnavailableError(f"pull failed: {error}", field="entries.pulled") from error
+        return [_missed(reply) if isinstance(reply, Miss) else reply for reply in replies]
 
     def _begin(self, message: replication_pb2.ReplicateEntry) -> None:
         if self._entry is not None or message.sequence <= self._begun:
@@ -285,7 +311,8 @@ class ReplicaStream:
                 "payload",
             )
         self._begun = message.sequence
-        size = sum(sum(part.wire_sizes or part.frame_sizes) for part in message.parts)
+        parts = () if message.pulled else message.parts
+        size = sum(sum(part.wire_sizes or part.frame_sizes) for part in parts)
         happened_ms = self._happened_ms(message)
         self._entry = entry = _Entry(message.sequence, size, happened_ms)
         try:
@@ -415,6 +442,17 @@ class ReplicaStream:
         entry.parts = []
 
 
+def _is_pulled(entry: replication_pb2.ReplicateEntry) -> bool:
+    return entry.pulled and not entry.tombstone
+
+
+def _missed(reason: Miss) -> _Reply:
+    """Reject a block that the sender lost before it was pulled; skip one that is obsolete."""
+    if reason in LOST:
+        return KvorumError(f"the sender no longer has this version: {reason.name.lower()}")
+    return Outcome.ALREADY_STORED
+
+
 def independent_prefix(
     entries: Iterable[replication_pb2.ReplicateEntry],
 ) -> list[replication_pb2.ReplicateEntry]:
@@ -424,6 +462,8 @@ def independent_prefix(
     for entry in entries:
         if run and (entry.tombstone != run[0].tombstone or entry.sequence <= run[-1].sequence):
             break
+        if run and entry.pulled != run[0].pulled:
+            break
         if not entry.tombstone and entry.block.key in keys:
             break
         keys.add(entry.block.key)
@@ -432,9 +472,16 @@ def independent_prefix(
 
 
 class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
-    """Handlers of `ReplicationService`."""
+    """Handlers of `ReplicationService`. Without `channels`, no block is pulled."""
 
-    def __init__(self, node: ServiceContext, membership: Membership, resend: Resend) -> None:
+    def __init__(
+        self,
+        node: ServiceContext,
+        membership: Membership,
+        resend: Resend,
+        channels: PeerChannels | None = None,
+    ) -> None:
+        self._channels = channels
         self._node = node
         self._resend = resend
         self._membership = membership
@@ -560,7 +607,8 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         name = self._peer(opening.sender)
         self._membership.require_current(name, opening.sender.incarnation)
         await self._wait_synced()
-        stream = ReplicaStream(self._node.driver)
+        peer = await self._bulk_of(name)
+        stream = ReplicaStream(self._node.driver, peer=peer)
         stream_id = self._streams[name] = object()
         try:
             while (frame := await _next(requests)) is not None:
@@ -568,12 +616,16 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
                 # order.
                 if self._streams.get(name) is not stream_id:
                     raise DeadlineError(f"{name} opened a newer replication stream", field="open")
+                if ages := [one.age_ms for one in frame.head.entries if one.pulled]:
+                    now_ms = self._node.driver.clock.now_ms()
+                    self._node.lifecycle.record_lag(name, max(now_ms - max(ages), 0))
                 await stream.receive(frame)
                 self._update_lag(name, stream)
                 reply = replication_pb2.ReplicateResponse(
                     acknowledged_sequence=stream.acknowledged,
                     refused_sequences=stream.pop_rejected(),
                     wire_codecs=WIRE_CODECS,
+                    pulls=peer is not None and peer.pull_source() is not None,
                 )
                 async with asyncio.timeout(SILENCE_S_MAX):
                     await context.write(reply)
@@ -582,6 +634,15 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             if self._streams.get(name) is stream_id:
                 del self._streams[name]
                 self._node.lifecycle.clear_lag(name)
+
+    async def _bulk_of(self, name: str) -> PeerBulk | None:
+        """Return a sender's bulk plane, after a first attempt to get a session."""
+        if self._channels is None or not self._node.map_store.map.has_member(name):
+            return None
+        peer = self._channels.bulk(self._node.map_store.map.member(name))
+        if peer is not None:
+            await peer.open()
+        return peer
 
     async def _wait_synced(self) -> None:
         """Wait briefly for the namespaces to be loaded from the control group.

@@ -206,7 +206,7 @@ def _add_services(
 ) -> tuple[StreamingService, ...]:
     """Register every service and return those with long-lived streams."""
     config, node = deps.config, deps.node
-    replication = ReplicationService(node, deps.membership, deps.replicator.resend)
+    replication = ReplicationService(node, deps.membership, deps.replicator.resend, deps.channels)
     groups = GroupService(node.authorizer, node.groups)
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)

@@ -45,6 +45,7 @@ class Opcode(enum.IntEnum):
     PING = 12
     CANCEL = 13
     CALL = 14
+    PULL = 15
 
 
 class Flag(enum.IntFlag):
@@ -65,6 +66,8 @@ class Flag(enum.IntFlag):
             node supports modes and QUIET.
         QUIET: in LOOKUP with a mode: send no response. In CALL: defer the acknowledgement.
         CALLS: in the AUTH response: the node supports CALL.
+        STRIPES: in the AUTH response: the node has room for connections that only speed up a
+            transfer.
     """
 
     REPLY = 1
@@ -77,6 +80,7 @@ class Flag(enum.IntFlag):
     MODE = 128 | 256
     QUIET = 512
     CALLS = 1024
+    STRIPES = 2048
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -90,6 +94,7 @@ MODE: Final = int(Flag.MODE)
 MODE_SHIFT: Final = 7
 QUIET: Final = int(Flag.QUIET)
 CALLS: Final = int(Flag.CALLS)
+STRIPES: Final = int(Flag.STRIPES)
 
 
 class Header(NamedTuple):

@@ -18,7 +18,7 @@ from kvorum.client.ops.lookup import LookupRunner
 from kvorum.client.ops.planner import LookupBudget, RequestPlanner
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
-from kvorum.client.transport.bulk.pool import Transports
+from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.messages import LookupQuery
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain

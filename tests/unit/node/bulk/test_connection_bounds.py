@@ -12,6 +12,7 @@ import pytest
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.outbox import UNACKED_BYTES_MAX
+from kvorum.node.bulk.server import UNSENT_BYTES_MAX
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, running, wanted
@@ -102,14 +103,26 @@ async def test_a_late_reader_sees_nothing_of_what_came_later_where_tcp_has_copie
     """Goal: once the node has let go of memory, what it holds next gets to no earlier reader."""
     async with running(tenants=("one", "other")) as rig:
         client = await rig.client()
-        one = item(DATA[: 256 << 10])
-        await rig.call(client.put, one, payload=DATA[: 256 << 10])
+        one = item(DATA[: 96 << 10])
+        await rig.call(client.put, one, payload=DATA[: 96 << 10])
         request = client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
         await eventually_async(lambda: rig.server.status()["items_read"] == 1)
         await rig.settled()
-        rig.flip(DATA[: 256 << 10])  # as another store would
+        rig.flip(DATA[: 96 << 10])  # as another store would
         [(_, data)] = await rig.call(client.parts, request)
-        assert data == DATA[: 256 << 10]
+        assert data == DATA[: 96 << 10]
+
+
+async def test_a_reader_that_pauses_holds_little_socket_memory():
+    async with running(tenants=("one", "other")) as rig:
+        client = await rig.client()
+        one = item(DATA)
+        await rig.call(client.put, one, payload=DATA)
+        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
+        await eventually_async(lambda: rig.server.status()["bytes_out"] > UNSENT_BYTES_MAX)
+        await asyncio.sleep(0.1)
+        received = len(client.socket.recv(len(DATA), socket.MSG_PEEK))
+        assert rig.server.status()["bytes_out"] - received <= 2 * UNSENT_BYTES_MAX
 
 
 async def test_a_reader_that_is_merely_slow_gets_everything() -> None:

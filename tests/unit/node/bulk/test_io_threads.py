@@ -113,7 +113,7 @@ async def test_memory_is_released_only_after_the_thread_that_writes_to_it(monkey
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("opcode", [bulk.Opcode.PUT, bulk.Opcode.GET])
 async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode):
-    async with running(memory=64 * MIB, stall_s=0.3) as rig:
+    async with running(memory=64 * MIB, stall_s=0.3, tcp_copies=True) as rig:
         client, one = await rig.client(), item(DATA)
         if opcode == bulk.Opcode.PUT:
             body = bulk.pack_put([one], "rig")

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvorum.client.transport.bulk.call import AsyncCall
-from kvorum.client.transport.bulk.pool import IoExecutor
+from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMethod
@@ -20,7 +20,6 @@ from kvorum.placement import Member
 from kvorum.v1 import bulk, strong_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD, Method
 from kvorum.v1.frames import Frame
-from kvorum.v1.proxy import PROXY_VARIABLE
 from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, playing
 
 FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
@@ -105,15 +104,10 @@ async def test_a_call_that_fails_after_it_was_served_is_not_repeated(respond):
     grpc_call.write.assert_not_called()
 
 
-@pytest.mark.parametrize(
-    ("proxy", "serves_bulk", "expected"),
-    [("", True, True), ("", False, False), ("http://127.0.0.1:1", True, False)],
-    ids=["default", "bulk-off", "proxy"],
-)
-async def test_a_node_never_bypasses_its_proxy(monkeypatch, proxy, serves_bulk, expected):
-    monkeypatch.setenv(PROXY_VARIABLE, proxy)
+@pytest.mark.parametrize("serves_bulk", [True, False])
+async def test_a_node_without_a_bulk_plane_uses_only_grpc(serves_bulk):
     channels = PeerChannels(NodeConfig(name="own", bulk=serves_bulk), "p" * 16)
-    assert (channels.bulk(Member(NODE, "a", 0, "127.0.0.1:1")) is not None) == expected
+    assert (channels.bulk(Member(NODE, "a", 0, "127.0.0.1:1")) is not None) == serves_bulk
     await channels.close()
 
 

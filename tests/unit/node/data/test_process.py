@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
+import subprocess
+import sys
 from collections.abc import Awaitable
 from dataclasses import replace
 from pathlib import Path
@@ -218,3 +220,9 @@ def test_a_deletion_is_passed_on_where_there_are_peers(tmp_path: Path, has_peers
     process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     process._driver.tell(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))
     assert len(port.pushed) == has_peers
+
+
+def test_the_data_process_loads_neither_grpc_nor_protobuf():
+    code = "import sys, kvorum.node.data.process\n"
+    code += "sys.exit('grpc' in sys.modules or 'google.protobuf' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -19,7 +19,7 @@ from typing import Final, Self
 
 from kvorum.cli.local.ports import LOOPBACK
 from kvorum.core.errors import UnavailableError
-from kvorum.v1.proxy import PROXY_VARIABLE
+from kvorum.v1.proxy import NODE_HEADER, PROXY_VARIABLE
 
 _READ_BYTES: Final = 1 << 18
 _HEAD_S: Final = 10.0
@@ -129,9 +129,10 @@ class PartitionProxy:
     ) -> None:
         writers = [writer]
         try:
-            address = await _connect_target(reader)
-            target = self._addresses().get(address)
-            if target is None:
+            address, named = await _connect_target(reader)
+            nodes = self._addresses()
+            target = nodes.get(address, named if address.startswith(f"{LOOPBACK}:") else "")
+            if target not in nodes.values():
                 return
             there, back = (source, target), (target, source)
             if not await self._wait_for_link(there, back, reader):
@@ -181,12 +182,13 @@ class PartitionProxy:
         writer.close()
 
 
-async def _connect_target(reader: asyncio.StreamReader) -> str:
-    """Return the host:port of a CONNECT request, or "" for any other request."""
+async def _connect_target(reader: asyncio.StreamReader) -> tuple[str, str]:
+    """Return the host:port and the `NODE_HEADER` of a CONNECT request; "" for what is missing."""
     try:
         async with asyncio.timeout(_HEAD_S):
             head = await reader.readuntil(b"\r\n\r\n")
     except (TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        return ""
+        return "", ""
     method, _, rest = head.decode("latin-1").partition(" ")
-    return rest.partition(" ")[0] if method == "CONNECT" else ""
+    node = rest.partition(f"\r\n{NODE_HEADER}: ")[2].partition("\r\n")[0]
+    return rest.partition(" ")[0] if method == "CONNECT" else "", node

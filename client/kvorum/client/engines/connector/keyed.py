@@ -14,6 +14,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
@@ -207,14 +208,19 @@ class KeyedStore:
         """Run `operation` on all pieces; return for each value whether all of its succeeded."""
         pieces = [piece for value in values for piece in value.pieces]
         done: list[bool] = []
-        for batch in _batches(pieces, self._batch_bytes):
-            tokens = max(self.tokens_per_key * len(values) * len(batch) // len(pieces), 1)
-            try:
-                with slots:
+        while rest := pieces[len(done) :]:
+            with slots, ExitStack() as stack:
+                batch = next(_batches(rest, self._batch_bytes))
+                # A second slot, if one is free, gives large pieces a connection each.
+                if len(batch) < len(rest) and slots.acquire(blocking=False):
+                    stack.callback(slots.release)
+                    batch = next(_batches(rest, 2 * self._batch_bytes))
+                tokens = max(self.tokens_per_key * len(values) * len(batch) // len(pieces), 1)
+                try:
                     positions = operation(batch, tokens)
-            except KvorumError as error:
-                _LOG.debug("transfer failed: blocks=%d: %s", len(batch), error)
-                positions = ()
+                except KvorumError as error:
+                    _LOG.debug("transfer failed: blocks=%d: %s", len(batch), error)
+                    positions = ()
             done += [at in positions for at in range(len(batch))]
         ends = accumulate((len(value.pieces) for value in values), initial=0)
         return [all(done[begin:end]) for begin, end in pairwise(ends)]

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.pool import CancelHandle, ConnectionPool, IoExecutor
+from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
+from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.options import Transport
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError

@@ -53,6 +53,7 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
+from kvorum.v1.bulk.header import STRIPES
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.bulk.one_sided import RemoteArena
@@ -78,6 +79,9 @@ _USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
 _PEEK: Final = LookupMode.PEEK
 _LOCATED: Final = DESCRIBE | LOCATE
 _ERROR_WAIT_S: Final = 0.01
+
+TLS_BYTES_MAX: Final = 128 << 30
+"""Bytes after which a TLS connection is replaced; a third of what RFC 8446 allows per key."""
 
 UNUSED_LOCATIONS_MAX: Final = 256
 """Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
@@ -108,6 +112,7 @@ class Connection:
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
+        self.allows_stripes = False
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
         self.stage: StagingArea | None = None
@@ -161,6 +166,11 @@ class Connection:
     def open(self) -> bool:
         """Whether the connection is usable."""
         return self.stream.open
+
+    @property
+    def needs_new_keys(self) -> bool:
+        """Whether the connection must be replaced, because its TLS keys have been used enough."""
+        return self.stream.moved_bytes >= TLS_BYTES_MAX and self.endpoint.tls is not None
 
     def close(self) -> None:
         """Close the connection. No other thread may be using it."""
@@ -545,6 +555,7 @@ class Connection:
             self.supports_trailers = bool(header.flags & TRAILER)
             self.supports_modes = bool(header.flags & MODE)
             self.supports_calls = bool(header.flags & CALLS)
+            self.allows_stripes = bool(header.flags & STRIPES)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

@@ -6,15 +6,18 @@ import contextlib
 import socket
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.client.transport.options import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
-from kvorum.v1 import bulk_pb2
 from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
+from kvorum.v1.proxy import open_tunnel
+
+if TYPE_CHECKING:
+    from kvorum.v1 import bulk_pb2
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _ANY_HOST: Final = ("0.0.0.0", "::")  # noqa: S104  # compared, never bound
@@ -26,13 +29,15 @@ _UNIX_BUFFER_BYTES: Final = 2 << 20
 class Endpoint:
     """A bulk endpoint: host:port for `TCP`, a socket path for `UNIX` and `SHM`.
 
-    `ip` is the host's address, once `resolved` has looked it up.
+    `ip` is the host's address, once `resolved` has looked it up. `proxy` is the URL of an HTTP
+    proxy to connect through.
     """
 
     transport: Transport
     address: str
     tls: Tls | None = None
     ip: str = ""
+    proxy: str = field(default="", repr=False)
 
     @property
     def is_unix(self) -> bool:
@@ -60,6 +65,8 @@ def choose_endpoints(
 
     `loopback_only` excludes remote endpoints, which would expose the session token in plain text.
     """
+    from kvorum.v1 import bulk_pb2  # noqa: PLC0415  # a data process does without protobuf
+
     same_host = bool(response.boot_id) and response.boot_id == boot_id()
     endpoints = []
     for offered in response.endpoints:
@@ -107,7 +114,7 @@ def resolved(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     """
     found = []
     for endpoint in endpoints:
-        if endpoint.is_unix:
+        if endpoint.is_unix or endpoint.proxy:
             found.append(endpoint)
             continue
         with contextlib.suppress(OSError, UnicodeError):
@@ -126,7 +133,7 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
     try:
         if endpoint.is_unix:
             return open_stream(_connect_unix(endpoint.address, timeout_s))
-        return _connect_tcp(endpoint, timeout_s)
+        return _connect_tcp(endpoint, timeout_s, node)
     except (OSError, ValueError) as error:
         raise UnavailableError(
             f"cannot connect to the bulk endpoint of {node}: {error}", field="endpoints"
@@ -146,10 +153,13 @@ def _connect_unix(path: str, timeout_s: float) -> socket.socket:
     return sock
 
 
-def _connect_tcp(endpoint: Endpoint, timeout_s: float) -> Stream:
+def _connect_tcp(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
     host, port = split_address(endpoint.address)
     with contextlib.ExitStack() as on_error:
-        sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
+        if endpoint.proxy:
+            sock = open_tunnel(endpoint.proxy, endpoint.address, node, timeout_s)
+        else:
+            sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
         on_error.callback(sock.close)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if endpoint.tls is None:

@@ -9,19 +9,24 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from kvorum.client.buffers.sources import Source
 from kvorum.client.errors import bulk_write_error, parse_miss_reason
-from kvorum.client.results import NodeLease
+from kvorum.client.results import NodeLease, StoreOutcome
 from kvorum.client.transport.bulk.call import Call
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.pool import BulkTransport, CancelHandle
-from kvorum.client.transport.bulk.put import put, put_staged
+from kvorum.client.transport.bulk.executor import CancelHandle
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.put import put, put_staged, put_window
+from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
+from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.messages import (
     BlockInfo,
@@ -30,7 +35,6 @@ from kvorum.client.transport.messages import (
     PutBatch,
     PutContext,
 )
-from kvorum.client.transport.rpc import clear_tracebacks
 from kvorum.core import limits
 from kvorum.core.errors import (
     DeadlineError,
@@ -42,7 +46,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import Chain
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
-from kvorum.v1.bulk import LookupResult, PutResult
+from kvorum.v1.bulk import REFUSED, LookupResult, PutResult
 from kvorum.v1.bulk.calls import CALLS_FIELD, Method
 from kvorum.v1.frames import serialize
 
@@ -53,6 +57,7 @@ _ITEM_BYTES: Final = 256
 _FIRST_BYTES: Final = 1 << 20
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
+_UNSENT: Final = PutResult(REFUSED)
 _NO_RESPONSE: Final = LookupResult(0, 0, 0, [])
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
@@ -277,20 +282,75 @@ class BulkPut:
         if conn is None:
             return None
 
+        timeouts = Timeouts(self._deadline, self._bulk.stall_s * _RESPONSE_STALLS, self._is_hung)
+        pool = None
+        if is_large_store(source, indices, self._context.first_block) and not conn.endpoint.is_unix:
+            pool = self._bulk.pool(self._member)
+
         def store(conn: Connection) -> list[PutResult]:
-            meta, context = self._context.meta, self._context
-            timeouts = Timeouts(
-                self._deadline, self._bulk.stall_s * _RESPONSE_STALLS, self._is_hung
-            )
-            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-
-            def batches(bytes_max: int) -> Iterator[PutBatch]:
-                for chunk in _split_requests(source, indices, context.first_block, bytes_max):
-                    yield context.batch(chain, source, chunk, handle, self._count_sent)
-
-            return put(conn, batches, timeouts)
+            if pool is None:
+                return self._put(conn, chain, source, indices, timeouts)
+            return self._put_striped(pool, conn, chain, source, indices, timeouts)
 
         return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
+
+    def _put(
+        self,
+        conn: Connection,
+        chain: Chain,
+        source: Source,
+        indices: Sequence[int],
+        timeouts: Timeouts,
+    ) -> list[PutResult]:
+        meta, context = self._context.meta, self._context
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+
+        def batches(bytes_max: int) -> Iterator[PutBatch]:
+            for chunk in _split_requests(source, indices, context.first_block, bytes_max):
+                yield context.batch(chain, source, chunk, handle, self._count_sent)
+
+        return put(conn, batches, timeouts)
+
+    def _put_striped(
+        self,
+        pool: ConnectionPool,
+        conn: Connection,
+        chain: Chain,
+        source: Source,
+        indices: Sequence[int],
+        timeouts: Timeouts,
+    ) -> list[PutResult]:
+        """Store windows in parallel, and then everything from the first failure on `conn` alone.
+
+        The node may have rejected a block only because later windows held its memory.
+        """
+        meta, context = self._context.meta, self._context
+        sizes = [sum(source.frame_sizes(index - context.first_block)) for index in indices]
+        transfer = StripedTransfer(pool, conn, pool.write_width, sizes, timeouts)
+        results, sent = [_UNSENT] * len(indices), list[int]()
+
+        def move(conn: Connection, window: slice) -> bool:
+            if transfer.width == 1:
+                results[window] = self._put(conn, chain, source, indices, timeouts)
+            else:
+                handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+                batch = context.batch(chain, source, indices[window], handle, sent.append)
+                turn = _noop if chain.independent else partial(transfer.wait_turn, conn, window)
+                results[window] = put_window(conn, batch, timeouts, turn)
+            return all(result.outcome != REFUSED for result in results[window])
+
+        try:
+            transfer.run(move)
+        finally:
+            if sent:
+                self._count_sent(sum(sent))
+        failed = next((at for at, one in enumerate(results) if one.outcome == REFUSED), None)
+        if failed is not None and transfer.width > 1:
+            again = self._put(conn, chain, source, indices[failed:], timeouts)
+            for at, result in enumerate(again, failed):
+                if result.outcome != StoreOutcome.ALREADY_STORED or results[at].outcome == REFUSED:
+                    results[at] = result
+        return results
 
     def _connect_deadline(self) -> float:
         deadline = self._deadline
@@ -300,6 +360,12 @@ class BulkPut:
         if self._conn is not None:
             transport = self._conn.transport_name
             self.sent[transport] = self.sent.get(transport, 0) + size
+
+
+def is_large_store(source: Source, indices: Sequence[int], first_block: int) -> bool:
+    """Return whether a store may be striped, judging by its first block."""
+    count = len(indices)
+    return count > 1 and is_large(count, sum(source.frame_sizes(indices[0] - first_block)))
 
 
 def fits_one_frame(source: Source, indices: Sequence[int], first_block: int) -> bool:

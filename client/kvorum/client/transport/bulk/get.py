@@ -1,4 +1,4 @@
-"""Reads blocks over one bulk connection: GET, VIEW with a copy, and zero-copy VIEW.
+"""Reads blocks over the bulk protocol: GET, VIEW with a copy, and zero-copy VIEW.
 
 Bytes go directly into the destination and count as received only when every frame matches its
 writer's checksum. Runs in the caller's thread or a transfer thread.
@@ -6,6 +6,7 @@ writer's checksum. Runs in the caller's thread or a transfer thread.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -17,8 +18,10 @@ from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
+from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
 from kvorum.core.miss_reason import MissReason
@@ -33,6 +36,8 @@ VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of the arena."""
 _VIEW_BYTES_MAX: Final = 16 << 20
 _ARENA_SHARES: Final = 16
+_SCRATCH: Final = memoryview(bytearray(256 << 10))
+"""Receives discarded payload, from all threads."""
 
 
 class ArenaReader(Protocol):
@@ -142,6 +147,8 @@ class GetRequest(NamedTuple):
 class BulkGet:
     """One read request and its response. `first_wait_s` bounds the wait for the first byte.
 
+    With the `pool` of `conn`, a large read over TCP is striped.
+
     Attributes:
         corrupt: number of items with a wrong header or checksum.
         corrupt_items: the items with a wrong checksum, which are reported to the node.
@@ -149,7 +156,12 @@ class BulkGet:
     """
 
     def __init__(
-        self, conn: Connection, request: GetRequest, timeouts: Timeouts, first_wait_s: float
+        self,
+        conn: Connection,
+        request: GetRequest,
+        timeouts: Timeouts,
+        first_wait_s: float,
+        pool: ConnectionPool | None = None,
     ) -> None:
         self.payload_bytes = 0
         self.corrupt = 0
@@ -164,11 +176,15 @@ class BulkGet:
         self._request = request
         self._timeouts = timeouts
         self._first_wait_s = first_wait_s
+        self._pool = pool
+        self._striped: StripedTransfer | None = None
+        self._whole: BulkGet | None = None  # the read that this is a window of
 
     @property
     def progress_at(self) -> float:
         """When the last bytes were sent or received."""
-        return max(self._started_at, self._conn.stream.progress_at)
+        of_stripes = 0.0 if self._striped is None else self._striped.progress_at
+        return max(self._started_at, self._conn.stream.progress_at, of_stripes)
 
     @property
     def bytes_by_transport(self) -> dict[str, int]:
@@ -186,6 +202,8 @@ class BulkGet:
             self._view_in_batches(conn.shared)
         elif conn.remote and (link := conn.remote.link) and link.incarnation == conn.incarnation:
             self._read_one_sided(conn.remote, link)
+        elif self._pool is not None and (sizes := self._striped_sizes()):
+            self._get_striped(self._pool, sizes)
         else:
             self._get()
         self.complete = True
@@ -215,6 +233,51 @@ class BulkGet:
             sums = FrameSums([size for part in present.values() for size in part.frame_sizes])
             conn.fill(self._targets(present, kept), self._timeouts, sums)
             self._finish(present, kept, sums)
+
+    def _striped_sizes(self) -> Sequence[int]:
+        """Return the estimated size of each item; nothing if one connection is enough."""
+        request, count = self._request, len(self._request.items)
+        if not is_large(count, request.item_bytes_max) or self._conn.endpoint.is_unix:
+            return ()
+        size = sum(request.frame_sizes or ()) or request.item_bytes_max  # may be a layer range
+        return [size] * count if is_large(count, size) else ()
+
+    def _get_striped(self, pool: ConnectionPool, sizes: Sequence[int]) -> None:
+        """Read windows in parallel, and then GET the items that a failed stripe left."""
+        request, timeouts, lock = self._request, self._timeouts, threading.Lock()
+        left = dict(zip(request.positions, request.items, strict=True))
+        namespace = next(key for key, at in self._conn.handles.items() if at == request.handle)
+
+        def done(position: int, outcome: MissReason | bool) -> None:
+            with lock:
+                del left[position]
+                request.done(position, outcome)
+
+        def move(conn: Connection, window: slice) -> bool:
+            part = request._replace(
+                items=request.items[window],
+                positions=request.positions[window],
+                handle=conn.handle(*namespace, timeouts),
+                done=done,
+            )
+            wait_s = timeouts.stall_s if window.start else self._first_wait_s
+            stripe = BulkGet(conn, part, timeouts, wait_s)
+            stripe._whole = self
+            try:
+                stripe._get()
+            finally:
+                with lock:
+                    self.payload_bytes += stripe.payload_bytes
+                    self.corrupt += stripe.corrupt
+                    self.corrupt_items += stripe.corrupt_items
+            return True
+
+        self._striped = StripedTransfer(pool, self._conn, pool.read_width, sizes, timeouts)
+        self._striped.run(move)
+        if left:
+            self._request = request._replace(items=list(left.values()), positions=list(left))
+            self._first_wait_s = timeouts.stall_s
+            self._get()
 
     def _read_one_sided(self, remote: RemoteArena, link: Link) -> None:
         """Read through a plug-in, and then GET the items that it did not deliver intact."""
@@ -286,8 +349,9 @@ class BulkGet:
 
     def _accept_all(self, parts: Parts) -> tuple[dict[int, Part], dict[int, Part]]:
         """Report a frame's misses; return its other items, and those to keep, by request index."""
-        if not self.begun:
-            self.begun, self.first_byte_s = True, _now() - self._started_at
+        whole = self._whole or self
+        if not whole.begun:
+            whole.begun, whole.first_byte_s = True, _now() - whole._started_at  # noqa: SLF001  # same class
         present, kept = {}, {}
         for index, part in enumerate(parts.parts, parts.first):
             if part.miss:
@@ -338,7 +402,7 @@ class BulkGet:
             if is_kept:
                 end += 1
             else:
-                targets.append(memoryview(bytearray(part.size)))
+                targets += [_SCRATCH[: part.size - at] for at in range(0, part.size, len(_SCRATCH))]
         return targets + runs(begin, end) if end > begin else targets
 
     def _finish(self, present: dict[int, Part], kept: dict[int, Part], sums: FrameSums) -> None:

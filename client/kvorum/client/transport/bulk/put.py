@@ -68,6 +68,19 @@ def put(
     return pipeline.finish()
 
 
+def put_window(
+    conn: Connection, batch: PutBatch, timeouts: Timeouts, wait_turn: Callable[[], None]
+) -> list[PutResult]:
+    """Store one window of a striped transfer, sending its last byte after `wait_turn`.
+
+    The node commits the window on that byte. A block that it committed before its parent would be
+    the first to be evicted, and a full arena evicts for every window.
+    """
+    pipeline = _PutPipeline(conn, None, timeouts)
+    pipeline.put(batch, wait_turn)
+    return pipeline.finish()
+
+
 class _PutPipeline:
     """Batches in flight on one connection; their responses may arrive in any order."""
 
@@ -79,13 +92,13 @@ class _PutPipeline:
         self._pending: dict[int, tuple[int, int]] = {}  # opcode and item count by request id
         self._stage_offset = 0  # start of the free part of the staging area
 
-    def put(self, batch: PutBatch) -> None:
+    def put(self, batch: PutBatch, before_end: Callable[[], None] | None = None) -> None:
         """Send a batch, first waiting for responses if too many are in flight."""
         while len(self._pending) >= PENDING_MAX:
             self._receive()
         size, count, stage = batch.size, len(batch.items), self._stage
         if stage is None or size > stage.array.nbytes:
-            request = _send(self._conn, batch, size, self._timeouts)
+            request = _send(self._conn, batch, size, self._timeouts, before_end)
             self._pending[request] = (_PUT, count)
             return
         if self._stage_offset + size > stage.array.nbytes:
@@ -137,9 +150,15 @@ class _PutPipeline:
         return None
 
 
-def _send(conn: Connection, batch: PutBatch, size: int, timeouts: Timeouts) -> int:
-    """Send a batch with its payload and return the request id."""
-    is_one = len(batch.items) == batch.items[0].parts == 1
+def _send(
+    conn: Connection,
+    batch: PutBatch,
+    size: int,
+    timeouts: Timeouts,
+    before_end: Callable[[], None] | None,
+) -> int:
+    """Send a batch and return the request id. `before_end` runs before the last byte is sent."""
+    is_one = len(batch.items) == batch.items[0].parts == 1 and before_end is None
     try:
         if is_one and size >= TRAILER_BYTES_MIN and conn.supports_trailers:
             _send_with_trailer(conn, batch, timeouts)
@@ -148,7 +167,13 @@ def _send(conn: Connection, batch: PutBatch, size: int, timeouts: Timeouts) -> i
             frame = conn.frame(
                 _PUT, 0, batch.handle, len(batch.items), body, timeouts.deadline, size
             )
-            conn.stream.send((frame, *batch.pieces), timeouts)
+            if before_end is None:
+                conn.stream.send((frame, *batch.pieces), timeouts)
+            else:
+                *pieces, last = filter(len, batch.pieces)
+                conn.stream.send((frame, *pieces, last[:-1]), timeouts)
+                before_end()
+                conn.stream.send((last[-1:],), timeouts)
     except (DeadlineError, UnavailableError):
         conn.raise_node_error()
         raise

@@ -49,12 +49,14 @@ class SocketStream:
 
     Attributes:
         progress_at: when bytes were last sent or received.
+        moved_bytes: the total of both directions.
     """
 
     def __init__(self, stream: Stream, peer: str, poll_s: float = 0.0) -> None:
         self.peer = peer
         self.open = True
         self.progress_at = 0.0
+        self.moved_bytes = 0
         self._stream = stream
         self._polling = PollBudget(poll_s)
         self._aborted = False
@@ -97,6 +99,7 @@ class SocketStream:
     ) -> None:
         """Send all pieces without copying them, and add them to `sums`."""
         done, total, quiet_s = 0, sum(map(len, pieces)), 0.0
+        self.moved_bytes += total
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
             try:
@@ -154,6 +157,7 @@ class SocketStream:
             return 0
         except OSError as error:
             self._fail(error)
+        self.moved_bytes += got
         self.progress_at = now = _now()
         polling.record(stream.poll_outcome, now)
         return got

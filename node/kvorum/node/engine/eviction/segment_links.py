@@ -24,7 +24,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import LINKED, NO_ROW, TRACKED, BlockTable
+from kvorum.node.engine.index.table import LINKED, NO_ROW, REACHABLE, TRACKED, BlockTable
 
 _LINK_BYTES: Final = 400
 _SUCCESSOR_BYTES: Final = 240
@@ -102,7 +102,7 @@ class SegmentLinks:
         """Return the blocks to hold so that an announced block does not evict its own prefix.
 
         Segments arrive concurrently, from the client and from replicas, so any earlier segment may
-        be incomplete and not linked yet.
+        be incomplete and not linked yet. Holding a block after a gap would protect nothing.
         """
         path, position = self._expected.get(key, (None, 0))
         if path is None or path.namespace is not namespace:
@@ -110,7 +110,7 @@ class SegmentLinks:
         found = []
         for keys in path.segments[: position + 1]:
             for row in map(namespace.rows.get, reversed(keys)):
-                if row is not None:
+                if row is not None and self._rows.flags[row] & REACHABLE:
                     found.append(row)
                     break
         return found

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.cli.local.ports import LOOPBACK
+from kvorum.v1.proxy import open_tunnel
 
 PATIENCE_S = 20.0
 GLANCE_S = 0.3
@@ -70,6 +71,20 @@ def test_everything_passes_until_a_link_is_cut(
         assert links.held == 0
         caller.close()
         assert callee.recv(100) == b""
+
+
+def test_a_tunnel_to_a_bulk_port_belongs_to_the_named_node(links):
+    url = links.environment("a")[0].partition("=")[2]
+    with socket.create_server((LOOPBACK, 0)) as bulk_port:
+        address = f"{LOOPBACK}:{bulk_port.getsockname()[1]}"
+        with pytest.raises(ConnectionError):
+            open_tunnel(url, address, "unknown", PATIENCE_S)
+        with open_tunnel(url, address, "b", PATIENCE_S) as caller, bulk_port.accept()[0] as callee:
+            links.cut([("a", "b")])
+            caller.sendall(b"held")
+            assert is_silent(callee)
+            links.heal()
+            assert callee.recv(100) == b"held"
 
 
 def test_a_cut_holds_back_one_way_and_what_was_held_arrives_in_order(

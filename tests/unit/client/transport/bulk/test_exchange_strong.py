@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import StrongPut
-from kvorum.client.transport.bulk.pool import BulkTransport
+from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.shm import SharedMemory
 from kvorum.client.transport.messages import PutContext
 from kvorum.core.errors import (

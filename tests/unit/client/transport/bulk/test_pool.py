@@ -9,11 +9,14 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from kvorum.client import Tls
 from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk import connection
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.pool import ConnectionPool
@@ -120,6 +123,21 @@ def test_there_are_so_many_channels_and_no_more(pool: ConnectionPool) -> None:
     again = taken(pool)
     assert again in channels
     pool.release(again)
+
+
+def test_a_tls_connection_is_replaced_after_its_byte_limit(pool, monkeypatch):
+    first = taken(pool)
+    monkeypatch.setattr(connection, "TLS_BYTES_MAX", first.stream.moved_bytes + 1)
+    first.endpoint = replace(first.endpoint, tls=Tls())
+    pool.release(first)
+    assert taken(pool) is first
+    send_lookup(first, [bytes(64)])
+    pool.release(first)
+    assert not first.open
+    plain = taken(pool)
+    send_lookup(plain, [bytes(64)])
+    pool.release(plain)
+    assert plain.open
 
 
 def test_a_channel_that_failed_is_closed(pool: ConnectionPool, door: Doorman) -> None:

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.pool import (
+from kvorum.client.transport.bulk.executor import (
     LOOKUP_THREADS_MAX,
     LOOKUP_THREADS_PER_NODE,
     TRANSFER_THREADS_MAX,

@@ -96,6 +96,20 @@ def test_a_prompt_larger_than_the_arena_keeps_its_beginning(order):
     assert node.held() == "########...."
 
 
+def test_a_block_after_a_gap_does_not_evict_the_prefix_before_it():
+    def store(word):
+        begin = events.BeginWriteBatch(SPACE, DIGEST, "w", events.Condition.IF_ABSENT, [item(word)])
+        grant, (answer,) = node.send(begin)
+        return node.send(events.CommitWriteBatch(grant, [0]))[0] if grant else answer
+
+    node, (first, _, third, fourth) = Node(2), names_of(PROMPT, [0])
+    node.lookup(LookupMode.ANNOUNCE)
+    store(first)
+    store(third)
+    assert isinstance(store(fourth), ArenaFullError)
+    assert node.held()[:4] == "#.#."
+
+
 def test_adjacent_segments_are_linked_without_an_announcement():
     node = Node(8)
     answers = [node.store(segments=[segment]) for segment in range(3)]

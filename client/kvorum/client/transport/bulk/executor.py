@@ -1,0 +1,134 @@
+"""The threads that run blocking bulk I/O for the event loop, and its cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
+
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
+from kvorum.core.errors import UnavailableError
+
+T = TypeVar("T")
+
+TRANSFER_THREADS_MAX: Final = 16
+LOOKUP_THREADS_MAX: Final = 64
+"""Threads start on demand."""
+LOOKUP_THREADS_PER_NODE: Final = 4
+"""Keeps a hung node from occupying all lookup threads."""
+
+
+class CancelHandle:
+    """Lets another thread abort one transfer without affecting later users of its connection."""
+
+    __slots__ = ("_aborted", "_conn", "_lock", "_started")
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._conn: Connection | None = None
+        self._started = self._aborted = False
+
+    def use(self, conn: Connection, transfer: Callable[[Connection], T]) -> T | None:
+        """Run `transfer`; return None if it was aborted before it started."""
+        with self._lock:
+            if self._aborted:
+                return None
+            self._conn, self._started = conn, True
+        try:
+            return transfer(conn)
+        finally:
+            with self._lock:
+                self._conn = None
+
+    def abort(self) -> bool:
+        """Abort the transfer, or prevent it from starting; return whether it had started."""
+        with self._lock:
+            self._aborted = True
+            if self._conn is not None:
+                self._conn.abort()
+            return self._started
+
+
+class IoExecutor:
+    """Thread pools that run blocking bulk I/O for the event loop."""
+
+    def __init__(self) -> None:
+        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, thread_name_prefix="kvorum-bulk")
+        self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-lookup")
+        self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._closed = False
+
+    async def run_transfer(
+        self, task: Callable[[], T], cancel_handle: CancelHandle | None = None
+    ) -> T:
+        """Run a task that accesses the caller's memory.
+
+        On cancellation, aborts `cancel_handle` and waits until the task has stopped using that
+        memory.
+        """
+        queued = self._start(self._transfers, task)
+        running = asyncio.wrap_future(queued)
+        try:
+            return await asyncio.shield(running)
+        except asyncio.CancelledError:
+            if running.cancelled():  # by `close`
+                raise_if_cancelled()
+                self._check_open()
+            queued.cancel()
+            running.add_done_callback(_retrieve_error)
+            started = cancel_handle is None or cancel_handle.abort()
+            while started and not running.done():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.wait((running,))
+            raise
+
+    async def run_lookup(self, node: str, query: Callable[[], T]) -> T:
+        """Run a lookup in a separate pool, so that it never queues behind transfers.
+
+        On cancellation the lookup runs to completion, which keeps its connection usable.
+        """
+        slots = self._node_slots.setdefault(node, asyncio.Semaphore(LOOKUP_THREADS_PER_NODE))
+        await slots.acquire()
+        try:
+            running = asyncio.wrap_future(self._start(self._lookups, query))
+        except UnavailableError:
+            slots.release()  # wake the next waiter, so that it fails too
+            raise
+        running.add_done_callback(lambda _: slots.release())
+        running.add_done_callback(_retrieve_error)
+        return await asyncio.shield(running)
+
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run a task in the background, unless the client is closed or Python is exiting."""
+        with contextlib.suppress(UnavailableError):
+            self._start(self._lookups, task)
+
+    def close(self) -> None:
+        """Reject new tasks; running ones finish."""
+        self._closed = True
+        self._transfers.shutdown(wait=False, cancel_futures=True)
+        self._lookups.shutdown(wait=False)  # queued lookups find no connection and return
+
+    def _start(self, threads: ThreadPoolExecutor, task: Callable[[], T]) -> Future[T]:
+        self._check_open()
+        try:
+            return threads.submit(task)
+        except RuntimeError as error:
+            if "shutdown" not in str(error):  # no thread could start, but the task is queued
+                raise
+            raise UnavailableError("the interpreter is exiting") from error
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise UnavailableError("the client was closed during the call")
+
+
+def _retrieve_error(done: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of an abandoned future."""
+    if not done.cancelled():
+        clear_tracebacks(done.exception())

@@ -1,0 +1,296 @@
+"""Bulk sessions with all nodes.
+
+`BulkTransport` opens and renews a session with each node over gRPC, in the background. While a node
+has no session, requests to it use gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.endpoints import choose_endpoints, resolved
+from kvorum.client.transport.bulk.executor import IoExecutor
+from kvorum.client.transport.bulk.pool import HELLO_RETRY_S, ConnectionPool
+from kvorum.client.transport.options import Tls, Transport
+from kvorum.client.transport.rpc import (
+    RpcClient,
+    request_context,
+)
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.placement import Member
+from kvorum.v1 import bulk_pb2
+
+if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
+    from kvorum.client.cluster.metadata import ClusterMetadata
+    from kvorum.client.settings import ClientSettings
+    from kvorum.client.transport.bulk.shm import SharedMemory
+
+_FLUSH_DELAY_S: Final = 0.02
+_RENEW_AT: Final = 0.5
+HELLOS_MAX: Final = 16
+
+
+class BulkTransport:
+    """Bulk sessions and connection pools for all nodes.
+
+    Attributes:
+        enabled: False if the settings select gRPC or the namespace is on the strong tier.
+        stall_s: time without progress after which a node counts as stalled.
+        strong_stall_s: the same on the strong tier.
+    """
+
+    def __init__(
+        self, rpc: RpcClient, settings: ClientSettings, tls: Tls | None, *, loopback_only: bool
+    ) -> None:
+        self.enabled = settings.transport != Transport.GRPC
+        self.stall_s = settings.stall_s
+        self.strong_stall_s = settings.stall_of(strong=True)
+        self._rpc = rpc
+        self._settings = settings
+        self._transport = Transport(settings.transport)
+        self._tls = tls
+        self._loopback_only = loopback_only
+        self._pools: dict[tuple[str, str], ConnectionPool] = {}
+        self._members: dict[tuple[str, str], Member] = {}
+        self._map_digest = b""
+        self._wakeup = asyncio.Event()
+        self._first_round_done = asyncio.Event()
+        self._hellos = asyncio.Semaphore(HELLOS_MAX)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self.closed = False
+        self.executor = IoExecutor()
+
+    # Callable from any thread.
+
+    def pool(self, member: Member) -> ConnectionPool | None:
+        """Return the pool of a node; None if it has no working session."""
+        return self._ready(member) if self.enabled else None
+
+    def shares(self, member: Member, memory: SharedMemory) -> bool:
+        """See `ConnectionPool.shares`."""
+        pool = self.pool(member)
+        return pool is not None and pool.shares(memory)
+
+    def strong_pool(self, member: Member) -> ConnectionPool | None:
+        """Like `pool`, for the stores and fetches of a strong namespace."""
+        return None if self.enabled else self._ready(member)
+
+    @property
+    def metadata(self) -> Sequence[tuple[str, str]]:
+        """The credentials of a bulk call."""
+        return self._rpc.metadata
+
+    def _ready(self, member: Member) -> ConnectionPool | None:
+        pool = self._pools.get((member.name, member.address))
+        return pool if pool is not None and pool.ready else None
+
+    def acquire(self, member: Member, deadline: float) -> Connection | None:
+        """Return a connection, which `release` takes back; None to fall back to gRPC."""
+        pool = self.pool(member)
+        return pool.acquire(deadline, self.stall_s) if pool is not None else None
+
+    def release(self, member: Member, conn: Connection) -> None:
+        """Return a connection to its pool."""
+        pool = self._pools.get((member.name, member.address))
+        if pool is None:
+            conn.close()
+        else:
+            pool.release(conn)
+
+    def forget(self, member: Member) -> None:
+        """Reopen a session that the node rejected."""
+        pool = self._pools.get((member.name, member.address))
+        if pool is not None:
+            pool.forget()
+
+    def _on_stale(self, pool: ConnectionPool) -> None:
+        pool.hello_at = min(pool.hello_at, time.monotonic() + HELLO_RETRY_S)
+        self.call_soon(self._wakeup.set)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Run a callback on the event loop, unless the client is closed by then."""
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(lambda: None if self.closed else callback())
+
+    def connect_deadline(self, deadline: float) -> float:
+        """Return when a request with an alternative replica stops waiting for a new connection."""
+        return min(deadline, time.monotonic() + self._settings.hedge_max_s)
+
+    def _schedule_flush(self, pool: ConnectionPool) -> bool:
+        """Schedule a flush. Usually the next request carries the releases first."""
+        if pool.flush_scheduled:
+            return True
+        if self._loop is None or self.closed:
+            return False
+        pool.flush_scheduled = True
+        try:
+            self._loop.call_soon_threadsafe(
+                self._loop.call_later, _FLUSH_DELAY_S, self._flush_soon, pool
+            )
+        except RuntimeError:  # the loop is closed
+            pool.flush_scheduled = False
+        return pool.flush_scheduled
+
+    # Callable on the event loop only.
+
+    def _flush_soon(self, pool: ConnectionPool) -> None:
+        pool.flush_scheduled = False
+        self.executor.submit(pool.flush)
+
+    def on_probe_failure(self, member: Member) -> None:
+        """Unmap the node's shared memory if the node is dead."""
+        pool = self._pools.get((member.name, member.address))
+        if pool is not None:
+            self.executor.submit(pool.unmap)
+
+    def on_probe_success(self, member: Member) -> None:
+        """Reopen the session of a node that is back, without waiting for the backoff."""
+        pool = self._pools.get((member.name, member.address))
+        if pool is not None and not pool.ready:
+            pool.hello_backoff.reset()
+            self._on_stale(pool)
+
+    def update_members(self, meta: ClusterMetadata) -> None:
+        """Create and close pools to match the cluster map.
+
+        The strong tier uses them only for payload; see `strong_pool`.
+        """
+        if meta.strong:
+            self.enabled = False
+            self._first_round_done.set()
+        if self._transport is Transport.GRPC or not (self.enabled or meta.strong):
+            return
+        members = {(member.name, member.address): member for member in meta.nodes}
+        for key in self._pools.keys() - members.keys():
+            self._pools.pop(key).close()
+        for key, member in members.items():
+            if key not in self._pools:
+                connections_max = self._settings.bulk_channels_per_node
+                poll_s = self._settings.poll_s
+                self._pools[key] = ConnectionPool(
+                    member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
+                )
+                if self.enabled and (name := self._settings.one_sided_transport):
+                    from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
+
+                    # Half of `stall_s` leaves time for a GET before the node counts as stalled.
+                    self._pools[key].remote = RemoteArena(
+                        name, member.name, self.stall_s / 2, self.executor.submit
+                    )
+        self._members = members
+        if meta.map_digest != self._map_digest:
+            self._map_digest = meta.map_digest
+            self.renew_sessions()
+        self._wakeup.set()
+
+    def renew_sessions(self) -> None:
+        """Renew every session now."""
+        for pool in self._pools.values():
+            pool.hello_at = 0.0
+        self._wakeup.set()
+
+    async def wait_ready(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for the first session attempt with every node."""
+        if self.enabled:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._first_round_done.wait()
+            except TimeoutError:
+                return
+
+    async def run(self) -> NoReturn:
+        """Open and renew sessions until cancelled."""
+        self._loop = asyncio.get_running_loop()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                self._wakeup.clear()
+                now = time.monotonic()
+                for key, pool in self._pools.items():
+                    if pool.hello_at <= now and not pool.hello_running:
+                        pool.hello_running = True
+                        group.create_task(self._open(pool, self._members[key]))
+                await self._wait_for_work()
+
+    async def _wait_for_work(self) -> None:
+        times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]
+        wait_s = max(min(times) - time.monotonic(), 0.0) if times else None
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._wakeup.wait()
+        except TimeoutError:
+            return
+
+    async def _open(self, pool: ConnectionPool, member: Member) -> None:
+        try:
+            async with self._hellos:
+                await self._hello(pool, member)
+        except KvorumError:
+            # Requests fall back to gRPC, which reports the error.
+            self._retry_hello_later(pool)
+        finally:
+            pool.hello_running = False
+            if not any(other.hello_running for other in self._pools.values()):
+                self._first_round_done.set()
+            self._wakeup.set()
+
+    async def _hello(self, pool: ConnectionPool, member: Member) -> None:
+        request = bulk_pb2.BulkServiceHelloRequest(
+            context=request_context(self._map_digest),
+            session=pool.token,
+            one_sided_transport="" if pool.remote is None else pool.remote.name,
+        )
+        sent_at = time.monotonic()
+        response = await self._rpc.unary_untracked(
+            member.name,
+            self._rpc.link(member).bulk.Hello,
+            request,
+            self._settings.probe_timeout_s,
+        )
+        self._rpc.health.of(member.name).observe(time.monotonic() - sent_at)
+        endpoints = choose_endpoints(
+            response, member, self._transport, self._tls, loopback_only=self._loopback_only
+        )
+        # Resolved here, so that a request never waits for DNS. A failed connection leads back here.
+        endpoints = await self.executor.run_lookup(member.name, partial(resolved, endpoints))
+        if len(response.session) != limits.SESSION_TOKEN_BYTES or not endpoints:
+            self._retry_hello_later(pool)
+            return
+        ttl_s = response.session_ttl_ms / 1000
+        pool.set_session(response.session, sent_at + ttl_s, endpoints, self._map_digest)
+        deadline = time.monotonic() + self._settings.probe_timeout_s
+        if await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s)):
+            pool.hello_backoff.reset()
+            pool.hello_at = sent_at + max(ttl_s * _RENEW_AT, HELLO_RETRY_S)
+            if pool.remote is not None and not pool.is_mapped:
+                pool.remote.update(response, loopback=member.is_loopback)
+        else:
+            self._retry_hello_later(pool)
+
+    def _retry_hello_later(self, pool: ConnectionPool) -> None:
+        wait_s = pool.hello_backoff.next_s()
+        pool.hello_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
+        self.executor.submit(pool.unmap)
+
+    def close(self) -> None:
+        """Close every connection; transfers in flight fail immediately."""
+        self.closed = True
+        for pool in self._pools.values():
+            pool.close()
+        self._pools.clear()
+        self.executor.close()
+
+
+class Transports(NamedTuple):
+    """The two transports: gRPC, and the bulk protocol for nodes that support it."""
+
+    rpc: RpcClient
+    bulk: BulkTransport

@@ -1,0 +1,189 @@
+"""Runs one large transfer over several connections to a node, with a thread for each.
+
+Clouds cap the rate of a TCP flow, and one core limits TLS. The items are split into *windows*,
+which the connections take in order. So a transfer that ends early still leaves a prefix.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, TypeAlias
+
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.core import limits
+from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
+from kvorum.core.pacing.stripe_width import StripeWidth
+
+Move: TypeAlias = "Callable[[Connection, slice], bool]"
+"""Transfers a window's items on a connection; returns whether further windows should start."""
+
+STRIPED_BYTES_MIN: Final = 8 << 20
+"""Smaller transfers use one connection."""
+STRIPED_ITEM_BYTES_MIN: Final = 32 << 10
+"""So do smaller items, for which the work per item is the limit."""
+_WINDOW_BYTES_MIN: Final = 1 << 20
+_ABORT_CHECK_S: Final = 0.01
+
+
+def is_large(count: int, item_bytes: int) -> bool:
+    """Return whether `count` items of about this size are worth several connections."""
+    is_enough = count * item_bytes >= STRIPED_BYTES_MIN
+    return is_enough and count > 1 and item_bytes >= STRIPED_ITEM_BYTES_MIN
+
+
+def split(sizes: Sequence[int], width: int) -> list[slice]:
+    """Split items into at least `width` windows if possible, each within a node's window."""
+    bytes_max = min(max(sum(sizes) // width, _WINDOW_BYTES_MIN), limits.BULK_WINDOW_BYTES)
+    windows, start, total = [], 0, 0
+    for at, size in enumerate(sizes):
+        if at > start and (total + size > bytes_max or at - start == limits.BULK_WINDOW_ITEMS):
+            windows.append(slice(start, at))
+            start, total = at, 0
+        total += size
+    return [*windows, slice(start, len(sizes))]
+
+
+class StripedTransfer:
+    """One transfer of items with `sizes`, on the caller's `conn` and on spare ones from `pool`.
+
+    Aborting `conn` aborts all of them.
+
+    Attributes:
+        width: the number of connections to use. With 1, all items are one window.
+    """
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        conn: Connection,
+        widths: StripeWidth,
+        sizes: Sequence[int],
+        timeouts: Timeouts,
+    ) -> None:
+        self.width = widths.choose()
+        self._pool = pool
+        self._conn = conn
+        self._widths = widths
+        self._size = sum(sizes)
+        self._timeouts = timeouts
+        windows = split(sizes, self.width) if self.width > 1 else [slice(0, len(sizes))]
+        self._waiting = windows[::-1]
+        self._active: dict[int, Connection] = {}  # by the first item of their window
+        self._changed = threading.Condition()
+        self._progress_at = 0.0
+        self._move: Move | None = None
+        self._error: BaseException | None = None
+        self._is_sample = len(windows) >= self.width  # whether its rate shows the width's gain
+
+    @property
+    def progress_at(self) -> float:
+        """When any connection last sent or received bytes."""
+        with self._changed:
+            return max([self._progress_at, *[c.stream.progress_at for c in self._active.values()]])
+
+    def run(self, move: Move) -> None:
+        """Transfer the windows, and return or raise only when none is being transferred.
+
+        After an error that striping may have caused, such as a broken spare connection or a
+        rejected request, this returns early and `conn` remains usable for the remaining items.
+
+        Raises:
+            KvorumError: `conn` failed, or any connection timed out.
+        """
+        started_at, self._move = time.monotonic(), move
+        try:
+            self._serve(self._conn, self.width - 1)
+            self._wait(self._conn, lambda: not self._active)
+        finally:
+            with self._changed:
+                self._abort(None)
+                while self._active:
+                    with contextlib.suppress(KeyboardInterrupt):  # they use the caller's memory
+                        self._changed.wait()
+                # Neither a thread that is still connecting nor a cycle may keep that memory alive.
+                error, self._move, self._error = self._error, None, None
+        try:
+            if error is not None:
+                raise error
+        finally:
+            del error
+        if self._is_sample:
+            self._widths.record(self.width, self._size / (time.monotonic() - started_at))
+
+    def wait_turn(self, conn: Connection, window: slice) -> None:
+        """Within `move`, wait until all earlier windows have ended."""
+        self._wait(conn, lambda: min(self._active) == window.start)
+
+    def _wait(self, conn: Connection, is_done: Callable[[], bool]) -> None:
+        with self._changed:
+            while not is_done():
+                self._changed.wait(_ABORT_CHECK_S if conn is self._conn else None)
+                if conn is self._conn and not conn.open:
+                    self._abort(UnavailableError(f"transfer with {conn.node} was aborted"))
+
+    def _serve(self, conn: Connection, more: int) -> None:
+        """Transfer windows until none is left, and start up to `more` further stripes."""
+        while True:
+            with self._changed:
+                if not self._waiting or (move := self._move) is None:
+                    return
+                window = self._waiting.pop()
+                self._active[window.start] = conn
+            try:
+                if more and self._waiting:
+                    self._start_stripe(more - 1)
+                more = 0
+                if not move(conn, window):
+                    self._stop()
+            except BaseException as error:  # noqa: BLE001  # raised by `run`
+                self._fail(conn, error)
+            finally:
+                with self._changed:
+                    del self._active[window.start], move
+                    self._progress_at = max(self._progress_at, conn.stream.progress_at)
+                    self._changed.notify_all()
+
+    def _start_stripe(self, more: int) -> None:
+        def stripe() -> None:
+            deadline, stall_s = self._timeouts.deadline, self._timeouts.stall_s
+            conn = self._pool.acquire(deadline, stall_s, is_stripe=True)
+            if conn is None:
+                self._is_sample = False
+                return
+            try:
+                self._serve(conn, more)
+            finally:
+                self._pool.release(conn)
+
+        with contextlib.suppress(RuntimeError):  # no thread can start
+            threading.Thread(target=stripe, name="kvorum-stripe", daemon=True).start()
+
+    def _fail(self, conn: Connection, error: BaseException) -> None:
+        is_usable, is_own = error is conn.node_error, conn is self._conn
+        if not is_usable and not is_own:
+            conn.abort()  # part of the response may be unread
+        is_local = isinstance(error, KvorumError) and not isinstance(error, DeadlineError)
+        if is_local and self.width > 1 and (is_usable or not is_own):
+            error.__traceback__ = None  # the connection keeps the error
+            self._stop()
+        else:
+            self._abort(error, keep=conn)
+
+    def _stop(self) -> None:
+        with self._changed:
+            self._waiting.clear()
+            self._is_sample = False
+
+    def _abort(self, error: BaseException | None, keep: Connection | None = None) -> None:
+        """Start no more windows, and end the running ones except that of `keep`."""
+        with self._changed:
+            self._waiting.clear()
+            self._error = self._error or error
+            for conn in self._active.values():
+                if conn is not keep:
+                    conn.abort()

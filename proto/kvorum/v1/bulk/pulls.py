@@ -1,0 +1,52 @@
+"""The body of PULL, with which a member reads blocks to replicate; see docs/reference/wire.md."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvorum.core import limits
+from kvorum.core.validation import check_name, check_range
+from kvorum.v1.bulk.header import Header, Octets, check_length
+
+_NAMES: Final = struct.Struct("<HH")
+_ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sQQ")
+
+
+class PullItem(NamedTuple):
+    """One version of a block; `size` is that of all its parts."""
+
+    key: bytes
+    group: int
+    size: int
+
+
+class PullArgs(NamedTuple):
+    """A PULL request."""
+
+    tenant: str
+    namespace: str
+    items: Sequence[PullItem]
+
+
+def pack_pull(pull: PullArgs) -> bytes:
+    """Return the body of PULL."""
+    names = pull.tenant.encode(), pull.namespace.encode()
+    items = [_ITEM.pack(*item) for item in pull.items]
+    return b"".join((_NAMES.pack(*map(len, names)), *items, *names))
+
+
+def parse_pull(header: Header, body: Octets) -> PullArgs:
+    """Parse the body of PULL; raise `InvalidArgumentError` if it is malformed."""
+    check_range(header.count, 1, limits.BATCH_ITEMS_MAX, "header.count")
+    check_length(body[: _NAMES.size], _NAMES.size)
+    tenant_bytes, name_bytes = _NAMES.unpack_from(body)
+    end = _NAMES.size + header.count * _ITEM.size
+    check_length(body, end + tenant_bytes + name_bytes)
+    names = bytes(body[end:]).decode("latin-1")  # valid names are ASCII
+    return PullArgs(
+        check_name(names[:tenant_bytes], "tenant"),
+        check_name(names[tenant_bytes:], "namespace.name"),
+        [PullItem(*fields) for fields in _ITEM.iter_unpack(body[_NAMES.size : end])],
+    )

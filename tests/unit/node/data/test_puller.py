@@ -1,0 +1,189 @@
+"""Pulled replication: a real bulk server as the sender, and a `ReplicaStream` with a puller."""
+
+import asyncio
+import hashlib
+import random
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnavailableError
+from kvorum.node.data.puller import ReplicaPuller
+from kvorum.node.engine.events import Delete, EndRead, Miss
+from kvorum.node.engine.replication_queue import ReplicationQueue
+from kvorum.node.ipc.messages import PullReplicas, PullSource
+from kvorum.node.replication.stream import PULLED_BYTES_MIN, ReplicationEncoder, TrafficStats
+from kvorum.node.service.replication import ReplicaStream
+from kvorum.placement.credentials import PEER
+from kvorum.v1 import bulk
+from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from tests.unit.node.bulk.rig import MIB, item, running
+from tests.unit.node.service.test_replication_stream import Wire
+from tests.unit.node.stand import OPAQUE, SPACE, Near, stand
+
+PEER_TOKEN = b"p" * 32
+
+
+class PullingDriver(Near):
+    def __init__(self, target):
+        super().__init__(target.driver)
+        self.puller = ReplicaPuller(target.driver, target.arena.capacity, None)
+
+    async def tell(self, event):
+        if isinstance(event, PullReplicas):
+            return await self.puller.pull(event)
+        return await super().tell(event)
+
+
+class Link:
+    def __init__(self, rig, client, target):
+        self.rig, self.client, self.source, self.target = rig, client, rig.stand, target
+        source = PullSource(rig.role.name, ((rig.endpoints.tcp_address, ""),), PEER_TOKEN)
+        self.peer = SimpleNamespace(pull_source=lambda: source, pause_pulls=Mock())
+        self.driver = PullingDriver(target)
+        self.stream = ReplicaStream(self.driver, peer=self.peer)
+        self.queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
+        self.random = random.Random(1)
+
+    async def store(self, size, key=None):
+        data = self.random.randbytes(size)
+        one = item(data, size // 2, size - size // 2, key=key)
+        await self.rig.call(self.client.put, one, payload=data, condition=bulk.OVERWRITE)
+        return one, data
+
+    def delete(self, one):
+        self.source.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
+
+    async def encode(self):
+        for effect in self.source.effects:
+            self.queue.push(effect, 0)
+        self.source.effects.clear()
+        wire = Wire()
+        encoder = ReplicationEncoder(self.source.near, wire.write, Mock(), TrafficStats())
+        encoder.may_pull = True
+        for entry in self.queue.take():
+            await encoder.send(entry)
+        await encoder.flush()
+        return wire.frames
+
+    async def receive(self, frames):
+        for frame in frames:
+            await self.stream.receive(frame)
+
+    def copy_of(self, one):
+        found = self.target.driver.snapshot(SPACE, one.key)
+        if isinstance(found, Miss):
+            return None
+        self.target.driver.tell(EndRead(found.grant_id))
+        return b"".join(map(self.target.driver.view, found.extents))
+
+    def served_bytes(self):
+        return self.rig.server.status()["call_bytes_out"]
+
+
+@asynccontextmanager
+async def linked(target_bytes=128 * MIB):
+    async with running(64 * MIB) as rig:
+        expires_ms = rig.stand.driver.clock.now_ms() + 60_000
+        rig.sessions.open(hashlib.sha256(PEER_TOKEN).digest(), PEER, expires_ms)
+        link = Link(rig, await rig.client(), stand(target_bytes))
+        try:
+            yield link
+        finally:
+            link.driver.puller.close()
+        await rig.settled()
+        assert link.target.open_grants == 0
+
+
+async def test_only_small_blocks_travel_in_the_stream_and_deletes_keep_their_order():
+    async with linked() as link:
+        sizes = (PULLED_BYTES_MIN, 100, *[MIB + 1] * 12, PULLED_BYTES_MIN - 1, MIB)
+        blocks = [await link.store(size) for size in sizes]
+        frames = await link.encode()
+        assert sum(frame.payload.nbytes for frame in frames) == 100 + PULLED_BYTES_MIN - 1
+        await link.receive(frames)
+        assert [link.copy_of(one) == data for one, data in blocks] == [True] * len(sizes)
+        assert link.source.driver.engine.status().counters.get("read_hits", 0) == 0
+
+        (gone, _), (again, _) = blocks[2:4]
+        link.delete(gone)
+        link.delete(again)
+        _, data = await link.store(MIB, again.key)
+        await link.receive(await link.encode())
+        assert (link.copy_of(gone), link.copy_of(again) == data) == (None, True)
+        assert (link.stream.acknowledged, link.stream.pop_rejected()) == (link.queue.last, [])
+
+
+async def test_a_block_that_the_receiver_has_is_not_transferred_again():
+    async with linked() as link:
+        await link.store(MIB)
+        frames = await link.encode()
+        await link.receive(frames)
+        link.stream = ReplicaStream(link.driver, peer=link.peer)
+        await link.receive(frames)
+        assert (link.stream.acknowledged, link.served_bytes() // MIB) == (1, 1)
+
+
+async def test_a_batch_larger_than_the_arena_is_stored_in_rounds():
+    async with linked(8 * MIB) as link:
+        blocks = [await link.store(MIB) for _ in range(20)]
+        await link.receive(await link.encode())
+        assert link.stream.pop_rejected() == []
+        assert link.copy_of(blocks[-1][0]) == blocks[-1][1]
+
+
+async def test_a_block_deleted_before_the_pull_is_skipped_and_a_replaced_one_is_rejected():
+    async with linked() as link:
+        (deleted, _), (replaced, _), (kept, data) = [await link.store(MIB) for _ in range(3)]
+        frames = await link.encode()
+        link.delete(deleted)
+        await link.store(MIB, replaced.key)
+        await link.receive(frames)
+        assert (link.stream.acknowledged, link.stream.pop_rejected()) == (3, [2])
+        assert (link.copy_of(deleted), link.copy_of(replaced)) == (None, None)
+        assert link.copy_of(kept) == data
+
+
+@pytest.mark.parametrize("count", [3, 12], ids=["one-connection", "striped"])
+async def test_a_corrupt_block_ends_the_stream_and_pauses_pulls(count):
+    async with linked() as link:
+        blocks = [await link.store(MIB) for _ in range(count)]
+        link.rig.flip(blocks[1][1])
+        with pytest.raises(UnavailableError, match="pull failed"):
+            await link.receive(await link.encode())
+        assert link.copy_of(blocks[0][0]) == blocks[0][1]
+        assert (link.copy_of(blocks[1][0]), link.stream.acknowledged) == (None, 0)
+        link.peer.pause_pulls.assert_called_once()
+
+
+@pytest.mark.parametrize("turns", [1, 5, 14, 40])
+async def test_a_cancelled_pull_releases_its_memory_and_keeps_only_intact_blocks(turns):
+    async with linked() as link:
+        blocks = [await link.store(MIB) for _ in range(12)]
+        task = asyncio.ensure_future(link.receive(await link.encode()))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait((task,))
+        assert all(link.copy_of(one) in (None, data) for one, data in blocks)
+
+
+async def test_pull_needs_a_members_session_and_a_valid_body():
+    async with linked() as link:
+        one, _ = await link.store(MIB)
+        body = pack_pull(PullArgs(*SPACE, [PullItem(one.key, 0, MIB)]))
+        with pytest.raises(PermissionDeniedError):
+            await link.rig.call(link.client.ask, bulk.Opcode.PULL, body, count=1)
+        member = await link.rig.client(opened=False)
+        await link.rig.call(member.ask, bulk.Opcode.AUTH, bulk.pack_auth(PEER_TOKEN, bytes(32)))
+        for bad, count in (
+            (body, 0),
+            (body, 2),
+            (body[:-1], 1),
+            (b"", 1),
+            (body[:-1] + b"\xff", 1),
+        ):
+            with pytest.raises(InvalidArgumentError):
+                await link.rig.call(member.ask, bulk.Opcode.PULL, bad, count=count)
