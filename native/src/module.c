@@ -1,6 +1,18 @@
 /* The entry point of `kvorum.native._native`. */
 #include "native.h"
 
+#include <time.h>
+
+static PyObject *thread_time_ns(PyObject *module, PyObject *unused) {
+    struct timespec used = {0};
+    Py_BEGIN_ALLOW_THREADS
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &used);
+    Py_END_ALLOW_THREADS
+    return PyLong_FromLongLong(used.tv_sec * 1000000000LL + used.tv_nsec);
+}
+
+static PyMethodDef functions[] = {{"thread_time_ns", thread_time_ns, METH_NOARGS, NULL}, {0}};
+
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "kvorum.native._native",
@@ -13,7 +25,8 @@ PyMODINIT_FUNC PyInit__native(void) {
     if (!instructions)
         return PyErr_Format(PyExc_ImportError, "this CPU has no CRC-32C instruction");
     PyObject *module = PyModule_Create(&definition);
-    if (module && (PyModule_AddType(module, &AcceleratedType) < 0 ||
+    if (module && (PyModule_AddFunctions(module, functions) < 0 ||
+                   PyModule_AddType(module, &AcceleratedType) < 0 ||
                    PyModule_AddType(module, &FrameSumsType) < 0 ||
                    PyModule_AddType(module, &StreamType) < 0 ||
                    PyModule_AddType(module, &TlsContextType) < 0 ||

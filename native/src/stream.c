@@ -8,6 +8,11 @@
 #include <sys/socket.h>
 #include <time.h>
 
+#ifdef __linux__
+#include <sys/sendfile.h>
+#else /* only nodes send files, and they run on Linux */
+#define sendfile(socket, file, offset, size) (errno = ENOSYS, -1)
+#endif
 #ifndef MSG_MORE
 #define MSG_MORE 0
 #endif
@@ -236,6 +241,32 @@ static PyObject *stream_receive(Stream *self, PyObject *const *args, Py_ssize_t 
     return run(self, args, count, false);
 }
 
+static PyObject *stream_send_file(Stream *self, PyObject *args) {
+    int file, error = 0;
+    long long start, size;
+    double wait_s;
+    if (!PyArg_ParseTuple(args, "iLLd", &file, &start, &size, &wait_s))
+        return NULL;
+    if (self->tls || size <= 0)
+        return PyErr_Format(PyExc_ValueError, "expected a plain socket and at least one byte");
+    if (!enter(self))
+        return NULL;
+    off_t offset = (off_t)start;
+    Py_BEGIN_ALLOW_THREADS
+    double deadline = now_s() + fmin(wait_s, WAIT_S_MAX);
+    do {
+        ssize_t sent = sendfile(self->fd, file, &offset, (size_t)(size - (offset - start)));
+        if (!sent || (sent < 0 && errno != EAGAIN && errno != EINTR))
+            error = sent ? errno : EIO;
+    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, deadline));
+    Py_END_ALLOW_THREADS
+    if (!leave(self))
+        return NULL;
+    if (error || offset == start)
+        return raise_errno(self, error ? error : EAGAIN);
+    return PyLong_FromLongLong(offset - start);
+}
+
 static PyObject *stream_handshake(Stream *self, PyObject *unused) {
     if (!enter(self))
         return NULL;
@@ -299,6 +330,7 @@ PyTypeObject StreamType = {
     .tp_methods = (PyMethodDef[]){
         {"handshake", METHOD(stream_handshake), METH_NOARGS, NULL},
         {"send", METHOD(stream_send), METH_FASTCALL, NULL},
+        {"send_file", METHOD(stream_send_file), METH_VARARGS, NULL},
         {"receive", METHOD(stream_receive), METH_FASTCALL, NULL},
         {"pending", METHOD(stream_pending), METH_NOARGS, NULL},
         {"close", METHOD(stream_close), METH_NOARGS, NULL},

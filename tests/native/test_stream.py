@@ -10,6 +10,7 @@ import select
 import socket
 import ssl
 import threading
+import time
 
 import pytest
 import trustme
@@ -256,3 +257,29 @@ def test_a_stream_is_closed_only_after_the_call_that_uses_it():
         assert (into, client.socket.fileno()) == (b"x", -1)
         with pytest.raises(OSError, match="Bad file descriptor"):
             client.send([b"x"])
+
+
+@EACH
+def test_a_file_range_is_sent_in_parts_or_whole_and_never_around_tls(kind, tmp_path):
+    (tmp_path / "data").write_bytes(DATA)
+    into = memoryview(bytearray(len(DATA) - 7))
+    with (tmp_path / "data").open("rb") as file:
+        with pair(kind, kind, False) as (sender, receiver):
+            sent = sender.send_file(file.fileno(), 5, len(into), 0.0)
+            rest = (file.fileno(), 5 + sent, len(into) - sent)
+            with pytest.raises(BlockingIOError):
+                sender.send_file(*rest, 0.002)
+            thread = threading.Thread(target=sender.send_file, args=(*rest, 60.0))
+            thread.start()
+            assert receiver.receive([into], 0, None, 60.0, True) == len(into)
+            thread.join()
+            with pytest.raises(OSError, match="Errno 5"):
+                sender.send_file(file.fileno(), len(DATA), 1, 60.0)
+        with pair(kind, kind, True) as (sender, _), pytest.raises(ValueError, match="plain"):
+            sender.send_file(file.fileno(), 0, 1, 0.0)
+    assert into == DATA[5:-2]
+
+
+@needs_native
+def test_the_native_cpu_clock_is_that_of_the_thread():
+    assert time.thread_time_ns() <= native.extension.thread_time_ns() <= time.thread_time_ns()

@@ -7,6 +7,9 @@ import numpy.typing as npt
 CRC_INSTRUCTIONS: str
 TLS_LIBRARY: str
 
+# `time.thread_time_ns` without the GIL.
+def thread_time_ns() -> int: ...
+
 # See `kvorum.native.accelerated`.
 class Accelerated:
     def __init__(
@@ -49,6 +52,7 @@ class Stream:
         more: bool = False,
         /,
     ) -> int: ...
+    def send_file(self, file: int, offset: int, size: int, wait_s: float, /) -> int: ...
     def receive(
         self,
         views: Sequence[memoryview],

@@ -168,8 +168,8 @@ class NodeConfig:
             the arena directly and without TLS; empty for none. See docs/guides/transports.md.
         staging_max: shared memory outside the arena in which local clients stage stores; 0 disables
             staging.
-        io_threads: most threads that encrypt, copy and checksum large transfers while several
-            connections are busy. One fewer than the node's CPUs are used at most; 0 disables them.
+        io_threads: most threads that send, receive, encrypt and checksum large transfers. 0
+            disables them, and so does having one CPU.
         poll_s: how long the bulk plane busy-polls for the next request before it sleeps, when
             polling is effective; 0 disables polling.
         cold_dir: directory of the cold tier, which keeps evicted blocks on disk; empty disables it.
@@ -243,7 +243,7 @@ class NodeConfig:
     share_arena_across_tenants: bool = False
     one_sided_transport: str = ""
     staging_max: int = 64 * _MIB
-    io_threads: int = 4
+    io_threads: int = 16
     poll_s: float = SPAN_S_DEFAULT
     cold_dir: str = ""
     cold_max: int = 0

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import array
 import asyncio
+import contextlib
 import fcntl
-import os
 import select
 import socket
 import termios
@@ -93,7 +93,7 @@ class Channel:
         if head:
             return self._stream.send((head,), 0, None, wait_s, bool(runs))
         offset, size = runs[0]
-        return os.sendfile(self._fd, self._arena.file, ARENA_HEAD_BYTES + offset, size)
+        return self._stream.send_file(self._arena.file, ARENA_HEAD_BYTES + offset, size, wait_s)
 
     def in_flight(self) -> int:
         """Return an upper bound on the sent bytes that the kernel still reads from the arena.
@@ -109,6 +109,12 @@ class Channel:
     def finish(self) -> None:
         """Shut down the sending side."""
         self._stream.socket.shutdown(socket.SHUT_WR)
+
+    def interrupt(self) -> None:
+        """End the call that another thread is making."""
+        with contextlib.suppress(OSError):
+            # `SSLSocket.shutdown` removes TLS first, so that thread would send plain text.
+            socket.socket.shutdown(self._stream.socket, socket.SHUT_RDWR)
 
 
 class SocketWatcher:

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
-from time import perf_counter, thread_time_ns
+from time import perf_counter
 from typing import Final
 
 from kvorum.core.errors import (
@@ -29,7 +29,12 @@ from kvorum.node.bulk.channel import BUFFER_BYTES, Channel, Inbox, SocketWatcher
 from kvorum.node.bulk.context import TURNS_PER_SAMPLE, ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.handler import RequestHandler, Response
-from kvorum.node.bulk.io_threads import TRANSFER_BYTES_MAX, TRANSFER_S
+from kvorum.node.bulk.io_threads import (
+    LONG_BYTES_MIN,
+    TRANSFER_BYTES_MAX,
+    TRANSFER_S,
+    thread_time_ns,
+)
 from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
 from kvorum.node.bulk.put import DiscardReceiver, PayloadReceiver, PutReceiver, fill
 from kvorum.node.bulk.role import error_frame, reply
@@ -369,8 +374,7 @@ class Connection:
                 if not self._outbox.frames:
                     budget -= STEP_BYTES // 4
                     self._step()
-                # A `sendfile` call is too short for a thread: it neither copies nor waits.
-                elif self._channel.copies and self._wants_thread(self._outbox.front_bytes):
+                elif self._wants_send_thread():
                     front = self._outbox.front(TRANSFER_BYTES_MAX)
                     self._start_transfer(
                         partial(self._channel.send, *front, TRANSFER_S), self._sent
@@ -442,6 +446,11 @@ class Connection:
         """After a thread waited without progress, the loop tries next and awaits the socket."""
         was_slow, self._is_slow = self._is_slow, False
         return not was_slow and self._threads.should_use(self._fd, size)
+
+    def _wants_send_thread(self) -> bool:
+        """`sendfile` does not copy, so it needs a thread only to wait for the socket."""
+        size = self._outbox.front_bytes
+        return (self._channel.copies or size >= LONG_BYTES_MIN) and self._wants_thread(size)
 
     def _start_transfer(self, transfer: Callable[[], int], then: Callable[[int], object]) -> None:
         """Suspend the connection while a thread runs `transfer`; `then` receives its result."""
@@ -523,6 +532,7 @@ class Connection:
         self._watch.end()
         self._closed = True
         if self._transfer is not None:
+            self._channel.interrupt()
             wait([self._transfer])  # its thread still uses the socket and the arena
         self._release()
         self._outbox.close()

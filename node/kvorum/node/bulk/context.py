@@ -114,7 +114,7 @@ class ServerContext:
         limit = min(PINNED_BYTES_MAX, self.arena.capacity // 8)
         self.pins = SendfilePins(self._uncharge, limit, self._end)
         self.tenants = TenantConnections(self.settings.connections_max)
-        threads = min(self.settings.io_threads, usable_cpus() - 1)
+        threads = self.settings.io_threads if usable_cpus() > 1 else 0
         self.io_threads = IoThreads(self.loop, threads, self.counters)
         self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 

@@ -9,18 +9,27 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from time import monotonic, thread_time_ns
+from time import monotonic
 from typing import Final
 
+from kvorum import native
+from kvorum.core import limits
 from kvorum.node.bulk.outbox import Counters
+from kvorum.v1.bulk.stream import use_batch_scheduling
+
+thread_time_ns: Final = native.extension.thread_time_ns if native.ENABLED else time.thread_time_ns
+"""Linux often preempts a thread that reads its CPU clock, so the C function releases the GIL."""
 
 TRANSFER_BYTES_MIN: Final = 512 << 10
 """A handoff costs the event loop about as much as transferring a quarter of this."""
-TRANSFER_BYTES_MAX: Final = 4 << 20
-TRANSFER_S: Final = 0.002
-"""How long a transfer may wait for its socket, and so how long closing a connection may take."""
+LONG_BYTES_MIN: Final = 2 << 20
+"""From this size, a handoff costs less than the event loop's turns, even without a spare CPU."""
+TRANSFER_BYTES_MAX: Final = 16 << 20
+TRANSFER_S: Final = 0.05
+"""How long one transfer may keep a thread, and so delay its connection's other requests."""
 _CONCURRENT_S: Final = 0.005
 """Transfers of two connections that begin within this time count as concurrent."""
 
@@ -32,13 +41,15 @@ def usable_cpus() -> int:
     return os.cpu_count() or 1
 
 
-def started_pool(count: int, name: str) -> ThreadPoolExecutor:
+def started_pool(
+    count: int, name: str, initializer: Callable[[], None] | None = None
+) -> ThreadPoolExecutor:
     """Return a pool whose threads are all running.
 
     If `submit` had to start one and failed, it would raise but still run the work later, when the
     caller has released the memory that the work writes to.
     """
-    pool = ThreadPoolExecutor(max(count, 1), thread_name_prefix=name)
+    pool = ThreadPoolExecutor(max(count, 1), name, initializer)
     barrier = threading.Barrier(count + 1)
     try:
         for _ in range(count):
@@ -57,7 +68,7 @@ class IoThreads:
         self._loop = loop
         self._count = count
         self._counters = counters
-        self._pool = started_pool(count, "kvorum-io")
+        self._pool = started_pool(count, "kvorum-io", use_batch_scheduling)
         self._busy = 0
         self._last_fd = -1
         self._last_s = self._concurrent_until_s = 0.0
@@ -65,16 +76,19 @@ class IoThreads:
     def should_use(self, fd: int, size: int) -> bool:
         """Return whether a thread should transfer the next of a connection's `size` bytes.
 
-        A single connection gains nothing from a thread, and would pay for the handoff. Neither
-        does a process that was restricted to fewer CPUs after it started.
+        For up to one window, a single connection would only pay for the handoff. So would a
+        process that was restricted to one CPU after it started.
         """
-        if size < TRANSFER_BYTES_MIN or not self._count:
+        if size < TRANSFER_BYTES_MIN or self._busy >= self._count:
             return False
         now_s = monotonic()
         if fd != self._last_fd and now_s - self._last_s < _CONCURRENT_S:
             self._concurrent_until_s = now_s + _CONCURRENT_S
         self._last_fd, self._last_s = fd, now_s
-        return now_s < self._concurrent_until_s and self._busy < min(self._count, usable_cpus() - 1)
+        is_alone = not self._busy and now_s >= self._concurrent_until_s
+        if is_alone and size <= limits.BULK_WINDOW_BYTES + TRANSFER_BYTES_MIN:
+            return False
+        return usable_cpus() - 1 > (0 if size >= LONG_BYTES_MIN else self._busy)
 
     def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
         """Run `transfer` in a thread, and then `on_done` on the event loop."""

@@ -209,9 +209,11 @@ class Outbox:
 
     @property
     def front_bytes(self) -> int:
-        """About how many bytes the first frame has."""
+        """About how many bytes of the first frame one call of `Channel.send` can take."""
         frame = self.frames[0]
-        return len(frame.head) + frame.granted
+        if self._channel.copies:
+            return len(frame.head) + frame.granted
+        return len(frame.head) or frame.runs[0][1]
 
     def front(self, budget: int) -> tuple[memoryview, list[Run], Sequence[int]]:
         """Return the arguments of `Channel.send` for the first frame and `budget` arena bytes."""

@@ -41,7 +41,7 @@ class BulkSettings:
         stall_s: seconds without progress within a frame before the connection is dropped.
         auth_s: seconds that a new connection has to authenticate.
         poll_s: seconds to busy-poll after a request; 0 disables polling.
-        io_threads: most threads for large transfers; fewer than the usable CPUs are used.
+        io_threads: most threads for large transfers; none are used on one CPU.
     """
 
     host: str = "127.0.0.1"
@@ -67,7 +67,7 @@ class BulkSettings:
     stall_s: float = 10.0
     auth_s: float = 5.0
     poll_s: float = SPAN_S_DEFAULT
-    io_threads: int = 4
+    io_threads: int = 16
 
     def __post_init__(self) -> None:
         self.validate()

@@ -8,7 +8,9 @@ are dropped and only their count is sent.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, cast
@@ -216,7 +218,16 @@ class IpcServer(asyncio.Protocol):
         out, self._out = self._out, []
         if out and self._transport is not None:
             packed = [one if isinstance(one, bytes) else _packed(one) for one in out]
-            self._transport.write(packed[0] if len(packed) == 1 else b"".join(packed))
+            _write(self._transport, b"".join(packed))
+
+
+def _write(transport: asyncio.WriteTransport, data: bytes) -> None:
+    """Write without the GIL if possible: uvloop keeps it, and the reader may take this CPU."""
+    if not transport.get_write_buffer_size() and not transport.is_closing():
+        with contextlib.suppress(OSError):  # the transport retries or reports it
+            data = data[os.write(transport.get_extra_info("socket").fileno(), data) :]
+    if data:
+        transport.write(data)
 
 
 def _packed(effect: _SentEffect) -> bytes:

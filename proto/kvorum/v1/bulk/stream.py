@@ -6,7 +6,10 @@ system call and holds the GIL only at the start and end of a call.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import functools
+import os
 import select
 import socket
 import ssl
@@ -55,6 +58,9 @@ class Stream(Protocol):
 
         The next call must continue with exactly the unsent bytes, which may be encrypted already.
         """
+
+    def send_file(self, file: int, offset: int, size: int, wait_s: float, /) -> int:
+        """Send a range of a file without copying it; raises `ValueError` with TLS."""
 
     def receive(
         self,
@@ -166,6 +172,20 @@ class PythonStream:
                     return done
         return done
 
+    def send_file(self, file: int, offset: int, size: int, wait_s: float, /) -> int:
+        """See `Stream`."""
+        if self._tls is not None or size <= 0:
+            raise ValueError("expected a plain socket and at least one byte")
+        deadline, done = time.monotonic() + wait_s, 0
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                count = os.sendfile(self.socket.fileno(), file, offset + done, size - done)
+                if not count:
+                    raise OSError(errno.EIO, "the file ended early")
+                done += count
+            if done == size or not self._wait(select.POLLOUT, deadline):
+                return _nonzero(done)
+
     def receive(
         self,
         views: Sequence[memoryview],
@@ -217,6 +237,13 @@ class PythonStream:
     def close(self) -> None:
         """See `Stream`."""
         self.socket.close()
+
+
+def use_batch_scheduling() -> None:
+    """Keep this transfer thread from preempting the thread that wakes it, which has the GIL."""
+    with contextlib.suppress(AttributeError, OSError):  # Linux only
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:

@@ -27,7 +27,7 @@ def always(monkeypatch):
     monkeypatch.setattr(IoThreads, "should_use", lambda _, __, size: size >= TRANSFER_BYTES_MIN)
 
 
-async def test_only_concurrent_large_transfers_get_a_free_thread(monkeypatch):
+async def test_only_concurrent_or_long_transfers_get_a_free_thread(monkeypatch):
     now, go_on, done = [1.0], threading.Event(), asyncio.Event()
     monkeypatch.setattr("kvorum.node.bulk.io_threads.monotonic", lambda: now[0])
     cpus = [4]
@@ -45,7 +45,8 @@ async def test_only_concurrent_large_transfers_get_a_free_thread(monkeypatch):
     assert not threads.should_use(7, MIB)
     cpus[0] = 4
     now[0] += 1.0
-    assert not threads.should_use(8, MIB)
+    assert not threads.should_use(8, 4 * MIB)
+    assert threads.should_use(8, 5 * MIB)
     threads.close()
 
 
@@ -112,8 +113,9 @@ async def test_memory_is_released_only_after_the_thread_that_writes_to_it(monkey
 
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("opcode", [bulk.Opcode.PUT, bulk.Opcode.GET])
-async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode):
-    async with running(memory=64 * MIB, stall_s=0.3, tcp_copies=True) as rig:
+@pytest.mark.parametrize("copies", [False, True])
+async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode, copies):
+    async with running(memory=64 * MIB, stall_s=0.3, tcp_copies=copies) as rig:
         client, one = await rig.client(), item(DATA)
         if opcode == bulk.Opcode.PUT:
             body = bulk.pack_put([one], "rig")
@@ -130,5 +132,23 @@ async def test_a_stalled_client_occupies_no_thread_and_is_dropped(opcode):
 async def test_no_thread_is_started_while_it_would_write_to_the_arena():
     async with running():
         names = [thread.name.partition("_")[0] for thread in threading.enumerate()]
-        assert names.count("kvorum-io") == 3
+        assert names.count("kvorum-io") == 16
         assert names.count("kvorum-copy") == min(4, usable_cpus())
+
+
+@pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("opcode", [bulk.Opcode.PUT, bulk.Opcode.GET])
+async def test_closing_a_connection_ends_the_wait_of_its_thread(monkeypatch, opcode):
+    monkeypatch.setattr("kvorum.node.bulk.connection.TRANSFER_S", 3_600.0)
+    async with running(memory=64 * MIB) as rig:
+        client, one = await rig.client(), item(DATA)
+        if opcode == bulk.Opcode.PUT:
+            body = bulk.pack_put([one], "rig")
+            client.send(opcode, body, DATA[:60_000], count=1, payload_bytes=len(DATA))
+        else:
+            await rig.call(client.put, one, payload=DATA)
+            client.send(opcode, bulk.pack_read([wanted(one)]), count=1)
+        (connection,) = rig.server._connections
+        await eventually_async(lambda: connection._transfer)
+        connection.close()
+        assert rig.stand.open_grants == 0
