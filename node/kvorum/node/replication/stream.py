@@ -106,12 +106,14 @@ class TrafficStats:
         payload_bytes: before compression.
         wire_bytes: after compression, by namespace.
         compressing_s: time spent waiting for compression.
+        offered_bytes: the payload that was offered for compression in that time.
         writing_s: time spent waiting for the network and the peer.
     """
 
     payload_bytes: int = 0
     wire_bytes: Counter[NamespaceId] = field(default_factory=Counter)
     compressing_s: float = 0.0
+    offered_bytes: int = 0
     writing_s: float = 0.0
 
 
@@ -159,6 +161,7 @@ class ReplicationEncoder:
         if self.compressor is not None:
             opened = {at: self._opened.get(at) for at in effects}
             found = {at: one for at, one in opened.items() if isinstance(one, Snapshot)}
+            self._traffic.offered_bytes += sum([effects[at].size_bytes for at in found])
             started_s = time.monotonic()
             try:
                 self._coded.update(await self.compressor.compress(self._driver, found))
@@ -446,9 +449,11 @@ class ReplicationStream:
         replace_at_s = time.monotonic() + GRPC_S_MIN
         while not self._should_replace(call, replace_at_s):
             entries = self.queue.take(_PULL_WINDOWS if self._peer_pulls else 1)
-            for run in read_batches(entries):
-                writer.compressor = self._compressor if self._should_compress() else None
-                writer.may_pull = self._peer_pulls and self._method.bulk is not None
+            writer.may_pull = self._peer_pulls and self._method.bulk is not None
+            is_pulled = writer.may_pull and not (self._compressor and self._should_compress())
+            for run in read_batches(entries, is_pulled=is_pulled):
+                compresses = not is_pulled and self._should_compress()
+                writer.compressor = self._compressor if compresses else None
                 await writer.open(run)
                 for entry in run:
                     sent = await writer.send(entry)
@@ -480,9 +485,11 @@ class ReplicationStream:
         """Return whether to compress the next blocks.
 
         Not while compression is the bottleneck of a filling queue: bandwidth is cheaper than lost
-        replicas.
+        replicas. Times are compared per byte, because not all payload is compressed.
         """
-        is_bottleneck = self.traffic.compressing_s > self.traffic.writing_s
+        traffic = self.traffic
+        compressing_s = traffic.compressing_s / max(traffic.offered_bytes, 1)
+        is_bottleneck = compressing_s > traffic.writing_s / max(traffic.payload_bytes, 1)
         is_behind = self.queue.fill > _FILL_MAX or self.queue.lag(0).bytes > _BACKLOG_BYTES_MAX
         return self._peer_supports_codecs and not (is_bottleneck and is_behind)
 
@@ -531,13 +538,17 @@ class ReplicationStream:
         )
 
 
-def read_batches(entries: Sequence[QueueEntry]) -> Iterator[Sequence[QueueEntry]]:
-    """Split entries into batches to open together; small, since an open read pins its block."""
+def read_batches(
+    entries: Sequence[QueueEntry], *, is_pulled: bool = False
+) -> Iterator[Sequence[QueueEntry]]:
+    """Split entries into batches to open together; small, since an open read pins its block.
+
+    The read of a pulled block closes at once, so its size does not count.
+    """
     start, size = 0, 0
     for index, entry in enumerate(entries):
-        if index > start and (
-            index - start >= _BATCH_ENTRIES or size + entry.size_bytes > _BATCH_BYTES
-        ):
+        is_full = not is_pulled and size + entry.size_bytes > _BATCH_BYTES
+        if index > start and (index - start >= _BATCH_ENTRIES or is_full):
             yield entries[start:index]
             start, size = index, 0
         size += entry.size_bytes

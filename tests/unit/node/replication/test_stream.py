@@ -111,3 +111,12 @@ def test_a_pipe_that_fills_up_stops_compressing_if_that_holds_it_up(
     assert stream._should_compress(), "the way is slower, and fewer bytes help"
     stream._peer_supports_codecs = False
     assert not stream._should_compress()
+
+
+def test_compression_stays_off_while_a_faster_link_works_through_a_backlog(stream):
+    stream._peer_supports_codecs = True
+    for number in range(6, 60):
+        stream.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
+    stream.traffic.compressing_s, stream.traffic.offered_bytes = 2.0, 10**9
+    stream.traffic.writing_s, stream.traffic.payload_bytes = 10.0, 40 * 10**9
+    assert not stream._should_compress()
