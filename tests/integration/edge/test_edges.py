@@ -289,6 +289,19 @@ def test_the_strong_tier_is_never_read_at_an_edge(site: Site) -> None:
         assert edge_blocks(client, [prompt] * 5) == 0
 
 
+def test_an_edge_pulls_large_blocks_from_the_bulk_port(site):
+    prompt = Prompt.draw(4, 31, fingerprint=LARGE)
+    with site.client(fingerprint=LARGE, policy=NamespacePolicy(replicas=1)) as client:
+
+        def pulled_bytes():
+            return sum(node.counters["bulk_call_bytes_out"] for node in client.status())
+
+        store(client, prompt)
+        before = pulled_bytes()
+        warm(client, prompt)
+        assert pulled_bytes() - before >= MIB
+
+
 def test_pinned_prefixes_survive_pressure(site: Site) -> None:
     fixed = Prompt.draw(4, 9, fingerprint=LARGE)
 

@@ -74,7 +74,7 @@ class PeerBulk:
         self._executor = IoExecutor()
         self._renewal: asyncio.Task[None] | None = None
         self._is_closed = self._has_tried = False
-        self._pulls_paused_until = 0.0
+        self._pulls_paused_until = self._expires_at = 0.0
 
     def is_ready(self) -> bool:
         """Return whether calls can use the bulk plane, and start a renewal that is due."""
@@ -86,7 +86,7 @@ class PeerBulk:
         """Return what the data process needs to read from the member; None if it cannot."""
         pool = self._pool
         self.is_ready()
-        if not pool.ready or time.monotonic() < self._pulls_paused_until:
+        if not pool.ready or not self._pulls_paused_until <= time.monotonic() < self._expires_at:
             return None
         return PullSource(
             pool.node, tuple((one.address, one.ip) for one in pool.endpoints), pool.token
@@ -158,7 +158,8 @@ class PeerBulk:
         ]
         endpoints = await self._executor.run_lookup(pool.node, partial(resolved, offered))
         ttl_s = response.session_ttl_ms / 1000
-        pool.set_session(response.session, sent_at + ttl_s, endpoints, b"")
+        self._expires_at = sent_at + ttl_s
+        pool.set_session(response.session, self._expires_at, endpoints, b"")
         warm_up = partial(pool.warm_up, time.monotonic() + CONNECT_S, CONNECT_S)
         if not await self._executor.run_lookup(pool.node, warm_up):
             raise UnavailableError("cannot connect to the bulk port", field="endpoints")

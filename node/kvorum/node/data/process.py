@@ -7,10 +7,10 @@ import logging
 import socket
 import time
 from array import array
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.core.tuning import Tuning
@@ -29,14 +29,16 @@ from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.driver import Driver, start_offloader, with_offload_counts
 from kvorum.node.edge.engine import EdgeEngine
-from kvorum.node.edge.events import ServedAtEdge, SetEdgeLease
+from kvorum.node.edge.events import Invalidate, ServedAtEdge, SetEdgeLease
 from kvorum.node.edge.invalidations import InvalidationLog
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Delete,
     DropCold,
+    DropSlots,
     Effect,
+    Event,
     Miss,
     NamespaceId,
     PersistTombstone,
@@ -227,10 +229,18 @@ class DataProcess:
             SyncDeletes: lambda _: self._sync_deletes(),
             ForwardedPutResult: self._complete_forwarded,
             CallOutput: self._respond_to_call,
+            Invalidate: lambda request: self._drop(request, [one.slot for one in request.blocks]),
+            DropSlots: lambda request: self._drop(request, request.slots),
             SetEdgeLease: self._set_edge_lease,
             ServedAtEdge: self._demote,
             **self._invalidations.handlers(),
         }
+
+    def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
+        """An edge keeps no tombstones, so a running pull would store a dropped block again."""
+        if self._puller is not None and self._settings.is_edge:
+            self._puller.discard(slots)
+        return self._driver.tell(request)
 
     def _set_edge_lease(self, request: SetEdgeLease) -> None:
         if isinstance(engine := self._driver.engine, EdgeEngine):

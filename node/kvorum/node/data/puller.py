@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
@@ -35,6 +35,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.messages import PullReplicas, PullSource
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from kvorum.v1.bulk.stream import use_batch_scheduling
 from kvorum.v1.proxy import peer_proxy
 from kvorum.v1.tls_files import TlsFiles
 
@@ -67,13 +68,26 @@ class ReplicaPuller:
         self._tls = None if tls is None else Tls.following(tls)
         self._executor = IoExecutor()
         self._pools: dict[str, tuple[ConnectionPool, asyncio.TimerHandle]] = {}
+        self._discarded: dict[object, set[int]] = {}  # slots, by running pull
 
-    async def pull(self, request: PullReplicas) -> tuple[_Result, ...]:
+    def pull(self, request: PullReplicas) -> asyncio.Task[tuple[_Result, ...]]:
         """Store the blocks in order. Those that arrived before a failure are kept.
 
         Raises:
             KvorumError: the transfer failed, or a block arrived corrupt.
         """
+        discarded = set[int]()
+        task = asyncio.ensure_future(self._pull(request, discarded))
+        self._discarded[task] = discarded
+        task.add_done_callback(self._discarded.pop)
+        return task
+
+    def discard(self, slots: Collection[int]) -> None:
+        """Keep the pulls requested so far from storing further blocks of these slots."""
+        for discarded in self._discarded.values():
+            discarded.update(slots)
+
+    async def _pull(self, request: PullReplicas, discarded: set[int]) -> tuple[_Result, ...]:
         timeouts = Timeouts(time.monotonic() + PULL_S_MAX, _STALL_S)
         pool, results = self._pool(request.source, timeouts.deadline), dict[int, _Result]()
         blocks = enumerate(request.blocks)
@@ -86,6 +100,8 @@ class ReplicaPuller:
                     await self._executor.run_transfer(partial(read.run, handle), handle)
             finally:
                 handle.abort()  # if no thread could start, the transfer is still queued
+                stale = [one.position for one in targets if one.block.slot in discarded]
+                arrived.update(dict.fromkeys(stale, Miss.INVALIDATED))
                 results.update(self._finish(targets, arrived))
         return tuple([results[position] for position in range(len(results))])
 
@@ -160,6 +176,7 @@ class _Read(NamedTuple):
 
     def run(self, handle: CancelHandle) -> None:
         """Read all targets."""
+        use_batch_scheduling()
         conn = self.pool.acquire(self.timeouts.deadline, _STALL_S)
         if conn is None:
             raise UnavailableError(f"no bulk connection to {self.pool.node}", field="endpoints")

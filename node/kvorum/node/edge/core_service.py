@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.validation import check_count
@@ -17,6 +18,9 @@ from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, remaining_s
 from kvorum.placement.edges import Edge
 from kvorum.v1 import edge_pb2, edge_pb2_grpc
+
+_PULL_BYTES: Final = 128 << 20
+"""Pulled payload per message, which the edge must read within one timeout."""
 
 
 class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
@@ -75,11 +79,15 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         ]
         traffic = TrafficStats()
         encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
+        encoder.may_pull = request.pulls
         try:
             for batch in read_batches(entries):
                 await encoder.open(batch)
                 for entry in batch:
                     await encoder.send(entry)
+                if encoder.pulled_bytes >= _PULL_BYTES:
+                    encoder.pulled_bytes = 0
+                    await encoder.flush()
             await encoder.flush()
         finally:
             encoder.close()

@@ -243,7 +243,8 @@ class Mirror:
     def _cancel_fills(self, slots: set[int]) -> None:
         """Cancel the fills that may have read a block before it was invalidated.
 
-        A cancelled task sends no further commit, and the engine applies events in order.
+        A cancelled task sends no further commit, and the engine applies events in order. The data
+        process discards the blocks that it is still pulling.
         """
         for source in self._sources.values():
             if source.filling is not None and not slots.isdisjoint(source.filling[1]):
@@ -286,7 +287,11 @@ class Mirror:
         if not blocks or not source.is_followed:
             return
         request = edge_pb2.FillRequest(context=self._context, blocks=block_messages(blocks)[0])
-        stream = ReplicaStream(self._driver, quiet=True)
+        peer = self._channels.bulk(source.member)
+        if peer is not None:
+            await peer.open()
+            request.pulls = peer.pull_source() is not None
+        stream = ReplicaStream(self._driver, quiet=True, peer=peer)
         call = source.fill(request, timeout=FILL_S_MAX, metadata=self._channels.metadata)
         try:
             with rpc_errors(source.member.name):
@@ -295,6 +300,8 @@ class Mirror:
                     self.counters["edge_filled_bytes"] += frame.payload.nbytes
                     for entry in frame.head.entries:
                         missing.pop(blocks[entry.sequence - 1], None)
+                        for part in entry.parts if entry.pulled else ():
+                            self.counters["edge_filled_bytes"] += sum(part.frame_sizes)
                     if stream.pop_rejected():
                         missing.clear()  # probably no room, which another replica does not change
                         self.counters["edge_failed_fills"] += 1

@@ -40,10 +40,10 @@ from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 
 
 def process_of(
-    directory: Path, state: Path | None = None, *, has_peers: bool = True
+    directory: Path, state: Path | None = None, *, has_peers: bool = True, is_edge: bool = False
 ) -> DataProcess:
     settings = DataSettings(
-        name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1,
+        name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1, is_edge=is_edge,
         map_digest=bytes(32), slots=((16_384, 0),),
         capacity_bytes=4 * MIB, part_bytes_max=MIB, index_bytes_max=0,
         pinned_bytes_max=0, eviction="learned", bulk=False,

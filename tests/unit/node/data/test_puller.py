@@ -3,7 +3,7 @@
 import asyncio
 import hashlib
 import random
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -11,7 +11,8 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnavailableError
 from kvorum.node.data.puller import ReplicaPuller
-from kvorum.node.engine.events import Delete, EndRead, Miss
+from kvorum.node.edge.events import Block, Invalidate
+from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.ipc.messages import PullReplicas, PullSource
 from kvorum.node.replication.stream import PULLED_BYTES_MIN, ReplicationEncoder, TrafficStats
@@ -20,6 +21,7 @@ from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
 from tests.unit.node.bulk.rig import MIB, item, running
+from tests.unit.node.data.test_process import process_of
 from tests.unit.node.service.test_replication_stream import Wire
 from tests.unit.node.stand import OPAQUE, SPACE, Near, stand
 
@@ -168,6 +170,27 @@ async def test_a_cancelled_pull_releases_its_memory_and_keeps_only_intact_blocks
         task.cancel()
         await asyncio.wait((task,))
         assert all(link.copy_of(one) in (None, data) for one, data in blocks)
+
+
+@pytest.mark.parametrize("drops_slot", [False, True])
+async def test_an_edge_discards_a_block_that_is_invalidated_during_its_pull(tmp_path, drops_slot):
+    async with linked() as link:
+        stored = [await link.store(MIB, bytes([number]) * 64) for number in (33, 66)]
+        snapshots = [link.source.driver.snapshot(SPACE, one.key) for one, _ in stored]
+        for snapshot in snapshots:
+            link.source.driver.tell(EndRead(snapshot.grant_id))
+        stale, kept = (snapshot.block for snapshot in snapshots)
+        edge = process_of(tmp_path, is_edge=True)
+        edge._driver.tell(ApplyNamespace(link.source.driver.engine.namespace(SPACE)))
+        handlers = edge._handlers()
+        request = PullReplicas(link.peer.pull_source(), (stale, kept))
+        drop = Invalidate((Block(SPACE, stale.key, stale.slot),))
+        drop = DropSlots((stale.slot,)) if drops_slot else drop
+        running_pull = handlers[PullReplicas](request)
+        with closing(edge._puller):
+            handlers[type(drop)](drop)
+            assert await running_pull == (Miss.INVALIDATED, Outcome.STORED)
+            assert await handlers[PullReplicas](request) == (Outcome.STORED, Outcome.ALREADY_STORED)
 
 
 async def test_pull_needs_a_members_session_and_a_valid_body():

@@ -98,7 +98,9 @@ class Edge(Near):
         self.engine = EdgeEngine(EngineSettings(capacity_bytes=MIB))
         super().__init__(Driver(self.engine, Arena(MIB), Clock()))
         self._driver.tell(ApplyNamespace(core.namespace(SPACE)))
-        channels: Any = SimpleNamespace(open=lambda _: core, metadata=(), reopen=lambda _: None)
+        channels: Any = SimpleNamespace(
+            open=lambda _: core, metadata=(), reopen=lambda _: None, bulk=lambda _: None
+        )
         own = Member("edge", "a", 0, "127.0.0.1:2")
         self.mirror = mirror.Mirror(own, MAP, bytes(32), self, channels)
         self._driver.on_effect = self.mirror.offer
