@@ -95,6 +95,15 @@ def test_lossless_returns_every_bit(nodes: LocalCluster, transport: str) -> None
         assert stats.corrupt_blocks == 0
 
 
+def test_a_store_that_falls_back_to_grpc_is_encoded_once(nodes, monkeypatch):
+    kv = smooth()
+    monkeypatch.setattr("kvorum.client.transport.bulk.exchange.BulkPut.run", lambda *_: None)
+    with connect(nodes, "lossless", "tcp") as client:
+        assert client.store(TOKENS, kv).stored == BLOCKS
+        assert client.stats.encoded_blocks == {"LOSSLESS": BLOCKS}
+        assert client.fetch(client.lookup(TOKENS)).kv.tobytes() == kv.tobytes()
+
+
 @pytest.mark.parametrize("transport", ["grpc", "tcp"])
 def test_readers_decode_by_the_part_and_not_by_their_policy(
     nodes: LocalCluster, transport: str

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from dataclasses import replace
 
 import pytest
 
@@ -140,3 +141,28 @@ async def test_a_cancelled_fetch_stops_writing_to_the_callers_memory(nodes, stri
         stripe_hook(lambda _: None)
         assert list(map(bytes, (await client.fetch(hit)).blocks)) == blocks
         assert into.count(0) == len(into)
+
+
+def test_a_large_fetch_uses_the_own_zone_or_else_every_replica():
+    tokens, blocks = prompt(40, 64)
+    options = OPTIONS | {
+        "policy": NamespacePolicy(replicas=2),
+        "settings": replace(OPTIONS["settings"], hedge_budget=0.0, hedge_burst=0),
+    }
+    with (
+        LocalCluster(LocalSettings(zones=2, memory_bytes=256 * MIB)) as cluster,
+        Client(cluster.endpoints, zone="a", **options) as near,
+        Client(cluster.endpoints, **options) as far,
+    ):
+        near.connect(PATIENCE_S)
+        far.connect(PATIENCE_S)
+        near.store(tokens, blocks)
+        eventually(lambda: all(len(block.zones) == 2 for block in near.stat(tokens)))
+        assert fetched(near, tokens) == fetched(far, tokens) == blocks
+        assert dict(near.stats.fetched_bytes_by_zone) == {"a": 64 * MIB}
+        assert dict(far.stats.fetched_bytes_by_zone) == {"a": 32 * MIB, "b": 32 * MIB}
+
+        hit = far.lookup(tokens)
+        other = next(one for one in cluster.members if one.name != hit.blocks[0].nodes[0])
+        cluster.process(other.name).kill()
+        assert list(map(bytes, far.fetch(hit).blocks)) == blocks

@@ -346,6 +346,8 @@ class AsyncDriver:
 
     def encode(self, meta: ClusterMetadata, call: StoreCall, indices: Sequence[int]) -> Source:
         """Encode blocks with the namespace's codec. Callable from any thread."""
+        if call.encoded is not None and call.encoded[0] is meta.codec:
+            return call.encoded[1]
         positions = [index - call.first_block for index in indices]
         return self.codec.encode(call.source, meta.codec, positions)
 

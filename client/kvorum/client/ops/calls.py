@@ -25,6 +25,7 @@ from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.core import limits
+from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import (
     DeadlineError,
     FingerprintError,
@@ -131,7 +132,10 @@ class FetchCall(_Call):
 
 @dataclass(slots=True)
 class StoreCall(_Call):
-    """One store of blocks `first_block` to `blocks`. Both dicts are keyed by chain position."""
+    """One store of blocks `first_block` to `blocks`. Both dicts are keyed by chain position.
+
+    `encoded` keeps all blocks as the caller's thread encoded them, for a retry on the event loop.
+    """
 
     tokens: Prompt
     source: Source
@@ -143,6 +147,7 @@ class StoreCall(_Call):
     results: dict[int, StoredBlock] = field(default_factory=dict)
     history_ops: dict[int, Operation] = field(default_factory=dict)
     extras: KeyExtras | None = None
+    encoded: tuple[CodecPolicy, Source] | None = None
 
     def remaining(self) -> list[int]:
         """Return the positions of the blocks without a result, in order."""

@@ -33,7 +33,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
@@ -52,6 +52,8 @@ _EOF_WAIT_S: Final = 0.01
 _THREAD_STALLS: Final = 2.0
 """Transfer threads wait this many stall periods, so that `FetchRunner` decides first."""
 _TICK_S: Final = 0.02
+SPREAD_BYTES_MIN: Final = 64 << 20
+"""Smaller fetches read a segment from one replica."""
 
 
 class BlockSink(NamedTuple):
@@ -360,6 +362,19 @@ async def _await_eof(call: grpc.aio.UnaryStreamCall[Any, Any]) -> None:
             await call.read()
 
 
+def should_spread(
+    bulk: BulkTransport, meta: ClusterMetadata, call: FetchCall, first: Member
+) -> bool:
+    """Return whether other replicas should share the reads for which `first` is the nearest."""
+    blocks = call.hit.blocks
+    if len(blocks) * blocks[0].size_bytes < SPREAD_BYTES_MIN * meta.fingerprint.parts:
+        return False
+    if first.zone == meta.zone or meta.replicas == 1 or call.independent or call.layers:
+        return False
+    pool = bulk.pool(first)
+    return pool is not None and not pool.is_mapped and first.name not in meta.edges
+
+
 class FetchRunner:
     """Performs the reads of one `FetchPlan`, continuing from `previous` if given."""
 
@@ -382,6 +397,13 @@ class FetchRunner:
         candidates = planner.fetch_candidates(
             meta, call.hit.blocks, previous.tried if previous else ()
         )
+        if previous is None:
+            shared = [
+                name
+                for name in {nodes[0] for nodes in candidates}
+                if should_spread(transports.bulk, meta, call, self._members[name])
+            ]
+            planner.spread(meta, call.hit.blocks, candidates, shared)
         self._plan = FetchPlan(
             candidates,
             settings.attempts_max,

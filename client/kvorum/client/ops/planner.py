@@ -251,6 +251,26 @@ class RequestPlanner:
                 orders[block.nodes, block.slot] = self.rank(nodes, tried)
         return [orders[block.nodes, block.slot] for block in blocks]
 
+    def spread(
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[LocatedBlock],
+        candidates: list[list[str]],
+        shared: Collection[str],
+    ) -> None:
+        """Alternate the blocks whose first candidate is in `shared` among healthy remote replicas.
+
+        That candidate stays next in line, because only it is known to have the block.
+        """
+        if not shared or self.settings.attempts_max == 1:
+            return
+        for at, (block, nodes) in enumerate(zip(blocks, candidates, strict=True)):
+            replicas = meta.replicas_of(block.slot)
+            other = replicas[at % len(replicas)]
+            is_usable = other.zone != meta.zone and self.health.of(other.name).breaker.healthy
+            if is_usable and nodes[0] in shared:
+                candidates[at] = list(dict.fromkeys((other.name, *nodes)))
+
     def store_candidates(
         self, replicas: Sequence[Member], fallback_nodes: Sequence[Member], now: float
     ) -> list[Member]:

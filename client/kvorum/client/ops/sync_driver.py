@@ -16,7 +16,7 @@ from kvorum.client.cluster.health import NodeHealth
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall
-from kvorum.client.ops.fetch import BlockSink
+from kvorum.client.ops.fetch import BlockSink, should_spread
 from kvorum.client.ops.planner import (
     QUIET_S,
     LookupBudget,
@@ -171,6 +171,8 @@ class SyncDriver:
             return None
         member = self._holder(meta, call.hit)
         pool = None if member is None else self._bulk.pool(member)
+        if member is not None and should_spread(self._bulk, meta, call, member):
+            return None
         conn = None if pool is None else self._acquire(call, pool)
         if member is None or pool is None or conn is None:
             return None
@@ -292,9 +294,10 @@ class SyncDriver:
         if next(self._driver.codec.windows(indices)) != indices:
             return None
         try:
-            return self._driver.encode(meta, call, indices)
+            call.encoded = meta.codec, self._driver.encode(meta, call, indices)
         except KvorumError:
             return None
+        return call.encoded[1]
 
 
 class _SyncFetch:
