@@ -163,6 +163,9 @@ class PeerBulk:
         warm_up = partial(pool.warm_up, time.monotonic() + CONNECT_S, CONNECT_S)
         if not await self._executor.run_lookup(pool.node, warm_up):
             raise UnavailableError("cannot connect to the bulk port", field="endpoints")
+        if not pool.token:  # or the next renewal would be minutes away
+            pool.forget()
+            raise UnavailableError("the session was dropped during its renewal", field="session")
         return ttl_s
 
     def _with_port_of(self, offered: str) -> str:

@@ -14,12 +14,13 @@ from kvorum.client.transport.bulk.call import AsyncCall
 from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMethod
+from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerBulk, PeerCall, PeerMethod
 from kvorum.node.config import NodeConfig
 from kvorum.placement import Member
-from kvorum.v1 import bulk, strong_pb2
+from kvorum.v1 import bulk, bulk_pb2, strong_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD, Method
 from kvorum.v1.frames import Frame
+from tests.integration.support.settling import eventually_async
 from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, playing
 
 FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
@@ -114,3 +115,24 @@ async def test_a_node_without_a_bulk_plane_uses_only_grpc(serves_bulk):
 def test_the_bulk_transport_does_not_load_numpy_into_the_control_process():
     code = "import sys, kvorum.node.server; sys.exit('numpy' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize("is_ready", [False, True], ids=["after-connect", "during-connect"])
+async def test_a_session_that_is_dropped_during_its_renewal_is_opened_again(monkeypatch, is_ready):
+    def warm_up(pool, *_):
+        pool.ready = True
+        if hello.await_count == 1:
+            peer.forget()  # as a heartbeat does when the member has restarted
+            pool.ready = is_ready
+        return True
+
+    response = bulk_pb2.BulkServiceHelloResponse(session=b"s" * 32, session_ttl_ms=3_600_000)
+    hello = AsyncMock(return_value=response)
+    monkeypatch.setattr("kvorum.node.cluster.peer_calls.ConnectionPool.warm_up", warm_up)
+    peer = PeerBulk(NODE, lambda: "127.0.0.1:1", Mock(unary_unary=lambda *_, **__: hello), (), None)
+    try:
+        await peer.renew()
+        source = await eventually_async(peer.pull_source, deadline_s=10)
+        assert source.token == response.session
+    finally:
+        peer.close()

@@ -267,7 +267,8 @@ class BulkTransport:
         ttl_s = response.session_ttl_ms / 1000
         pool.set_session(response.session, sent_at + ttl_s, endpoints, self._map_digest)
         deadline = time.monotonic() + self._settings.probe_timeout_s
-        if await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s)):
+        is_ready = await self.executor.run_transfer(lambda: pool.warm_up(deadline, self.stall_s))
+        if is_ready and pool.token:  # a request may have dropped the session meanwhile
             pool.hello_backoff.reset()
             pool.hello_at = sent_at + max(ttl_s * _RENEW_AT, HELLO_RETRY_S)
             if pool.remote is not None and not pool.is_mapped:
