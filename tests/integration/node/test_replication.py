@@ -101,7 +101,7 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
         assert await holds(made[2], parts[2:])
         # An operator sees how close deletes are to being forgotten, and that nothing is left open.
         for caller in made:
-            # `SendfilePins` keeps the reads of pulled blocks open for up to half a second.
+            # The read of a pulled block ends with the peer's next frame.
             state = await eventually_async(
                 caller.status, holds=lambda state: not state.counters["open_reads"]
             )

@@ -203,6 +203,8 @@ class _Read(NamedTuple):
             request = conn.send(Opcode.PULL, body, self.timeouts, count=len(items))
             for target in run:
                 self.arrived[target.position] = self._receive(conn, request, target)
+            # Any frame ends the sender's `SendfilePins`, which keep whole prefixes from eviction.
+            conn.send(Opcode.CANCEL, b"", self.timeouts)
         return True
 
     def _receive(self, conn: Connection, request: int, target: _Target) -> Miss | None:

@@ -20,6 +20,7 @@ from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, running
 from tests.unit.node.data.test_process import process_of
 from tests.unit.node.service.test_replication_stream import Wire
@@ -126,6 +127,15 @@ async def test_a_block_that_the_receiver_has_is_not_transferred_again():
         link.stream = ReplicaStream(link.driver, peer=link.peer)
         await link.receive(frames)
         assert (link.stream.acknowledged, link.served_bytes() // MIB) == (1, 1)
+
+
+async def test_the_sender_can_evict_pulled_blocks_without_waiting_for_a_timer(monkeypatch):
+    monkeypatch.setattr("kvorum.node.bulk.outbox.Outbox.expire", lambda _: None)
+    async with linked() as link:
+        for _ in range(12):
+            await link.store(MIB)
+        await link.receive(await link.encode())
+        await eventually_async(lambda: link.source.open_grants == 0, "the end of all reads")
 
 
 async def test_a_batch_larger_than_the_arena_is_stored_in_rounds():
