@@ -179,11 +179,12 @@ def start_subjects(
         transport, _, tls = path.partition("+")
         if (name := system + tls) not in servers:
             setup = launch.Setup(
-                scratch / name, workload.arena_bytes, certificates.paths if tls else {}
+                scratch / name,
+                workload.arena_bytes,
+                certificates.paths if tls else {},
+                copies=workload.replicas,
             )
-            servers[name] = stack.enter_context(
-                launch.kvorum(setup, installation, zones=workload.replicas)
-            )
+            servers[name] = stack.enter_context(launch.kvorum(setup, installation))
         subject = Subject(system, path, servers[name].pids)
         stack.enter_context(
             running_workers(subject, clients, scratch, installation.script(_WORKER))

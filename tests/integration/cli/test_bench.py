@@ -129,13 +129,27 @@ def test_bench_measures_a_running_cluster_and_removes_its_namespaces(cluster, kv
     rows = called.value["prompts"]
     assert [(row["model"], row["copies"], row["tokens"]) for row in rows] == [
         (model, copies, tokens)  # a quarter of a 64 MiB arena
-        for model, tokens in (("llama-3-8b", 128), ("llama-3-70b-tp8", 400))
+        for model, tokens in (("llama-3-8b", 128), ("llama-3-70b-tp8", 384))
         for copies in (1, 2)
     ]
     assert all(row["store_gb_s"] >= row["replicated_gb_s"] > 0 for row in rows)
     assert kvorum("namespace", "list", "--json").value["namespaces"] == []
     refused = kvorum("bench", "--endpoints", endpoints, "--system", "redis")
     assert (refused.code, "--system cannot be used" in refused.err) == (ExitCode.USAGE, True)
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+def test_prompt_rows_have_two_copies_only_for_systems_that_replicate():
+    systems = ("--system=kvorum", "--system=redis", "--system=socket")
+    status, value = kvorum_bench("--prompts", "--quick", "--rounds=1", "--path=tcp", *systems)
+    assert (status, value["skipped"]) == (0, [])
+    assert {(row["model"], row["system"], row["copies"]) for row in value["prompts"]} == {
+        (model, *subject)
+        for model in ("llama-3-8b", "llama-3-70b-tp8")
+        for subject in (("kvorum", 1), ("redis", 1), ("socket", 1), ("kvorum", 2), ("redis", 2))
+    }
+    for row in value["prompts"]:
+        assert min(row["gb_s"], row["client_cpu_s_gb"], row["server_cpu_s_gb"]) > 0
 
 
 def test_tensors_compares_with_a_baseline() -> None:

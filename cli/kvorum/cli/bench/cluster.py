@@ -13,7 +13,7 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT, wait_for_copies
 from kvorum.cli.errors import UsageError
 from kvorum.cli.options import Connection, run_admin
 from kvorum.cli.output import Table
@@ -23,14 +23,15 @@ from kvorum.core.errors import ChecksumError, UnavailableError
 from kvorum.core.layout import BlockLayout
 from kvorum.core.limits import CALL_S_MAX
 
-_MODEL: Final = replace(FINGERPRINT, kv_dtype="bfloat16", layout="LKHTD", head_size=128)
+_MODEL: Final = replace(
+    FINGERPRINT, kv_dtype="bfloat16", layout="LKHTD", head_size=128, block_tokens=128
+)
 MODELS: Final = {
     "llama-3-8b": replace(_MODEL, layers=32, kv_heads=8),
     "llama-3-70b-tp8": replace(_MODEL, layers=80, kv_heads=1),
 }
 """The KV shapes of one rank."""
 _ARENA_SHARES: Final = 4
-_POLL_S: Final = 0.01
 _TTL_S: Final = 600.0
 """Frees the blocks if the benchmark is killed."""
 
@@ -123,15 +124,9 @@ def _round(client: Client, kv: Array, copies: int) -> dict[str, float]:
     store_s, store_cpu_s = time.monotonic() - started_s, time.process_time() - cpu_s
     for error in result.errors:
         raise error
-    replicated_s = store_s
-    while copies > 1:
-        is_done = all(len(block.zones) >= copies for block in client.stat(tokens))
-        replicated_s = time.monotonic() - started_s
-        if is_done:
-            break
-        if replicated_s > store_s + CALL_S_MAX:
-            raise UnavailableError(f"the second copy did not arrive within {CALL_S_MAX:g} s")
-        time.sleep(max(_POLL_S, replicated_s / 20))
+    if copies > 1:
+        wait_for_copies(client, tokens, copies)
+    replicated_s = time.monotonic() - started_s
     hit = client.lookup(tokens, budget_s=CALL_S_MAX)
     started_s, cpu_s = time.monotonic(), time.process_time()
     fetched = client.fetch(hit, into=into, deadline_s=CALL_S_MAX)

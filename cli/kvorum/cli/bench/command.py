@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -28,7 +28,7 @@ from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.plots import plot_option
 
 if TYPE_CHECKING:
-    from kvorum.cli.bench.runner import BenchResult
+    from kvorum.cli.bench.runner import Benchmark, BenchResult
     from kvorum.cli.bench.targets import TargetResult
     from kvorum.cli.output import Table
 
@@ -38,20 +38,8 @@ SYSTEMS: Final = ("kvorum", "socket", "redis", "memcached", "mooncake", "memcpy"
 PATHS: Final = ("grpc", "tcp", "tls", "unix", "shm_copy", "shm_view", "memory")
 _SIZE_NAMES: Final = {block_label(size, 1).replace(" ", ""): size for size in SIZES}
 _PROMPT_TOKENS: Final = 4_096
-_LOCAL_FLAGS: Final = frozenset(
-    {
-        "systems",
-        "paths",
-        "sizes",
-        "clients",
-        "crc",
-        "baseline",
-        "shared_cores",
-        "control_load",
-        "check",
-        "plot",
-    }
-)
+_BLOCK_FLAGS: Final = ("sizes", "clients", "crc", "control_load", "check", "plot")
+_LOCAL_FLAGS: Final = (*_BLOCK_FLAGS, "systems", "paths", "baseline", "shared_cores", "prompts")
 _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 
 
@@ -98,6 +86,7 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 @click.option(
     "--quick", is_flag=True, help="Make a quarter of the calls, or use a quarter of the tokens."
 )
+@click.option("--prompts", is_flag=True, help="Measure whole prompts, with one and two copies.")
 @click.option("--shared-cores", is_flag=True, help="Do not pin clients and servers to cores.")
 @click.option("--control-load", is_flag=True, help="Keep Kvorum's control plane busy meanwhile.")
 @click.option("--check", is_flag=True, help="Exit with 1 if a performance target is missed.")
@@ -114,6 +103,7 @@ def command(  # noqa: PLR0913  # one per flag
     rounds: int,
     baseline: Path | None,
     quick: bool,
+    prompts: bool,
     shared_cores: bool,
     control_load: bool,
     check: bool,
@@ -136,6 +126,17 @@ def command(  # noqa: PLR0913  # one per flag
     from kvorum.cli.bench.runner import Benchmark, BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.targets import check_targets  # noqa: PLC0415  # as above
 
+    create = partial(
+        Benchmark,
+        progress=_print_progress,
+        is_separated=not shared_cores,
+        baseline=Installation.at(baseline) if baseline else None,
+    )
+    if prompts:
+        with_paths = partial(create, paths=paths or ("tcp", "tls"))
+        return _compare_prompts(
+            with_paths, systems or SYSTEMS, rounds, quick=quick, as_json=as_json
+        )
     wanted = sorted(set(clients)) or list(CLIENTS_DEFAULT)
     plan = BenchPlan(
         cells=_cells(sizes, wanted, _CRC[crc], quick=quick),
@@ -144,14 +145,7 @@ def command(  # noqa: PLR0913  # one per flag
         quick=quick,
         load=Load.CONTROL if control_load else Load.NONE,
     )
-    bench = Benchmark(
-        systems or SYSTEMS,
-        paths,
-        _print_progress,
-        is_separated=not shared_cores,
-        baseline=Installation.at(baseline) if baseline else None,
-    )
-    run = bench.run(plan)
+    run = create(systems or SYSTEMS, paths).run(plan)
     if not run.subjects:
         raise UsageError(_skip_reasons(run), field="--system")
     judged = check_targets(run.rows, run.absent) if check else []
@@ -173,14 +167,49 @@ def command(  # noqa: PLR0913  # one per flag
     return ExitCode.OK if is_good else ExitCode.FAILURE
 
 
-def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
-    from kvorum.cli.bench import cluster  # noqa: PLC0415  # only this form needs it
-
+def _reject_flags(names: Sequence[str], other: str) -> None:
     context = click.get_current_context()
     for flag in context.command.params:
         source = context.get_parameter_source(flag.name or "")
-        if flag.name in _LOCAL_FLAGS and source is ParameterSource.COMMANDLINE:
-            raise UsageError(f"{flag.opts[0]} cannot be used with --endpoints", field=flag.opts[0])
+        if flag.name in names and source is ParameterSource.COMMANDLINE:
+            raise UsageError(f"{flag.opts[0]} cannot be used with {other}", field=flag.opts[0])
+
+
+def _compare_prompts(
+    create: Callable[[Sequence[str]], Benchmark],
+    systems: Sequence[str],
+    rounds: int,
+    *,
+    quick: bool,
+    as_json: bool,
+) -> int:
+    from kvorum.cli.bench import prompts  # noqa: PLC0415  # only this form needs it
+    from kvorum.cli.bench.runner import BenchPlan  # noqa: PLC0415  # as above
+    from kvorum.cli.bench.servers.launch import REPLICATED  # noqa: PLC0415  # as above
+
+    _reject_flags(_BLOCK_FLAGS, "--prompts")
+    plan = partial(BenchPlan, cells=prompts.cells(quick=quick), lookups=(), rounds=rounds)
+    one = create(systems).run(plan())
+    if not one.subjects:
+        raise UsageError(_skip_reasons(one), field="--system")
+    two = create([name for name in systems if name in REPLICATED]).run(plan(copies=2))
+    rows = sorted(prompts.row_of(row, n) for n, run in ((1, one), (2, two)) for row in run.rows)
+    skipped, table = dict.fromkeys(one.skipped + two.skipped), prompts.table(rows)
+    value = {
+        "rounds": rounds,
+        "machine": one.machine,
+        "prompts": [row._asdict() for row in rows],
+        "skipped": list(map(asdict, skipped)),
+    }
+    notes = [f"skipped {each.system} {each.path}: {each.reason}" for each in skipped]
+    print_result(as_json, value, "\n".join((table.title, table.plain(), *notes)))
+    return ExitCode.FAILURE if one.failed or two.failed else ExitCode.OK
+
+
+def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
+    from kvorum.cli.bench import cluster  # noqa: PLC0415  # only this form needs it
+
+    _reject_flags(_LOCAL_FLAGS, "--endpoints")
     tokens = _PROMPT_TOKENS // 4 if quick else _PROMPT_TOKENS
     rows = cluster.measure(connection, tokens, rounds, _print_progress)
     table, value = cluster.table(rows), {"rounds": rounds, "prompts": list(map(asdict, rows))}

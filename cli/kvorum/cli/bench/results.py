@@ -17,6 +17,9 @@ CLIENTS_MAX: Final = 16
 CLIENTS_DEFAULT: Final = (1, 2)
 SOURCE_BYTES: Final = 64 * MIB
 """The most that one client puts and gets in one round of one cell."""
+TARGET_BYTES: Final = 16 * MIB
+"""The largest call, except for whole prompts."""
+PROMPT_BYTES_MAX: Final = 256 * MIB
 CALLS_MAX: Final = 128
 LOOKUPS: Final = 1_000
 _QUICK: Final = 4
@@ -69,6 +72,8 @@ class Cell:
     @property
     def calls(self) -> int:
         """Calls per client and round, each with different blocks."""
+        if self.call_bytes > TARGET_BYTES:
+            return 1
         calls = min(SOURCE_BYTES // self.call_bytes, CALLS_MAX)
         calls = min(calls, 2 * calls // self.clients)  # many clients share the calls of two
         return max(calls // _QUICK if self.quick else calls, 2)

@@ -23,8 +23,10 @@ from kvorum.cli.bench.results import (
     LOOKUPS,
     MIB,
     PROBE,
+    PROMPT_BYTES_MAX,
     SATURATION,
     SOURCE_BYTES,
+    TARGET_BYTES,
     Cell,
     Load,
     Op,
@@ -63,6 +65,7 @@ class BenchPlan:
         rounds: measured rounds, after one warm-up round.
         quick: whether to make a quarter of the calls.
         load: the constant background load.
+        copies: a put ends when this many servers have its blocks.
     """
 
     cells: Sequence[Cell]
@@ -70,11 +73,18 @@ class BenchPlan:
     rounds: int
     quick: bool = False
     load: Load = Load.NONE
+    copies: int = 1
 
     @property
     def workers(self) -> int:
         """The number of client processes that each subject needs."""
-        return max((WORKERS_MIN, *self.lookups, *(cell.clients for cell in self.cells)))
+        return max(
+            (
+                WORKERS_MIN if self.lookups else 1,
+                *self.lookups,
+                *(cell.clients for cell in self.cells),
+            )
+        )
 
 
 def measure(
@@ -261,7 +271,7 @@ class Benchmark:
         scratch = ScratchDirectory()
         try:
             with stoppable(), contextlib.ExitStack() as stack:
-                subjects, servers = self._started(stack, scratch.path, plan.workers)
+                subjects, servers = self._started(stack, scratch.path, plan)
                 clients = [worker.pid for subject in subjects for worker in subject.workers]
                 with self._loaded(plan.load, servers, scratch.path) as loading:
                     self._place(clients, servers, loading)
@@ -273,10 +283,13 @@ class Benchmark:
         return self._run
 
     def _started(
-        self, stack: contextlib.ExitStack, scratch: Path, workers: int
+        self, stack: contextlib.ExitStack, scratch: Path, plan: BenchPlan
     ) -> tuple[list[Subject], dict[str, Server]]:
-        source = scratch / "source"
-        source.write_bytes(np.random.default_rng(1).bytes(SOURCE_BYTES))
+        source, workers = scratch / "source", plan.workers
+        has_prompts = any(cell.call_bytes > TARGET_BYTES for cell in plan.cells)
+        source.write_bytes(
+            np.random.default_rng(1).bytes(PROMPT_BYTES_MAX if has_prompts else SOURCE_BYTES)
+        )
         certificates = Certificates(scratch)
         # Leases keep the blocks of views after they are deleted.
         memory_bytes = _MEMORY_BYTES * (2 if workers > WORKERS_MIN else 1)
@@ -286,7 +299,7 @@ class Benchmark:
             self._progress(f"starting {name}")
             (scratch / name).mkdir()
             tls = certificates.paths if TLS in paths else {}
-            setup = Setup(scratch / name, memory_bytes, tls, self._baseline)
+            setup = Setup(scratch / name, memory_bytes, tls, self._baseline, plan.copies)
             try:
                 server = servers[name] = stack.enter_context(START[system](setup))
             except SkippedError as error:

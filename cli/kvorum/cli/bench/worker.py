@@ -21,9 +21,8 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.cli.bench.clients.base import BenchClient, Buffers, WrongBytesError, create_client, cut
-from kvorum.cli.bench.results import Cell
+from kvorum.cli.bench.results import SOURCE_BYTES, TARGET_BYTES, Cell
 
-TARGET_BYTES: Final = 16 << 20
 _PAUSE_S: Final = 0.01
 """Seconds between two steps of a control load."""
 
@@ -44,7 +43,10 @@ class Worker:
         """Map the shared source file, pre-fault the target buffer, and connect."""
         with Path(source).open("rb") as file:
             shared = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        pages = np.ones(TARGET_BYTES + mmap.PAGESIZE, dtype=np.uint8)
+        has_prompts = len(shared) > SOURCE_BYTES
+        pages = np.ones(
+            (len(shared) if has_prompts else TARGET_BYTES) + mmap.PAGESIZE, dtype=np.uint8
+        )
         into = pages[-pages.ctypes.data % mmap.PAGESIZE :]  # aligned, as pinned memory is
         self._buffers = Buffers(memoryview(shared), into.data)
         self._client = create_client(system, path, client, target, self._buffers)

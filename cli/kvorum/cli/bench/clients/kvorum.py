@@ -6,6 +6,7 @@ It also runs with the client library of a baseline, so it uses only what version
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ import numpy as np
 from kvorum.cli.bench.clients.base import Blocks, Buffers, cut
 from kvorum.cli.bench.results import Cell
 from kvorum.client import Client, ClientSettings, Fingerprint, Hit, KvView, NamespacePolicy, Tls
+from kvorum.core.errors import UnavailableError
 
 BLOCK_TOKENS: Final = 16
 FINGERPRINT: Final = Fingerprint(
@@ -43,13 +45,26 @@ TRANSPORTS: Final = {
 }
 """The `ClientSettings.transport` of each path."""
 _CALL_S: Final = 30.0
+_POLL_S: Final = 0.01
 _LEASE_S: Final = 10.0
 
 Chain = np.ndarray[tuple[int, ...], np.dtype[np.uint32]]
 
 
+def wait_for_copies(client: Client, tokens: Chain, copies: int) -> None:
+    """Poll until each block of a prompt is in that many zones; raises `UnavailableError`."""
+    started_s = time.monotonic()
+    while any(len(block.zones) < copies for block in client.stat(tokens)):
+        waited_s = time.monotonic() - started_s
+        if waited_s > _CALL_S:
+            raise UnavailableError(f"the second copy did not arrive within {_CALL_S:g} s")
+        time.sleep(max(_POLL_S, waited_s / 20))
+
+
 class KvorumClient:
     """Uses new chains in every round, because storing an existing block transfers nothing."""
+
+    copies = 1
 
     def __init__(self, path: str, client: Client) -> None:
         self._transport = TRANSPORTS[path]
@@ -74,10 +89,12 @@ class KvorumClient:
         self._hits = []
 
     def put(self, slot: int) -> None:
-        """Store the blocks."""
+        """Store the blocks, and wait for their copies."""
         result = self._client.store(self._chains[slot], self._slots[slot], deadline_s=_CALL_S)
         if result.stored != self._cell.count:
             raise RuntimeError(f"{result.stored} of {self._cell.count} stored: {result.errors}")
+        if self.copies > 1:
+            wait_for_copies(self._client, self._chains[slot], self.copies)
 
     def locate(self) -> None:
         """Look up every chain without leases, which would block the eviction of old blocks."""
@@ -152,13 +169,16 @@ class KvorumViewClient(KvorumClient):
 
 def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # common signature
     """Connect over the transport of a path."""
+    copies = target.get("copies", 1)
     made = Client(
         target["endpoints"],
         namespace="bench",
         fingerprint=FINGERPRINT,
-        policy=NamespacePolicy(replicas=1),
+        policy=NamespacePolicy(replicas=copies),
         settings=ClientSettings(transport=TRANSPORTS[path]),
         tls=Tls.from_files(**target["tls"]) if "tls" in target else None,
     )
     made.connect(_CALL_S)
-    return KvorumViewClient(path, made) if path == "shm_view" else KvorumClient(path, made)
+    connected = (KvorumViewClient if path == "shm_view" else KvorumClient)(path, made)
+    connected.copies = copies
+    return connected

@@ -21,10 +21,12 @@ class MooncakeClient:
     Keys are new in every round, because Mooncake does not overwrite values.
     """
 
-    def __init__(self, client: int, store: Any, buffers: Buffers) -> None:  # noqa: ANN401  # it has no types
+    def __init__(self, client: int, store: Any, buffers: Buffers, copies: int) -> None:  # noqa: ANN401  # it has no types
         self._name = f"bench-{client}"
         self._rounds = itertools.count()
         self._store = store
+        self._config = mooncake.store.ReplicateConfig()
+        self._config.replica_num = copies
         self._base = _address(buffers.target)
         self._cell = Cell(size_bytes=1, count=1)
         self._slots: Sequence[Blocks] = ()
@@ -50,9 +52,9 @@ class MooncakeClient:
             self._checksums.record(slot, self._slots[slot])
         keys, pointers, size = self._keys[slot], self._pointers[slot], self._cell.size_bytes
         if len(keys) > 1:
-            codes = self._store.batch_put_from(keys, pointers, [size] * len(keys))
+            codes = self._store.batch_put_from(keys, pointers, [size] * len(keys), self._config)
         else:
-            codes = [self._store.put_from(keys[0], pointers[0], size)]
+            codes = [self._store.put_from(keys[0], pointers[0], size, self._config)]
         if any(codes):
             raise RuntimeError(f"Mooncake put failed with code {min(codes)}")
 
@@ -108,4 +110,4 @@ def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers)
         code = store.register_buffer(_address(buffer), buffer.nbytes)
         if code:
             raise RuntimeError(f"Mooncake buffer registration failed with code {code}")
-    return MooncakeClient(client, store, buffers)
+    return MooncakeClient(client, store, buffers, target["copies"])

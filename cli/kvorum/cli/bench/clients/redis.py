@@ -22,14 +22,17 @@ def set_head(key: bytes, size_bytes: int) -> bytes:
 
 
 class RedisClient(StreamClient):
-    """A call of several blocks is a pipeline of SETs or GETs."""
+    """A call of several blocks is a pipeline of SETs or GETs. A put waits for `replicas`."""
+
+    replicas = 0
 
     def encode(self, cell: Cell, slot: int) -> Messages:
         """Return the messages of a slot."""
         keys, size = self.keys(cell, slot), cell.size_bytes
+        wait = command(b"WAIT", b"%d" % self.replicas, b"30000") if self.replicas else b""
         return Messages(
-            put_marks=marks([set_head(key, size) for key in keys]),
-            put_response=b"+OK\r\n" * len(keys),
+            put_marks=marks([set_head(key, size) for key in keys], wait),
+            put_response=b"+OK\r\n" * len(keys) + (b":%d\r\n" % self.replicas if wait else b""),
             get_request=b"".join(command(b"GET", key) for key in keys),
             get_marks=marks([b"$%d\r\n" % size] * len(keys)),
             lookup_request=command(b"EXISTS", keys[0]),
@@ -39,4 +42,6 @@ class RedisClient(StreamClient):
 
 def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> RedisClient:  # noqa: ARG001  # common signature
     """Connect over TCP or TLS."""
-    return RedisClient(client, open_stream(target))
+    connected = RedisClient(client, open_stream(target))
+    connected.replicas = target.get("copies", 1) - 1
+    return connected

@@ -40,6 +40,8 @@ PATHS: Final[dict[str, tuple[str, ...]]] = {
     "memcpy": ("memory",),
 }
 """The transports of each system."""
+REPLICATED: Final = ("kvorum", "baseline", "redis", "mooncake")
+"""The systems that can keep several copies."""
 
 
 class SkippedError(Exception):
@@ -64,15 +66,18 @@ class Setup:
         memory_bytes: the size of a preallocated store.
         tls: the files `ca`, `cert` and `key` for mutual TLS; empty for none.
         baseline: the installation of the system "baseline".
+        copies: the number of servers that hold each block; see `REPLICATED`.
     """
 
     scratch: Path
     memory_bytes: int
     tls: Mapping[str, str] = field(default_factory=dict)
     baseline: Installation = CURRENT
+    copies: int = 1
 
     def target(self, **address: object) -> dict[str, Any]:
         """Return a `Server.target`."""
+        address["copies"] = self.copies
         return {**address, "tls": dict(self.tls)} if self.tls else address
 
 
@@ -167,10 +172,10 @@ def raw_socket(setup: Setup) -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def kvorum(setup: Setup, installation: Installation = CURRENT, zones: int = 1) -> Iterator[Server]:
+def kvorum(setup: Setup, installation: Installation = CURRENT) -> Iterator[Server]:
     """Start a cluster of one node per zone."""
     settings = LocalSettings(
-        zones=zones,
+        zones=setup.copies,
         memory_bytes=setup.memory_bytes,
         drain_s=0.0,
         directory=setup.scratch,
@@ -208,10 +213,18 @@ def redis_flags(port: int, tls: Mapping[str, str]) -> list[str]:
 def redis(setup: Setup) -> Iterator[Server]:
     """Start Redis without persistence."""
     program = _program("redis-server", "package redis-server")
-    (port,) = free_ports(1)
-    with process("redis", [program, *redis_flags(port, setup.tls)], setup.scratch) as running:
-        wait_for_port("redis", running, port, setup.scratch)
-        yield Server((running.pid,), setup.target(port=port))
+    ports, pids = free_ports(setup.copies), list[int]()
+    with contextlib.ExitStack() as stack:
+        for port in ports:
+            name, flags = f"redis-{port}", redis_flags(port, setup.tls)
+            # By default, Redis disconnects a replica that is 256 MiB behind.
+            flags += ["--client-output-buffer-limit", "replica", "0", "0", "0"]
+            flags += ["--repl-diskless-sync-delay", "0"]
+            flags += ["--replicaof", LOOPBACK, str(ports[0])] if pids else []
+            running = stack.enter_context(process(name, [program, *flags], setup.scratch))
+            wait_for_port(name, running, port, setup.scratch)
+            pids.append(running.pid)
+        yield Server(tuple(pids), setup.target(port=ports[0]))
 
 
 @contextlib.contextmanager
@@ -231,7 +244,7 @@ def memcached(setup: Setup) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def mooncake(setup: Setup) -> Iterator[Server]:
-    """Start a Mooncake master, and a process that provides memory over TCP."""
+    """Start a Mooncake master, and for each copy a process that provides memory over TCP."""
     scratch = setup.scratch
     _module("mooncake", "mooncake")
     master = _program("mooncake_master", install_hint("mooncake"))
@@ -239,14 +252,17 @@ def mooncake(setup: Setup) -> Iterator[Server]:
     command = [master, f"--rpc_address={LOOPBACK}", f"--rpc_port={port}"]
     command += [f"--metrics_host={LOOPBACK}", f"--metrics_port={metrics_port}"]
     address = f"{LOOPBACK}:{port}"
-    ready = scratch / "mooncake.ready"
     provider = [sys.executable, "-m", "kvorum.cli.bench.servers.mooncake"]
-    with process("mooncake_master", command, scratch) as first:
+    with process("mooncake_master", command, scratch) as first, contextlib.ExitStack() as stack:
         wait_for_port("mooncake_master", first, port, scratch)
-        provider += [address, str(setup.memory_bytes), str(ready)]
-        with process("mooncake", provider, scratch) as second:
-            wait_for_text("mooncake", second, ready, "0\n")
-            yield Server((first.pid, second.pid), {"master": address})
+        pids = [first.pid]
+        for copy in range(setup.copies):
+            ready = scratch / f"mooncake-{copy}.ready"
+            command = [*provider, address, str(setup.memory_bytes), str(ready)]
+            running = stack.enter_context(process(ready.stem, command, scratch))
+            wait_for_text(ready.stem, running, ready, "0\n")
+            pids.append(running.pid)
+        yield Server(tuple(pids), setup.target(master=address))
 
 
 START: Final[dict[str, Callable[[Setup], contextlib.AbstractContextManager[Server]]]] = {

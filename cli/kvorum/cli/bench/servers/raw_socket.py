@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvorum.cli.bench.clients import raw_socket as protocol
-from kvorum.cli.bench.results import CLIENTS_MAX, SOURCE_BYTES
+from kvorum.cli.bench.results import CLIENTS_MAX, PROMPT_BYTES_MAX
 from kvorum.cli.bench.stream import HOST, Stream
 from kvorum.v1 import memfd
 
@@ -63,7 +63,7 @@ def _accept(listener: socket.socket, tls: Mapping[str, str]) -> None:
     while True:
         connection = protocol.tune(listener.accept()[0])
         threading.Thread(
-            target=serve, args=(connection, tls, new_file(SOURCE_BYTES)), daemon=True
+            target=serve, args=(connection, tls, new_file(PROMPT_BYTES_MAX)), daemon=True
         ).start()
 
 

@@ -1,0 +1,49 @@
+"""Compares systems on whole prompts, with one and with two copies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvorum.cli.bench.cluster import MODELS
+from kvorum.cli.bench.results import PROMPT_BYTES_MAX, Cell, ResultRow
+from kvorum.cli.output import Table
+from kvorum.core.layout import BlockLayout
+
+_MODELS: Final = {BlockLayout.of(model).part_bytes: name for name, model in MODELS.items()}
+
+
+class ComparisonRow(NamedTuple):
+    """Medians for one system. A put ends when all copies exist."""
+
+    model: str
+    copies: int
+    op: str
+    path: str
+    system: str
+    gb_s: float
+    client_cpu_s_gb: float
+    server_cpu_s_gb: float
+
+
+def cells(*, quick: bool) -> list[Cell]:
+    """Return one prompt of each model."""
+    total = PROMPT_BYTES_MAX // 4 if quick else PROMPT_BYTES_MAX
+    return [Cell(size_bytes=size, count=total // size) for size in _MODELS]
+
+
+def row_of(row: ResultRow, copies: int) -> ComparisonRow:
+    """Convert the result of one of `cells`."""
+    key, sample = row.key, row.sample
+    size_kb = key.size_bytes * key.count / 1e3  # microseconds per kB are seconds per GB
+    figures = (sample.gb_s or 0.0, sample.client_cpu_us / size_kb, sample.server_cpu_us / size_kb)
+    names = (_MODELS[key.size_bytes], copies, key.op.value, key.path, key.system)
+    return ComparisonRow(*names, *figures)
+
+
+def table(rows: Sequence[ComparisonRow]) -> Table:
+    """Return the rows for a terminal."""
+    names = ComparisonRow._fields[:5]
+    lines = [(*map(str, row[:5]), *(f"{figure:.2f}" for figure in row[5:])) for row in rows]
+    title = "Whole prompts: medians of GB/s and of CPU seconds per GB"
+    return Table(title, (*names, "GB/s", "client CPU", "server CPU"), lines, names)
