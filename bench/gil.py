@@ -47,6 +47,7 @@ def profile(pids: Sequence[int], work: Callable[[], None]) -> tuple[float, dict[
                 command = [_PROFILER, "record", f"--pid={pid}", f"--output={directory}/{pid}"]
                 command += [f"--rate={_SAMPLES_PER_S}", "--format=raw", "--nonblocking", "--gil"]
                 profiler = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+                stack.callback(profiler.communicate)  # it fails if its output is closed
                 stack.callback(profiler.send_signal, signal.SIGINT)
                 if profiler.stdout is None or not profiler.stdout.readline():
                     sys.exit(f"py-spy cannot attach to process {pid}")

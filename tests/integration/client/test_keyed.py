@@ -3,6 +3,7 @@
 import functools
 import itertools
 import threading
+import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -171,15 +172,20 @@ def test_the_prefix_of_a_prompt_ends_at_its_first_incomplete_value(open_store, t
 
 
 @pytest.mark.slow
-def test_eviction_takes_the_tail_of_a_prompt_first(open_store):
+def test_eviction_takes_the_tail_of_a_prompt_first(open_store, monkeypatch):
+    # Announcements are best effort: a node that is slow or lacks the namespace misses them.
+    monkeypatch.setattr("kvorum.client.ops.planner.QUIET_S", 10.0)
     settings = LocalSettings(zones=1, shards=2, memory_bytes=16 * MIB, drain_s=0.1)
     with LocalCluster(settings) as cluster:
         store, data = open_store(endpoints=cluster.endpoints), bytes(MIB // 4)
         prompts = [[b"%d %d" % (prompt, at) for at in range(40)] for prompt in range(5)]
+        store.client.connect(30)
+        eventually(lambda: all(node.namespaces for node in store.client.status()), "the namespace")
         for keys in prompts:  # 50 MiB
             store.put([value(key, data) for key in keys], after=[])
 
         def gaps():
+            time.sleep(3)  # a lookup counts as a use, and pruning skips blocks that were just used
             present = [[size > 0 for size in store.sizes(keys)] for keys in prompts]
             assert 0 < sum(map(sum, present)) < 200
             return [flags for flags in present if flags != sorted(flags, reverse=True)]
