@@ -363,29 +363,31 @@ class SegmentStore:
         self.catalog.grow(segment, found.grown_bytes)
         self.counters.torn_bytes += found.torn_bytes
         self.counters.corrupt_records += found.corrupt
-        segment.pending = False
+        is_complete = True
         for piece in reversed(found.pieces):
-            self._offer(segment, piece, offer)
+            is_complete &= self._offer(segment, piece, offer)
             await asyncio.sleep(0)
             if number not in self.catalog.segments:
                 return
+        # Not earlier: a partly restored segment could be removed or compacted with its records.
+        segment.pending = not is_complete
         self._retention.remove_if_empty(number)
 
-    def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> None:
+    def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> bool:
+        """Offer one namespace's records; return False if they must be offered again."""
         dead, catalog = self._retention.dead, self.catalog
         is_new = [one not in dead and one not in catalog for one in piece.rows.handles]
         if not all(is_new):
             piece = piece.selected(is_new)
         handles = piece.rows.handles
         if not handles:
-            return
+            return True
         catalog.restore(segment, handles, piece.starts, piece.granules)
         answers = offer(piece.rows)
         if answers is None:
-            segment.pending = True
             for handle in handles:
                 catalog.remove(handle)
-            return
+            return False
         taken = sum(answers)
         self.counters.restored_records += taken
         self.counters.refused_records += len(answers) - taken
@@ -393,6 +395,7 @@ class SegmentStore:
             for handle, is_taken in zip(handles, answers, strict=True):
                 if not is_taken:
                     self.drop(handle)
+        return True
 
     def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> WriteJob:
         sequence, self._next_sequence = self._next_sequence, self._next_sequence + 1

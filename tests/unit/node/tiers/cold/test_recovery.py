@@ -11,7 +11,7 @@ import pytest
 from kvorum.node.engine.events import ColdRows
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
-from tests.unit.node.tiers.blocks import MIB, open_shop
+from tests.unit.node.tiers.blocks import MIB, SPACE, block, open_shop
 
 FILES, EACH = 3, 60
 RECORD_BYTES = 300
@@ -54,3 +54,14 @@ async def test_a_start_reads_indexes_and_no_payload(
     assert offered == [EACH] * FILES
     assert len(read) == 2 * FILES
     assert sum(read) <= FILES * (2 * GRANULE_BYTES + EACH * RECORD_BYTES)
+
+
+@pytest.mark.parametrize("refused", [0, 1])
+async def test_refusing_one_namespace_keeps_the_other_records_of_its_segment(tmp_path, refused):
+    shop = await open_shop(tmp_path)
+    await shop.store.write([block(at, namespace=SPACE._replace(name=f"n{at}")) for at in (0, 1)])
+    await shop.store.close()
+    for refuse in ([refused], []):
+        shop = await open_shop(tmp_path, refuse=refuse)
+        await shop.store.close()
+        assert shop.numbers() == {1 - refused}
