@@ -25,10 +25,10 @@ from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import abort, to_detail
 
 Message: TypeAlias = "Frame[cache_pb2.GetResponse]"
-Lie: TypeAlias = "Callable[[list[Message], int], Sequence[Message | bytes | float]]"
+Lie: TypeAlias = "Callable[[list[Message], int], Sequence[Message | bytes | float | asyncio.Event]]"
 """Changes the messages of an answer, given the index of the item to lie about.
 
-Bytes are sent as they are, and a number is a pause in seconds.
+Bytes are sent as they are, a number is a pause in seconds, and an event is awaited.
 """
 
 Context: TypeAlias = Any  # grpc's own type takes parameters that its stubs do not agree on
@@ -268,7 +268,7 @@ class Payload:
 
     async def get(self, request: cache_pb2.GetRequest, context: Context) -> AsyncIterator[bytes]:
         await self.node.enter("Get", context)
-        messages: Sequence[Message | bytes | float] = self.node.messages(request.items)
+        messages = self.node.messages(request.items)
         keys = [item.block.key for item in request.items]
         faults = self.node.faults
         if faults.lie is not None and faults.victim in keys:
@@ -279,6 +279,8 @@ class Payload:
                 await asyncio.Event().wait()
             if isinstance(message, float):
                 await asyncio.sleep(message)
+            elif isinstance(message, asyncio.Event):
+                await message.wait()
             else:
                 yield message if isinstance(message, bytes) else encode(message)
 

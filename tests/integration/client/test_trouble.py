@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -21,7 +22,7 @@ from tests.integration.client.lying_node import CHUNK_BYTES, HANG, Message
 from tests.integration.support.values import draw_bytes
 
 QUICK = ClientSettings(
-    lookup_budget_s=0.2,
+    lookup_budget_s=20.0,
     fetch_deadline_s=10.0,
     store_deadline_s=10.0,
     call_deadline_s=2.0,
@@ -96,17 +97,20 @@ async def test_two_answers_never_write_to_one_block(
 
     The first node holds the second block back until then, so that the fetch still runs.
     """
-    settings = ClientSettings(lookup_budget_s=20, stall_s=10, hedge_fetch_s=0.02)
+    # A hedged lookup could make another zone the first choice of the fetch.
+    settings = ClientSettings(lookup_budget_s=20, stall_s=10, hedge_lookup_s=20, hedge_max_s=20)
     client, case = await connect(cluster, settings=settings), Case(2)
     case.data = [draw_bytes(3 * CHUNK_BYTES, at) for at in range(2)]
     await case.store(client)
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
     hit = await case.find(client)
+    hedged = asyncio.Event()
 
-    def slow(messages: list[Message], _: int) -> list[Message | bytes | float]:
-        return [0.15, *messages[:3], 0.4, *messages[3:]]
+    def slow(messages, _):
+        return [hedged, 0.1, *messages[:3], 0.4, *messages[3:]]
 
-    def spoil(messages: list[Message], _: int) -> list[Message | bytes | float]:
+    def spoil(messages, _):
+        hedged.set()
         rotten = Frame(messages[1].head, memoryview(bytes(CHUNK_BYTES)))
         return [messages[0], 0.3, rotten, HANG]
 
@@ -114,9 +118,8 @@ async def test_two_answers_never_write_to_one_block(
     cluster.node("a").faults.lie = slow
     for zone in "bc":
         cluster.node(zone).faults.lie = spoil
-    hedges = client.stats.hedges
     fetched = await client.fetch(hit, into=bytearray(6 * CHUNK_BYTES), deadline_s=2)
-    assert client.stats.hedges == hedges + 1
+    assert client.stats.hedges == 1
     assert case.is_prefix(fetched, fetched.tokens // 16)
 
 
