@@ -17,11 +17,12 @@
 
 static inline size_t min_size(size_t a, size_t b) { return a < b ? a : b; }
 
-/* buffers.c: a sequence of Python buffers, consumed from the front. */
+/* buffers.c: a sequence of runs (see `kvorum.core.runs`), consumed from the front. */
 #define BUFFERS_INLINE 4
 typedef struct {
     struct iovec *next; /* the first unconsumed bytes; never empty */
     struct iovec *end;
+    struct iovec *vectors;
     size_t left;
     Py_buffer *views;
     Py_ssize_t held;

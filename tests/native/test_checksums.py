@@ -9,6 +9,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from kvorum import native
@@ -41,6 +42,27 @@ def test_frames_sources_and_targets_may_have_any_borders(kind, excess):
         assert summed.packed == copied.packed == expected
         assert summed.remaining == copied.remaining == -excess
         assert target == b"\0" + data + b"\0"
+
+
+@BOTH
+@pytest.mark.parametrize("step", [1, 2, -1])
+@pytest.mark.parametrize("count", [0, 1, 3, 1_500])
+def test_rows_are_read_and_written_in_place(kind, count, step):
+    source = np.random.default_rng(count).integers(1, 256, (count, 9), np.uint8)[::step, 2:8]
+    target = np.zeros((2 * len(source), 5), np.uint8)
+    expected = crc32c(source.tobytes() + b"x").to_bytes(4, "little")
+    summed, copied = kind([source.size + 1]), kind([source.size + 1])
+    summed.update(source.data, memoryview(b"x"))
+    copied.copy([source.data, memoryview(b"x")], [target[:, 1:4].data, memoryview(bytearray(1))])
+    assert summed.packed == copied.packed == expected
+    assert target[:, 1:4].tobytes() == source.tobytes()
+    assert not target[:, ::4].any()
+
+
+@BOTH
+def test_rows_with_gaps_are_rejected(kind):
+    with pytest.raises((BufferError, TypeError)):
+        kind([8]).update(np.zeros((4, 4), np.uint8)[:, ::2].data)
 
 
 @BOTH

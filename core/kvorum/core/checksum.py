@@ -10,6 +10,7 @@ from fastcrc import crc32
 
 from kvorum import native
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
+from kvorum.core.runs import byte_count, split_rows
 
 
 class _Sum(Protocol):
@@ -50,7 +51,7 @@ class PythonFrameSums:
 
     def update(self, *chunks: memoryview) -> None:
         """Add the next bytes of the payload."""
-        for chunk in chunks:
+        for chunk in split_rows(chunks):
             rest = chunk
             while 0 < self.remaining <= len(rest):
                 self._packed += crc32c(rest[: self.remaining], self._crc).to_bytes(4, "little")
@@ -59,11 +60,11 @@ class PythonFrameSums:
 
     def copy(self, sources: Sequence[memoryview], targets: Sequence[memoryview], /) -> None:
         """Copy the next bytes of the payload and add the copy; both sides have the same total."""
-        size, room = sum(map(len, sources)), sum(map(len, targets))
+        size, room = byte_count(sources), byte_count(targets)
         if size != room:
             raise ValueError(f"cannot copy {size} bytes to {room}")
-        pending, target = iter(targets), _EMPTY
-        for source in sources:
+        pending, target = iter(split_rows(targets)), _EMPTY
+        for source in split_rows(sources):
             rest = source
             while rest:
                 target = target or next(pending)

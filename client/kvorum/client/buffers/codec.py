@@ -40,6 +40,7 @@ from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.core.miss_reason import MissReason
+from kvorum.core.runs import split_rows
 from kvorum.offload import Offloader
 
 MARGIN: Final = 0.10
@@ -99,7 +100,7 @@ def encode_block(
     compressor: Compressor | None = None,
 ) -> tuple[bytes, ...]:
     """Return the encoded frames of one block of a raw source."""
-    runs = source.runs(position)
+    runs = split_rows(source.runs(position))
     data = runs[0] if len(runs) == 1 else _joined(runs)
     frames = frame_views(data, source.frame_sizes(position))
     if not precise_heads:
@@ -239,7 +240,7 @@ class DecodingDestination:
 
     def _decode_block(self, coded: _EncodedBlock, position: int) -> None:
         frames = frame_views(coded.buffer.data, coded.sizes)
-        runs = self._inner.runs(position, position + 1)
+        runs = split_rows(self._inner.runs(position, position + 1))
         if len(runs) == 1:
             self._decode_frames(coded.codec, frames, runs[0])
         else:

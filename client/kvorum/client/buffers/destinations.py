@@ -18,6 +18,7 @@ from kvorum.client.buffers.tensors import (
     STORAGE_DTYPE,
     Array,
     Into,
+    as_rows,
     byte_view,
     host_array,
     is_array,
@@ -48,7 +49,7 @@ class Destination(Protocol):
         """Write bytes at `offset` of a begun block. The caller ensures that they fit."""
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return writable buffers for consecutive begun blocks, as an alternative to `write`."""
+        """Return writable runs for consecutive begun blocks, as an alternative to `write`."""
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
         """`begin` consecutive raw blocks of `size` bytes each and return their `runs`."""
@@ -91,7 +92,7 @@ class TensorDestination:
 
     def _open(self, position: int) -> Array:
         """Return a block as rows of bytes: a view if the strides allow, else a scratch buffer."""
-        rows = _as_rows(self._block(position))
+        rows = as_rows(self._block(position))
         if rows is not None:
             return rows
         row_bytes = self.layout.block_tokens * self.layout.head_size * self.layout.item_bytes
@@ -114,21 +115,9 @@ class TensorDestination:
             rows[row + full, : tail.size] = tail
 
     def runs(self, begin: int, end: int) -> list[memoryview]:
-        """Return one buffer per row, or per block if its rows are contiguous."""
-        runs: list[memoryview] = []
-        for position in range(begin, end):
-            rows = self._rows[position]
-            (count, width), stride = rows.shape, rows.strides[0]
-            if rows.flags.c_contiguous:
-                runs.append(rows.reshape(-1).data)
-            elif stride > 0:  # slicing a memoryview is several times faster than indexing an array
-                span = np.lib.stride_tricks.as_strided(
-                    rows, ((count - 1) * stride + width,), (1,)
-                ).data
-                runs += [span[at : at + width] for at in range(0, count * stride, stride)]
-            else:
-                runs += [row.data for row in rows]
-        return runs
+        """Return one run per block."""
+        blocks = [self._rows[position] for position in range(begin, end)]
+        return [(rows.reshape(-1) if rows.flags.c_contiguous else rows).data for rows in blocks]
 
     def place(self, begin: int, end: int, size: int) -> list[memoryview]:
         """Begin raw blocks; see `Destination`."""
@@ -338,23 +327,6 @@ def _check_size(size: int, expected: int) -> None:
         raise ChecksumError(
             f"a block has {size} bytes", field="frame_sizes", limit=f"exactly {expected} bytes"
         )
-
-
-def _as_rows(block: Array) -> Array | None:
-    """View a block as [rows, bytes], one row per layer, K or V, and head; None if impossible."""
-    shape, strides, item = block.shape, block.strides, block.itemsize
-    width = shape[3] * shape[4] * item
-    regular = (
-        (strides[4] == item or shape[4] == 1)
-        and (strides[3] == shape[4] * item or shape[3] == 1)
-        and (strides[1] == shape[2] * strides[2])
-        and (strides[0] == shape[1] * strides[1] or shape[0] == 1)
-    )
-    if not regular:
-        return None
-    base = block[0, 0, 0, 0, :1].view(np.uint8)
-    rows = shape[0] * shape[1] * shape[2]
-    return np.lib.stride_tricks.as_strided(base, (rows, width), (strides[2], 1))
 
 
 def open_destination(

@@ -1,15 +1,13 @@
 """Sources of a store: the caller's tensor or buffers, read in place.
 
-A block is a list of contiguous runs in layout order. Runs are views of the caller's memory, unless
-they are so short that one copy is cheaper.
+A block is a list of runs (see `kvorum.core.runs`) in layout order. They are views of the caller's
+memory, unless they are so short that one copy is cheaper.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import product
 from typing import ClassVar, Final, Protocol, TypeGuard
 
 import numpy as np
@@ -20,6 +18,7 @@ from kvorum.client.buffers.tensors import (
     Kv,
     Tensor,
     as_byte_view,
+    as_rows,
     byte_view,
     dtype_name,
     host_array,
@@ -48,7 +47,7 @@ class Source(Protocol):
         """Return the bytes of each layer frame of a block."""
 
     def runs(self, position: int) -> list[memoryview]:
-        """Return the bytes of a block as contiguous runs."""
+        """Return the bytes of a block as runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,14 +104,10 @@ class TensorSource:
         by_row = block.strides[3:] == (block.shape[4] * block.itemsize, block.itemsize)
         if run_bytes < _RUN_BYTES_MIN or not by_row:
             return [np.ascontiguousarray(block).reshape(-1).view(np.uint8).data]
-        begin = position * run_bytes
-        return [head[begin : begin + run_bytes] for head in self._heads]
-
-    @cached_property
-    def _heads(self) -> list[memoryview]:
-        """One memoryview per head; slicing these is ten times faster than slicing the array."""
-        flat = self.array.view(np.uint8)
-        return [flat[head].data.cast("B") for head in product(*map(range, flat.shape[:3]))]
+        if (rows := as_rows(block)) is not None:
+            return [rows.data]
+        heads = block.view(np.uint8).reshape(*block.shape[:3], run_bytes)
+        return [half.data for layer in heads for half in layer]
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:

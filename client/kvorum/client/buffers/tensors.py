@@ -150,6 +150,23 @@ def as_byte_view(value: object) -> memoryview | None:
     return None
 
 
+def as_rows(block: Array) -> Array | None:
+    """View a block as [rows, bytes], one row per layer, K or V, and head; None if impossible."""
+    shape, strides, item = block.shape, block.strides, block.itemsize
+    width = shape[3] * shape[4] * item
+    regular = (
+        (strides[4] == item or shape[4] == 1)
+        and (strides[3] == shape[4] * item or shape[3] == 1)
+        and (strides[1] == shape[2] * strides[2])
+        and (strides[0] == shape[1] * strides[1] or shape[0] == 1)
+    )
+    if not regular:
+        return None
+    base = block[0, 0, 0, 0, :1].view(np.uint8)
+    rows = shape[0] * shape[1] * shape[2]
+    return np.lib.stride_tricks.as_strided(base, (rows, width), (strides[2], 1))
+
+
 def slice_runs(runs: Sequence[memoryview], begin: int, end: int) -> list[memoryview]:
     """Return the non-empty views that cover bytes `begin` to `end` of consecutive runs."""
     views, at = [], 0

@@ -28,6 +28,7 @@ from kvorum.client.results import (
 )
 from kvorum.core.errors import InvalidArgumentError, KvorumError, OutcomeUnknownError
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.runs import split_rows
 from kvorum.v1 import named_pb2
 
 Written: TypeAlias = "Callable[[NamedWrite], NamedWrite]"
@@ -170,7 +171,7 @@ class BlockRecorder:
         op = Kind.PUT if call.overwrite else Kind.PUT_IF_ABSENT
         keys = meta.chain(call.tokens, call.extras).keys
         for at in call.remaining():
-            digest = value_digest(call.source.runs(at - call.first_block))
+            digest = value_digest(split_rows(call.source.runs(at - call.first_block)))
             key = self._key(keys[at])
             call.history_ops[at] = self._recorder.begin(
                 op, key, digest=digest, tier=_tier(meta.strong)

@@ -19,6 +19,7 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.miss_reason import MissReason
+from kvorum.core.runs import split_rows
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.bulk import PutItem
 from kvorum.v1.bulk.frame_sizes import CRC_BYTES
@@ -214,7 +215,7 @@ class PutContext(NamedTuple):
         self, source: Source, indices: Sequence[int]
     ) -> Iterator[Frame[cache_pb2.PutRequest]]:
         """Return the gRPC messages that carry the blocks' bytes."""
-        return pack(source.runs(index - self.first_block) for index in indices)
+        return pack(split_rows(source.runs(index - self.first_block)) for index in indices)
 
 
 @dataclass(slots=True)

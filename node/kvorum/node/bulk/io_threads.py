@@ -10,6 +10,7 @@ import asyncio
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from time import monotonic
@@ -41,15 +42,13 @@ def usable_cpus() -> int:
     return os.cpu_count() or 1
 
 
-def started_pool(
-    count: int, name: str, initializer: Callable[[], None] | None = None
-) -> ThreadPoolExecutor:
+def started_pool(count: int, name: str) -> ThreadPoolExecutor:
     """Return a pool whose threads are all running.
 
     If `submit` had to start one and failed, it would raise but still run the work later, when the
     caller has released the memory that the work writes to.
     """
-    pool = ThreadPoolExecutor(max(count, 1), name, initializer)
+    pool = ThreadPoolExecutor(max(count, 1), name)
     barrier = threading.Barrier(count + 1)
     try:
         for _ in range(count):
@@ -62,13 +61,26 @@ def started_pool(
 
 
 class IoThreads:
-    """Up to `count` threads, without a queue: if all are busy, the event loop does the transfer."""
+    """Up to `count` threads, without a queue: if all are busy, the event loop does the transfer.
+
+    Both sides wake each other with `os.write`, which releases the GIL. The woken thread often takes
+    the caller's CPU, and a caller that held the GIL would then stall the whole process.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, count: int, counters: Counters) -> None:
         self._loop = loop
         self._count = count
         self._counters = counters
-        self._pool = started_pool(count, "kvorum-io", use_batch_scheduling)
+        self._waiting: deque[tuple[Callable[[], int], Future[int], Callable[[], None]]] = deque()
+        self._finished: deque[tuple[Callable[[], None], int]] = deque()
+        self._work_out, self._work_in = os.pipe()
+        self._done_out, self._done_in = os.pipe()
+        loop.add_reader(self._done_out, self._finish)
+        self._threads = [
+            threading.Thread(target=self._work, name="kvorum-io", daemon=True) for _ in range(count)
+        ]
+        for thread in self._threads:
+            thread.start()
         self._busy = 0
         self._last_fd = -1
         self._last_s = self._concurrent_until_s = 0.0
@@ -92,27 +104,43 @@ class IoThreads:
 
     def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
         """Run `transfer` in a thread, and then `on_done` on the event loop."""
-        cpu_us = 0
-
-        def run() -> int:
-            nonlocal cpu_us
-            began_ns = thread_time_ns()
-            try:
-                return transfer()
-            finally:
-                cpu_us = (thread_time_ns() - began_ns) // 1000
-
-        def finish() -> None:
-            self._busy -= 1
-            self._counters.cpu_us += cpu_us
-            on_done()
-
         self._busy += 1
         self._counters.thread_transfers += 1
-        future = self._pool.submit(run)
-        future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(finish))
+        future = Future[int]()
+        self._waiting.append((transfer, future, on_done))
+        os.write(self._work_in, b".")
         return future
+
+    def _work(self) -> None:
+        use_batch_scheduling()
+        while os.read(self._work_out, 1):
+            self._run(*self._waiting.popleft())
+            os.write(self._done_in, b".")
+
+    def _run(
+        self, transfer: Callable[[], int], future: Future[int], on_done: Callable[[], None]
+    ) -> None:
+        began_ns = thread_time_ns()
+        try:
+            future.set_result(transfer())
+        except Exception as error:  # noqa: BLE001  # raised by the future
+            future.set_exception(error)
+        self._finished.append((on_done, (thread_time_ns() - began_ns) // 1000))
+        del future, on_done  # an error's traceback refers to this frame
+
+    def _finish(self) -> None:
+        os.read(self._done_out, 1)
+        on_done, cpu_us = self._finished.popleft()
+        self._busy -= 1
+        self._counters.cpu_us += cpu_us
+        on_done()
 
     def close(self) -> None:
         """End the threads."""
-        self._pool.shutdown(wait=True)
+        os.close(self._work_in)
+        for thread in self._threads:
+            thread.join()
+        self._loop.remove_reader(self._done_out)
+        self._finished.clear()
+        for fd in (self._work_out, self._done_out, self._done_in):
+            os.close(fd)

@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from kvorum import native
 from kvorum.core.checksum import FrameSums
+from kvorum.core.runs import split_rows
 from kvorum.v1.tls_files import TlsMaterial
 
 _WAIT_S_MAX: Final = 3600.0
@@ -29,7 +30,7 @@ _RECORD_BYTES: Final = 16 << 10
 class Stream(Protocol):
     """A non-blocking socket, for one thread at a time.
 
-    A transfer takes buffers of which the first `skip` bytes are already done, and adds the bytes
+    A transfer takes runs of which the first `skip` bytes are already done, and adds the bytes
     that it moves to `sums`. It returns their number after at most `wait_s`, and raises
     `BlockingIOError` if there are none. Any other `OSError` means that the connection is broken.
     """
@@ -254,8 +255,8 @@ def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:
 
 
 def _remaining(pieces: Sequence[bytes | memoryview], skip: int) -> Iterator[memoryview]:
-    for piece in pieces:
-        yield memoryview(piece)[skip:]
+    for piece in split_rows(pieces):
+        yield piece[skip:]
         skip = max(skip - len(piece), 0)
 
 

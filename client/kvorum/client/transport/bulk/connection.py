@@ -238,6 +238,9 @@ class Connection:
         rest = list(pieces)
         while self._buffered and rest:
             first = rest.pop(0)
+            if first.ndim > 1:
+                rest[:0] = (first[:1].cast("B"), first[1:]) if first else ()
+                continue
             count = min(len(first), len(self._buffered))
             first[:count], self._buffered = self._buffered[:count], self._buffered[count:]
             if sums is not None:

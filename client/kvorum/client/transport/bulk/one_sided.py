@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InternalError, UnavailableError
+from kvorum.core.runs import split_rows
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.transports import READ_BYTES_MAX, READ_RANGES_MAX, Region
@@ -191,7 +192,7 @@ class OneSidedReader:
         self, ranges: Iterable[tuple[int, int]], targets: Sequence[memoryview], sums: FrameSums
     ) -> None:
         """See `ArenaReader`."""
-        pending = deque(targets)
+        pending = deque(split_rows(targets))
         for batch in _batches(ranges):
             self._read(
                 Region.ARENA, batch, lambda data: sums.copy([data], _take(pending, len(data)))

@@ -171,6 +171,8 @@ def _send(
                 conn.stream.send((frame, *batch.pieces), timeouts)
             else:
                 *pieces, last = filter(len, batch.pieces)
+                if last.ndim > 1:
+                    pieces, last = [*pieces, last[:-1]], last[-1:].cast("B")
                 conn.stream.send((frame, *pieces, last[:-1]), timeouts)
                 before_end()
                 conn.stream.send((last[-1:],), timeouts)

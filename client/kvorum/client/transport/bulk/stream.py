@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.pacing.busy_poll import PollBudget
+from kvorum.core.runs import byte_count
 from kvorum.v1.bulk.stream import Stream, wait_ready
 
 _now: Final = time.monotonic
@@ -98,7 +99,7 @@ class SocketStream:
         sums: FrameSums | None = None,
     ) -> None:
         """Send all pieces without copying them, and add them to `sums`."""
-        done, total, quiet_s = 0, sum(map(len, pieces)), 0.0
+        done, total, quiet_s = 0, byte_count(pieces), 0.0
         self.moved_bytes += total
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
@@ -114,7 +115,7 @@ class SocketStream:
         self, views: Sequence[memoryview], timeouts: Timeouts, sums: FrameSums | None = None
     ) -> None:
         """Fill all views in order, and add their bytes to `sums`."""
-        done, total, quiet_s = 0, sum(map(len, views)), 0.0
+        done, total, quiet_s = 0, byte_count(views), 0.0
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
             got = self._receive(views, done, sums, wait_s, fill=True)
