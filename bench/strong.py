@@ -1,7 +1,7 @@
-"""Compares strong puts of 1 MiB across three zones with replicated Redis.
+"""Compares strong puts across three zones with replicated Redis.
 
     python -m bench.strong [--json] [--rounds 5] [--seconds 2] [--outstanding 1,4,8] [--folder DIR]
-                           [--plain]
+                           [--plain] [--mib 1]
 
 All servers are local processes that sync to the same disk before they acknowledge. Kvorum
 acknowledges a put once the block is durable in two zones and its manifest is in the log. Redis is a
@@ -12,7 +12,8 @@ measured with and without it; `--plain` disables TLS for both. `over_redis` comp
 equal TLS settings.
 
 Rounds interleave the systems, and results are medians over the rounds. CPU time is per put and
-includes the servers' idle usage, which the `idle` rows give per second.
+includes the servers' idle usage, which the `idle` rows give per second. `control_cpu_ms` is
+the part of it in Kvorum's control processes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -43,7 +44,6 @@ from kvorum.cli.bench.stream import Stream, open_stream, send_blocks
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 
-SIZE: Final = 1 << 20
 KEYS: Final = 16
 _START_S: Final = 60.0
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
@@ -55,7 +55,8 @@ Put = Callable[[int, int], None]
 class System:
     """A system under test: its put function, server processes and results."""
 
-    def __init__(self, name: str, pids: list[int], put: Put) -> None:
+    def __init__(self, name: str, pids: list[int], put: Put, control: Sequence[int] = ()) -> None:
+        self.control = control
         self.name = name
         self.pids = pids
         self.put = put
@@ -83,7 +84,7 @@ class System:
                 number += 1
 
         cpu, own = sum(map(_cpu_s, self.pids)), time.process_time()
-        start = time.monotonic()
+        control, start = sum(map(_cpu_s, self.control)), time.monotonic()
         with ThreadPoolExecutor(outstanding) as pool:
             list(pool.map(work, range(outstanding)))  # raises a writer's error
         wall_s = time.monotonic() - start
@@ -94,6 +95,7 @@ class System:
                 "p50_ms": median(times) * 1e3,
                 "p99_ms": times[min(len(times) * 99 // 100, len(times) - 1)] * 1e3,
                 "servers_cpu_ms": (sum(map(_cpu_s, self.pids)) - cpu) / len(times) * 1e3,
+                "control_cpu_ms": (sum(map(_cpu_s, self.control)) - control) / len(times) * 1e3,
                 "client_cpu_ms": (time.process_time() - own) / len(times) * 1e3,
             }
         )
@@ -112,7 +114,7 @@ def _cpu_s(pid: int) -> float:
 
 
 @contextmanager
-def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[System]:
+def kvorum_cluster(folder: Path, certificates: Certificates | None, size: int) -> Iterator[System]:
     """Run a Kvorum cluster with one node in each of three zones."""
     settings = LocalSettings(
         memory_bytes=64 << 20,
@@ -130,7 +132,7 @@ def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[
             tls=certificates.tls if certificates else None,
             settings=ClientSettings(transport="tcp"),
         )
-        data = os.urandom(SIZE)
+        data = os.urandom(size)
 
         def put(writer: int, number: int) -> None:
             tokens = [writer * KEYS + number % KEYS] * 16
@@ -143,11 +145,13 @@ def kvorum_cluster(folder: Path, certificates: Certificates | None) -> Iterator[
             _wait(lambda: bool(client.store([0] * 16, [data], overwrite=True)))
             nodes = [psutil.Process(cluster.process(m.name).pid) for m in cluster.members]
             pids = [one.pid for node in nodes for one in (node, *node.children())]
-            yield System("kvorum+tls" if certificates else "kvorum", pids, put)
+            yield System(
+                "kvorum+tls" if certificates else "kvorum", pids, put, [node.pid for node in nodes]
+            )
 
 
 @contextmanager
-def redis(folder: Path, certificates: Certificates | None) -> Iterator[System]:
+def redis(folder: Path, certificates: Certificates | None, size: int) -> Iterator[System]:
     """Run a Redis primary and two replicas that sync every write."""
     ports = free_ports(3)
     tls = certificates.paths if certificates else {}
@@ -167,13 +171,13 @@ def redis(folder: Path, certificates: Certificates | None) -> Iterator[System]:
             stack.callback(server.kill)
             servers.append(server)
         streams: dict[int, Stream] = {}
-        data = memoryview(os.urandom(SIZE))
+        data = memoryview(os.urandom(size))
         wait = b"\r\n" + command(b"WAIT", b"1", b"10000")
 
         def put(writer: int, number: int) -> None:
             if writer not in streams:
                 streams[writer] = stack.enter_context(closing(open_stream(target)))
-            head = set_head(b"%d:%d" % (writer, number % KEYS), SIZE)
+            head = set_head(b"%d:%d" % (writer, number % KEYS), size)
             send_blocks(streams[writer], (data,), (head, wait), crc=True)
             streams[writer].expect(b"+OK\r\n")
             if (replicas := _count(streams[writer])) < 1:
@@ -227,17 +231,21 @@ def main() -> None:
     parser.add_argument("--outstanding", default="1,4,8")
     parser.add_argument("--folder", type=Path, default=None)
     parser.add_argument("--plain", action="store_true")
+    parser.add_argument("--mib", type=int, default=1, help="size of a value")
     given = parser.parse_args()
+    size = given.mib << 20
     if shutil.which("redis-server") is None:
         sys.exit("redis-server is not installed")
     with tempfile.TemporaryDirectory(dir=given.folder) as scratch, ExitStack() as stack:
         certificates = None if given.plain else Certificates(Path(scratch))
         systems = [
-            stack.enter_context(kvorum_cluster(Path(scratch) / "kvorum", certificates)),
-            stack.enter_context(redis(Path(scratch) / "redis", None)),
+            stack.enter_context(kvorum_cluster(Path(scratch) / "kvorum", certificates, size)),
+            stack.enter_context(redis(Path(scratch) / "redis", None, size)),
         ]
         if certificates is not None:
-            systems.append(stack.enter_context(redis(Path(scratch) / "redis-tls", certificates)))
+            systems.append(
+                stack.enter_context(redis(Path(scratch) / "redis-tls", certificates, size))
+            )
         for _ in range(given.rounds):
             for system in systems:
                 system.measure_idle(given.seconds)

@@ -1,8 +1,7 @@
 """IPC messages that forward a strong-tier store from the data process to the control process.
 
-A local client stages the payload in a shared-memory area created by the data process. The strong
-tier runs in the control process, which reads the payload directly from that area; see
-`ForwardedPuts`.
+The payload of a PUT waits on its connection until the control process requests `WritePayloads`.
+That of a COMMIT is in a shared-memory area, which the control process reads; see `ForwardedPuts`.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ AREA: Final = Struct("<Q")
 
 @dataclass(frozen=True, slots=True)
 class ForwardedPut:
-    """A store whose payload is in a staging area.
+    """A store without its payload.
 
     Attributes:
         number: request ID, repeated in the result.
-        area: number of the staging area.
+        area: number of the staging area; None for a PUT.
         writer: name of the worker group whose parts form one block.
         condition: a `kvorum.v1.PutCondition` value.
         items: the parts; each `offset` is relative to the area.
@@ -32,7 +31,7 @@ class ForwardedPut:
     """
 
     number: int
-    area: int
+    area: int | None
     namespace: NamespaceId
     fingerprint_digest: bytes
     writer: str

@@ -126,7 +126,7 @@ class Node:
             config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
         self._control = ControlClient(self._groups)
-        self._strong = StrongHost(config, cluster, self._channels, self._groups)
+        self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
         skew_estimator = ClockSkewEstimator(clock, self._driver.tell)
         self._heartbeats = Heartbeats(
             self._map_store,

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/strong.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x8d\x01\n\x0cStageRequest\x12\"\n\x04open\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.StageOpen\x12%\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x15.kvorum.v1.StageChunk\x12!\n\x04\x65nds\x18\x03 \x03(\x0b\x32\x13.kvorum.v1.StageEnd\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"]\n\tStageOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12$\n\x08payloads\x18\x02 \x03(\x0b\x32\x12.kvorum.v1.Payload\"\xd8\x01\n\x07Payload\x12\x10\n\x08write_id\x18\x01 \x01(\x0c\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\r\n\x05parts\x18\x03 \x01(\r\x12\x11\n\tnamespace\x18\x04 \x01(\r\x12\x0b\n\x03key\x18\x05 \x01(\x0c\x12\x10\n\x08is_named\x18\x06 \x01(\x08\x12\r\n\x05\x65poch\x18\x07 \x01(\x04\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x08 \x01(\x04\x12\x13\n\x0b\x66rame_sizes\x18\t \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\n \x03(\x07\x12\r\n\x05\x63odec\x18\x0b \x01(\r\x12\x0e\n\x06\x64igest\x18\x0c \x01(\x0c\":\n\nStageChunk\x12\x0c\n\x04item\x18\x01 \x01(\r\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0e\n\x06length\x18\x03 \x01(\r\"(\n\x08StageEnd\x12\x0c\n\x04item\x18\x01 \x01(\r\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"_\n\rStageResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.StageResult\"E\n\x0bStageResult\x12\x0f\n\x07\x64urable\x18\x01 \x01(\x08\x12%\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.ErrorDetail\"Z\n\x0c\x46\x65tchRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08write_id\x18\x02 \x01(\x0c\x12\x0c\n\x04part\x18\x03 \x01(\r\"B\n\rFetchResponse\x12 \n\x04head\x18\x01 \x01(\x0b\x32\x12.kvorum.v1.Payload\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"g\n\x12\x45xportSlotsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05slots\x18\x02 \x03(\r\x12\x16\n\x0e\x61\x66ter_revision\x18\x03 \x01(\x04\"E\n\x13\x45xportSlotsResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0e\n\x06outrun\x18\x02 \x01(\x08\x12\x0c\n\x04page\x18\x03 \x01(\x0c\"c\n\x11\x46\x65tchSlotsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05slots\x18\x02 \x03(\r\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\"%\n\x12\x46\x65tchSlotsResponse\x12\x0f\n\x07missing\x18\x01 \x01(\x04\x32\x8d\x01\n\rStrongService\x12>\n\x05Stage\x12\x17.kvorum.v1.StageRequest\x1a\x18.kvorum.v1.StageResponse(\x01\x30\x01\x12<\n\x05\x46\x65tch\x12\x17.kvorum.v1.FetchRequest\x1a\x18.kvorum.v1.FetchResponse0\x01\x32\xab\x01\n\x0ePassageService\x12N\n\x0b\x45xportSlots\x12\x1d.kvorum.v1.ExportSlotsRequest\x1a\x1e.kvorum.v1.ExportSlotsResponse0\x01\x12I\n\nFetchSlots\x12\x1c.kvorum.v1.FetchSlotsRequest\x1a\x1d.kvorum.v1.FetchSlotsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorum/v1/strong.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x8d\x01\n\x0cStageRequest\x12\"\n\x04open\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.StageOpen\x12%\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x15.kvorum.v1.StageChunk\x12!\n\x04\x65nds\x18\x03 \x03(\x0b\x32\x13.kvorum.v1.StageEnd\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"\x9c\x01\n\tStageOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12$\n\x08payloads\x18\x02 \x03(\x0b\x32\x12.kvorum.v1.Payload\x12\x0e\n\x06sender\x18\x03 \x01(\t\x12-\n\tlocations\x18\x04 \x03(\x0b\x32\x1a.kvorum.v1.PayloadLocation\"2\n\x0fPayloadLocation\x12\x0f\n\x07segment\x18\x01 \x01(\r\x12\x0e\n\x06offset\x18\x02 \x01(\r\"\xd8\x01\n\x07Payload\x12\x10\n\x08write_id\x18\x01 \x01(\x0c\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\r\n\x05parts\x18\x03 \x01(\r\x12\x11\n\tnamespace\x18\x04 \x01(\r\x12\x0b\n\x03key\x18\x05 \x01(\x0c\x12\x10\n\x08is_named\x18\x06 \x01(\x08\x12\r\n\x05\x65poch\x18\x07 \x01(\x04\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x08 \x01(\x04\x12\x13\n\x0b\x66rame_sizes\x18\t \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\n \x03(\x07\x12\r\n\x05\x63odec\x18\x0b \x01(\r\x12\x0e\n\x06\x64igest\x18\x0c \x01(\x0c\":\n\nStageChunk\x12\x0c\n\x04item\x18\x01 \x01(\r\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0e\n\x06length\x18\x03 \x01(\r\"(\n\x08StageEnd\x12\x0c\n\x04item\x18\x01 \x01(\r\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"n\n\rStageResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.StageResult\x12\r\n\x05pulls\x18\x03 \x01(\x08\"E\n\x0bStageResult\x12\x0f\n\x07\x64urable\x18\x01 \x01(\x08\x12%\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.ErrorDetail\"j\n\x0c\x46\x65tchRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08write_id\x18\x02 \x01(\x0c\x12\x0c\n\x04part\x18\x03 \x01(\r\x12\x0e\n\x06locate\x18\x04 \x01(\x08\"p\n\rFetchResponse\x12 \n\x04head\x18\x01 \x01(\x0b\x32\x12.kvorum.v1.Payload\x12,\n\x08location\x18\x02 \x01(\x0b\x32\x1a.kvorum.v1.PayloadLocation\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"g\n\x12\x45xportSlotsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05slots\x18\x02 \x03(\r\x12\x16\n\x0e\x61\x66ter_revision\x18\x03 \x01(\x04\"E\n\x13\x45xportSlotsResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0e\n\x06outrun\x18\x02 \x01(\x08\x12\x0c\n\x04page\x18\x03 \x01(\x0c\"c\n\x11\x46\x65tchSlotsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05slots\x18\x02 \x03(\r\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\"%\n\x12\x46\x65tchSlotsResponse\x12\x0f\n\x07missing\x18\x01 \x01(\x04\x32\x8d\x01\n\rStrongService\x12>\n\x05Stage\x12\x17.kvorum.v1.StageRequest\x1a\x18.kvorum.v1.StageResponse(\x01\x30\x01\x12<\n\x05\x46\x65tch\x12\x17.kvorum.v1.FetchRequest\x1a\x18.kvorum.v1.FetchResponse0\x01\x32\xab\x01\n\x0ePassageService\x12N\n\x0b\x45xportSlots\x12\x1d.kvorum.v1.ExportSlotsRequest\x1a\x1e.kvorum.v1.ExportSlotsResponse0\x01\x12I\n\nFetchSlots\x12\x1c.kvorum.v1.FetchSlotsRequest\x1a\x1d.kvorum.v1.FetchSlotsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,32 +34,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_STAGEREQUEST']._serialized_start=62
   _globals['_STAGEREQUEST']._serialized_end=203
-  _globals['_STAGEOPEN']._serialized_start=205
-  _globals['_STAGEOPEN']._serialized_end=298
-  _globals['_PAYLOAD']._serialized_start=301
-  _globals['_PAYLOAD']._serialized_end=517
-  _globals['_STAGECHUNK']._serialized_start=519
-  _globals['_STAGECHUNK']._serialized_end=577
-  _globals['_STAGEEND']._serialized_start=579
-  _globals['_STAGEEND']._serialized_end=619
-  _globals['_STAGERESPONSE']._serialized_start=621
-  _globals['_STAGERESPONSE']._serialized_end=716
-  _globals['_STAGERESULT']._serialized_start=718
-  _globals['_STAGERESULT']._serialized_end=787
-  _globals['_FETCHREQUEST']._serialized_start=789
-  _globals['_FETCHREQUEST']._serialized_end=879
-  _globals['_FETCHRESPONSE']._serialized_start=881
-  _globals['_FETCHRESPONSE']._serialized_end=947
-  _globals['_EXPORTSLOTSREQUEST']._serialized_start=949
-  _globals['_EXPORTSLOTSREQUEST']._serialized_end=1052
-  _globals['_EXPORTSLOTSRESPONSE']._serialized_start=1054
-  _globals['_EXPORTSLOTSRESPONSE']._serialized_end=1123
-  _globals['_FETCHSLOTSREQUEST']._serialized_start=1125
-  _globals['_FETCHSLOTSREQUEST']._serialized_end=1224
-  _globals['_FETCHSLOTSRESPONSE']._serialized_start=1226
-  _globals['_FETCHSLOTSRESPONSE']._serialized_end=1263
-  _globals['_STRONGSERVICE']._serialized_start=1266
-  _globals['_STRONGSERVICE']._serialized_end=1407
-  _globals['_PASSAGESERVICE']._serialized_start=1410
-  _globals['_PASSAGESERVICE']._serialized_end=1581
+  _globals['_STAGEOPEN']._serialized_start=206
+  _globals['_STAGEOPEN']._serialized_end=362
+  _globals['_PAYLOADLOCATION']._serialized_start=364
+  _globals['_PAYLOADLOCATION']._serialized_end=414
+  _globals['_PAYLOAD']._serialized_start=417
+  _globals['_PAYLOAD']._serialized_end=633
+  _globals['_STAGECHUNK']._serialized_start=635
+  _globals['_STAGECHUNK']._serialized_end=693
+  _globals['_STAGEEND']._serialized_start=695
+  _globals['_STAGEEND']._serialized_end=735
+  _globals['_STAGERESPONSE']._serialized_start=737
+  _globals['_STAGERESPONSE']._serialized_end=847
+  _globals['_STAGERESULT']._serialized_start=849
+  _globals['_STAGERESULT']._serialized_end=918
+  _globals['_FETCHREQUEST']._serialized_start=920
+  _globals['_FETCHREQUEST']._serialized_end=1026
+  _globals['_FETCHRESPONSE']._serialized_start=1028
+  _globals['_FETCHRESPONSE']._serialized_end=1140
+  _globals['_EXPORTSLOTSREQUEST']._serialized_start=1142
+  _globals['_EXPORTSLOTSREQUEST']._serialized_end=1245
+  _globals['_EXPORTSLOTSRESPONSE']._serialized_start=1247
+  _globals['_EXPORTSLOTSRESPONSE']._serialized_end=1316
+  _globals['_FETCHSLOTSREQUEST']._serialized_start=1318
+  _globals['_FETCHSLOTSREQUEST']._serialized_end=1417
+  _globals['_FETCHSLOTSRESPONSE']._serialized_start=1419
+  _globals['_FETCHSLOTSRESPONSE']._serialized_end=1456
+  _globals['_STRONGSERVICE']._serialized_start=1459
+  _globals['_STRONGSERVICE']._serialized_end=1600
+  _globals['_PASSAGESERVICE']._serialized_start=1603
+  _globals['_PASSAGESERVICE']._serialized_end=1774
 # @@protoc_insertion_point(module_scope)

@@ -67,6 +67,10 @@ class StageOpen(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     PAYLOADS_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    LOCATIONS_FIELD_NUMBER: _builtins.int
+    sender: _builtins.str
+    """Name of the calling member."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -75,19 +79,53 @@ class StageOpen(_message.Message):
     def payloads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payload]:
         """What is staged, at most 1,024 payloads."""
 
+    @_builtins.property
+    def locations(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayloadLocation]:
+        """If set, one for each payload, which has its digest. The receiver pulls the bytes from there,
+        and no further message follows. Only after a response with `pulls`.
+        """
+
     def __init__(
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
         payloads: _abc.Iterable[Global___Payload] | None = ...,
+        sender: _builtins.str = ...,
+        locations: _abc.Iterable[Global___PayloadLocation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "payloads", b"payloads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "locations", b"locations", "payloads", b"payloads", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StageOpen: _TypeAlias = StageOpen  # noqa: Y015
+
+@_typing.final
+class PayloadLocation(_message.Message):
+    """Where a member's PULL_FILE serves a payload (docs/reference/wire.md)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEGMENT_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    segment: _builtins.int
+    """Number of the segment file."""
+    offset: _builtins.int
+    """Offset in that file, in bytes."""
+    def __init__(
+        self,
+        *,
+        segment: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "segment", b"segment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PayloadLocation: _TypeAlias = PayloadLocation  # noqa: Y015
 
 @_typing.final
 class Payload(_message.Message):
@@ -223,6 +261,9 @@ class StageResponse(_message.Message):
 
     ANSWERER_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    PULLS_FIELD_NUMBER: _builtins.int
+    pulls: _builtins.bool
+    """Whether the node can now pull from the sender."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -236,10 +277,11 @@ class StageResponse(_message.Message):
         *,
         answerer: _common_pb2.Answerer | None = ...,
         results: _abc.Iterable[Global___StageResult] | None = ...,
+        pulls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "pulls", b"pulls", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -282,10 +324,13 @@ class FetchRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     WRITE_ID_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    LOCATE_FIELD_NUMBER: _builtins.int
     write_id: _builtins.bytes
     """Its write id; 16 bytes."""
     part: _builtins.int
     """The part number."""
+    locate: _builtins.bool
+    """Send the payload's location instead of its bytes. Releases up to 0.2.0 ignore it."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -296,10 +341,11 @@ class FetchRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         write_id: _builtins.bytes = ...,
         part: _builtins.int = ...,
+        locate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "part", b"part", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "locate", b"locate", "part", b"part", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -312,6 +358,7 @@ class FetchResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEAD_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     payload: _builtins.bytes
     """Bytes of the payload, in order; at most 1 MiB."""
@@ -319,15 +366,20 @@ class FetchResponse(_message.Message):
     def head(self) -> Global___Payload:
         """Set only in the first message."""
 
+    @_builtins.property
+    def location(self) -> Global___PayloadLocation:
+        """Set with `head` if the request has `locate`."""
+
     def __init__(
         self,
         *,
         head: Global___Payload | None = ...,
+        location: Global___PayloadLocation | None = ...,
         payload: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "location", b"location"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "payload", b"payload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "location", b"location", "payload", b"payload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

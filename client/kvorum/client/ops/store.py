@@ -21,8 +21,8 @@ from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.exchange import open_put
 from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.client.transport.messages import PutContext

@@ -29,11 +29,12 @@ from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.exchange import RawLookupResponse, open_put
+from kvorum.client.transport.bulk.exchange import RawLookupResponse
 from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.shm import ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.messages import LookupQuery, LookupResponse
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy

@@ -39,7 +39,7 @@ from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
 from kvorum.node.bulk.put import DiscardReceiver, PayloadReceiver, PutReceiver, fill
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.scheduler import Request, RequestScheduler
-from kvorum.node.bulk.strong_put import StrongPutForwarder
+from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CALLS_FIELD
 
@@ -195,7 +195,7 @@ class Connection:
         if receiver is None:
             space = self._inbox.free_space() if self._close_at_s is None else self._context.scratch
             return self._received(receive((space,)))
-        if not self._inbox.is_empty:
+        if self._pause() or not self._inbox.is_empty:
             return 0
         # While a thread receives, nothing can be sent.
         in_thread = not self._outbox.frames and self._wants_thread(receiver.left)
@@ -205,6 +205,13 @@ class Connection:
         elif views:
             return self._received(receive(views, 0, sums))
         return 0
+
+    def _pause(self) -> bool:
+        """Stop reading if the receiver has no buffer yet, and return whether that is so."""
+        is_paused = isinstance(self._receiver, StrongPutReceiver) and self._receiver.is_paused
+        if is_paused:
+            self._watch.read(on=False)  # `_send` resumes reading
+        return is_paused
 
     def _received(self, count: int) -> int:
         if not count:
@@ -237,7 +244,7 @@ class Connection:
             if receiver is not None:
                 inbox.skip(fill(receiver, inbox.peek()))
                 if receiver.left:
-                    if not inbox.is_empty:
+                    if not inbox.is_empty and not self._pause():
                         self._loop.call_soon(self._resume)
                     return
                 self._finish_payload(receiver)
@@ -300,6 +307,9 @@ class Connection:
             self._receiver, self._put_request = answer, task
         elif isinstance(answer, CallReceiver | DiscardReceiver):
             self._receiver = answer
+        elif isinstance(answer, StrongPutReceiver):
+            self._tasks.add(self._task(header, answer.job))
+            self._receiver, answer.wake = answer, self._tasks.wake
         elif self._may_begin():
             self._begin(header, answer)
         else:
@@ -392,7 +402,9 @@ class Connection:
         if self._close_at_s is not None:
             if not self._outbox.frames:
                 self._half_close()
-        elif not self._watch.reads and self._outbox.waiting_bytes <= WAITING_BYTES_MAX:
+        elif not (
+            self._watch.reads or self._outbox.waiting_bytes > WAITING_BYTES_MAX or self._pause()
+        ):
             self._watch.read(on=True)
             self._loop.call_soon(self._turn, self._catch_up)
 

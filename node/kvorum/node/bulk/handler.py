@@ -23,22 +23,22 @@ from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.pull import pull
+from kvorum.node.bulk.pull import pull, pull_file
 from kvorum.node.bulk.put import BatchWrite, DiscardReceiver, PutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import pack_locations, read_only
 from kvorum.node.bulk.staging import StagingBuffer, commit
-from kvorum.node.bulk.strong_put import StrongPutForwarder, forward_commit
+from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
 from kvorum.node.bulk.view import ViewLeases, view, view_one
 from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import STRIPES
-from kvorum.v1.bulk.pulls import parse_pull
+from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
 
-_Receiver: TypeAlias = "PutReceiver | CallReceiver | DiscardReceiver"
+_Receiver: TypeAlias = "PutReceiver | StrongPutReceiver | CallReceiver | DiscardReceiver"
 Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
 """A response, a job that produces one, a receiver for the payload, or None for no response."""
 
@@ -95,6 +95,7 @@ class RequestHandler:
             bulk.Opcode.REPORT: self._report,
             bulk.Opcode.PING: self._ping,
             bulk.Opcode.PULL: self._pull,
+            bulk.Opcode.PULL_FILE: self._pull,
         }
         if calls is not None:
             serve[bulk.Opcode.CALL] = partial(self._call, calls)
@@ -168,6 +169,8 @@ class RequestHandler:
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
         flags = bulk.TRAILER | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
+        if self._forwarder is not None:
+            flags |= STRONG_PUTS
         if context.counters.connections <= settings.connections_max // 2:
             flags |= STRIPES
         return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
@@ -285,6 +288,8 @@ class RequestHandler:
     def _pull(self, header: bulk.Header, body: memoryview) -> Response:
         if self.session is None or not self.session.is_peer:
             raise PermissionDeniedError("PULL requires a member's session", field="session")
+        if header.opcode == bulk.Opcode.PULL_FILE:
+            return pull_file(self._context, parse_file_pull(header, body), header.request_id)
         return pull(self._context, parse_pull(header, body), header.request_id)
 
     def _report(self, header: bulk.Header, body: memoryview) -> Response:
@@ -314,6 +319,9 @@ class RequestHandler:
         put = bulk.parse_put(header, body)
         trailer_bytes = _trailer_bytes(put) if header.flags & bulk.TRAILER else 0
         bulk.check_payload(header, put.size + trailer_bytes)
+        if not trailer_bytes and self._forwarder is not None and self._is_strong(ns):
+            serve = partial(forward_write, self._context, self._forwarder, ns, put, header)
+            return StrongPutReceiver(put.size, self._context.scratch, serve)
         write = BatchWrite(self._context, ns, put)
         return PutReceiver(write, header.payload_bytes, self._context.scratch, trailer_bytes)
 
@@ -337,7 +345,7 @@ class RequestHandler:
         context, number = self._context, header.request_id
         context.counters.shared_bytes_in += put.size
         if self._forwarder is not None and self._is_strong(ns):
-            return forward_commit(context, self._forwarder, self._staging, ns, put, header)
+            return forward_write(context, self._forwarder, ns, put, header, self._staging)
         return commit(context, self._staging, BatchWrite(context, ns, put), number)
 
     def _is_strong(self, ns: NamespaceHandle) -> bool:

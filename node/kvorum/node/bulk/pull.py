@@ -1,18 +1,26 @@
-"""Serves PULL: sends whole blocks from the arena to the data process of another member.
+"""Serves PULL and PULL_FILE: sends blocks and strong-tier payload to another member's data process.
 
-Unlike GET, it counts as no use of a block and ignores which shard owns the slot.
+Unlike GET, a pull counts as no use of a block and ignores which shard owns the slot.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.get import Job, promote
 from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import EndRead, Miss, NamespaceId, Snapshot
+from kvorum.node.storage.files import read_all
+from kvorum.node.strong.store.paths import segment_path
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.pulls import PullArgs
+from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs
 
 
 def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
@@ -42,3 +50,37 @@ def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
         )
         context.counters.call_bytes_out += len(head) + granted
         yield OutgoingFrame(head, runs, grant_id, granted, is_last=is_last)
+
+
+def pull_file(context: ServerContext, ranges: Sequence[FileRange], request_id: int) -> Job:
+    """Respond with the bytes of each range, which the receiver verifies."""
+    left = sum([one.size for one in ranges])
+    for segment, offset, size in ranges:
+        path = segment_path(context.settings.payload_dir, segment)
+        for start in range(0, size, CHUNK_BYTES):
+            count = min(size - start, CHUNK_BYTES)
+            left -= count
+            head = reply(
+                context.role,
+                bulk.Opcode.PULL_FILE,
+                request_id,
+                is_last=not left,
+                payload_bytes=count,
+            )
+            reading = context.loop.run_in_executor(None, _frame, head, path, offset + start, count)
+            yield reading
+            if (frame := reading.result()) is None:
+                raise ChecksumError(f"cannot read payload segment {segment}", field="ranges")
+            context.counters.call_bytes_out += len(frame)
+            yield OutgoingFrame(frame, is_last=not left)
+
+
+def _frame(head: bytes, path: Path, offset: int, size: int) -> memoryview | None:
+    frame = np.empty(len(head) + size, np.uint8).data  # a bytearray is zeroed with the GIL held
+    frame[: len(head)] = head
+    try:
+        with path.open("rb", buffering=0) as file:
+            read_all(file.fileno(), [frame[len(head) :]], offset)
+    except (OSError, EOFError):
+        return None
+    return frame

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
@@ -22,6 +23,7 @@ class BulkSettings:
         unix: whether to listen on a Unix socket, which also enables shared memory.
         unix_dir: directory of the Unix socket; empty for a private temporary one.
         fallback_dir: holds the private socket directory if no temporary directory is writable.
+        payload_dir: directory of the strong tier's segment files.
         tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
         tls_key: path of the private key.
         tls_ca: path of the CA that must have signed client certificates.
@@ -49,6 +51,7 @@ class BulkSettings:
     unix: bool = True
     unix_dir: str = ""
     fallback_dir: str = ""
+    payload_dir: Path = Path()
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""

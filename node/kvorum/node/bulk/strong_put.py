@@ -1,7 +1,7 @@
-"""Forwards strong-tier COMMITs to the control process, which reads the staging buffer.
+"""Forwards strong-tier PUTs and COMMITs to the control process, without their payload.
 
-The IPC channel cannot carry descriptors, so a buffer's descriptor is sent over a separate socket
-before its first write. A forwarded write completes even if the client disconnects.
+The IPC channel cannot carry descriptors, so that of a staging buffer is sent over a separate socket
+before its first write. Once its payload is complete, a write goes on if the client disconnects.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from kvorum.core.errors import OverloadedError, TooLargeError
+from kvorum.core.errors import OverloadedError, TooLargeError, UnavailableError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import OutgoingFrame
+from kvorum.node.bulk.put import Targets
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.staging import StagingBuffer
 from kvorum.node.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
@@ -25,7 +26,6 @@ from kvorum.v1 import bulk
 FORWARDED_MAX: Final = 256
 """Forwarded writes that may await a response."""
 
-_COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Results: TypeAlias = "asyncio.Future[Sequence[bulk.PutResult]]"
 
 
@@ -36,10 +36,67 @@ class _Pending(NamedTuple):
     size: int
 
 
+class StrongPutReceiver:
+    """The `PayloadReceiver` for a PUT. It leaves the payload in the socket until `read_into`.
+
+    Attributes:
+        job: serves the request.
+        wake: called when `is_paused` has become false.
+    """
+
+    def __init__(
+        self, size: int, scratch: memoryview, serve: Callable[[StrongPutReceiver], Job]
+    ) -> None:
+        self.left = size
+        self.job = serve(self)
+        self.wake: Callable[[], object] = lambda: None
+        self._scratch = scratch
+        self._target = scratch[:0]
+        self._filled = asyncio.Event()
+        self._is_aborted = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the connection must not read."""
+        return not (self._target or self._is_aborted)
+
+    async def read_into(self, target: memoryview) -> None:
+        """Fill `target` with the next bytes; raise `UnavailableError` after `abort`."""
+        self._target = target
+        if not self._is_aborted:
+            self._filled.clear()
+            self.wake()
+            await self._filled.wait()
+        if self._target:
+            raise UnavailableError("the store ended before its payload arrived", field="payload")
+
+    def targets(self, size: int) -> Targets:
+        """See `PayloadReceiver`."""
+        target = self._scratch[: self.left] if self._is_aborted else self._target
+        return [target[:size]] if target else [], None
+
+    def arrived(self, count: int) -> None:
+        """See `PayloadReceiver`."""
+        self.left -= count
+        if not self._is_aborted:
+            self._target = self._target[count:]
+            if not self._target:
+                self._filled.set()
+
+    def abort(self) -> None:
+        """Discard the remaining payload."""
+        self._is_aborted = True
+        self._filled.set()
+        self.wake()
+
+
 class StrongPutForwarder:
     """Tracks writes forwarded to the control process.
 
     `fd_socket` carries descriptors. `send` transmits a write, or the id of a closed buffer.
+
+    Attributes:
+        receivers: those of the PUTs in progress, by `ForwardedPut.number`.
     """
 
     def __init__(
@@ -48,12 +105,13 @@ class StrongPutForwarder:
         fd_socket.setblocking(False)
         self._fd_socket = fd_socket
         self._send = send
+        self.receivers: dict[int, StrongPutReceiver] = {}
         self._waiting: dict[int, _Pending] = {}
         self._bytes = self._stores = self._areas = 0
 
     def forward(
         self,
-        staging: StagingBuffer,
+        source: StagingBuffer | StrongPutReceiver,
         ns: NamespaceHandle,
         put: bulk.PutArgs,
         left_s: float,
@@ -65,8 +123,9 @@ class StrongPutForwarder:
             TooLargeError: the items overlap and exceed the buffer size.
             OverloadedError: too many writes, or more than `bytes_max` bytes, are in progress.
         """
-        size = sum([item.size for item in put.items])
-        if size > staging.size:
+        staging = source if isinstance(source, StagingBuffer) else None
+        size = 0 if staging is None else sum([item.size for item in put.items])
+        if staging is not None and size > staging.size:
             raise TooLargeError(
                 f"items total {size} bytes, more than the staging buffer",
                 field="items",
@@ -76,17 +135,19 @@ class StrongPutForwarder:
             raise _overloaded(f"{FORWARDED_MAX} writes")
         if self._bytes + size > bytes_max:
             raise _overloaded(f"{bytes_max} bytes")
-        if not staging.number:
+        if staging is not None and not staging.number:
             self._send_descriptor(staging)
         self._stores += 1
         number = self._stores
         done: _Results = asyncio.get_running_loop().create_future()
         self._waiting[number] = _Pending(done, size)
         self._bytes += size
+        if isinstance(source, StrongPutReceiver):
+            self.receivers[number] = source
         self._send(
             ForwardedPut(
                 number,
-                staging.number,
+                None if staging is None else staging.number,
                 ns.namespace,
                 ns.fingerprint_digest,
                 put.writer,
@@ -113,6 +174,7 @@ class StrongPutForwarder:
 
     def complete(self, result: ForwardedPutResult) -> None:
         """Resolve a forwarded write with the control process's response."""
+        self.receivers.pop(result.number, None)
         store = self._waiting.pop(result.number, None)
         if store is None:
             return
@@ -121,24 +183,30 @@ class StrongPutForwarder:
             store.done.set_result(result.results)
 
 
-def forward_commit(
+def forward_write(
     context: ServerContext,
     forwarder: StrongPutForwarder,
-    staging: StagingBuffer,
     ns: NamespaceHandle,
     put: bulk.PutArgs,
     header: bulk.Header,
+    source: StagingBuffer | StrongPutReceiver,
 ) -> Job:
-    """Serve a strong-tier COMMIT by forwarding it."""
-    for index, item in enumerate(put.items):
-        staging.view(index, item)  # bounds check
+    """Serve a strong-tier COMMIT or PUT by forwarding it."""
+    if isinstance(source, StagingBuffer):
+        for index, item in enumerate(put.items):
+            source.view(index, item)  # bounds check
     limit_s = context.settings.call_s_max
     left_s = min(header.deadline_ms / 1000, limit_s) if header.deadline_ms else limit_s
-    done = forwarder.forward(staging, ns, put, left_s, context.staged.limit)
-    yield done
+    try:
+        done = forwarder.forward(source, ns, put, left_s, context.staged.limit)
+        yield done
+    finally:
+        if isinstance(source, StrongPutReceiver):
+            source.abort()
     results = done.result()
     body = bulk.pack_results(results)
-    yield OutgoingFrame(reply(context.role, _COMMIT, header.request_id, body, count=len(results)))
+    head = reply(context.role, header.opcode, header.request_id, body, count=len(results))
+    yield OutgoingFrame(head)
 
 
 def _overloaded(limit: str) -> OverloadedError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import socket
 import time
@@ -23,6 +24,8 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.clock import Clock
 from kvorum.node.data.namespace_file import NamespaceFile
+from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
+from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.settings import DataSettings, Endpoints
@@ -60,6 +63,7 @@ from kvorum.node.ipc.messages import (
     OpenSession,
     PromoteCold,
     PullReplicas,
+    PullSource,
     SetBehind,
     SetDraining,
     SetSlots,
@@ -68,9 +72,11 @@ from kvorum.node.ipc.messages import (
     SetTuning,
     SyncDeletes,
     TakeSnapshot,
+    WritePayloads,
 )
 from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.metrics.requests import DataTimings
+from kvorum.node.strong.store.paths import PAYLOAD_DIRECTORY
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
@@ -143,7 +149,8 @@ class DataProcess:
             None if fd_socket is None or settings.is_edge else CallRelay(fd_socket, self._forward)
         )
         self._bulk = self._bulk_server(arena) if settings.bulk else None
-        self._puller: ReplicaPuller | None = None
+        self._peers = PeerReader(lambda: None if self._bulk is None else self._bulk.tls)
+        self._puller = ReplicaPuller(self._driver, settings.capacity_bytes, self._peers)
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
         """Start all components and serve until the IPC connection closes.
@@ -191,8 +198,7 @@ class DataProcess:
 
     async def _close(self) -> None:
         """Stop the components in reverse order."""
-        if self._puller is not None:
-            self._puller.close()
+        self._peers.close()
         if self._bulk is not None:
             await self._bulk.close()
         await self._scrubber.close()
@@ -213,7 +219,8 @@ class DataProcess:
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
             TakeSnapshot: self._snapshot,
-            PullReplicas: self._pull,
+            PullReplicas: self._puller.pull,
+            WritePayloads: self._write_payloads,
             Delete: self._delete,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms
@@ -238,7 +245,7 @@ class DataProcess:
 
     def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
         """An edge keeps no tombstones, so a running pull would store a dropped block again."""
-        if self._puller is not None and self._settings.is_edge:
+        if self._settings.is_edge:
             self._puller.discard(slots)
         return self._driver.tell(request)
 
@@ -299,11 +306,17 @@ class DataProcess:
         await tiers.promote(request.namespace, (request.key,))
         return self._driver.snapshot(request.namespace, request.key)
 
-    def _pull(self, request: PullReplicas) -> Awaitable[object]:
-        if self._puller is None:
-            files = None if self._bulk is None else self._bulk.tls
-            self._puller = ReplicaPuller(self._driver, self._settings.capacity_bytes, files)
-        return self._puller.pull(request)
+    async def _write_payloads(self, request: WritePayloads) -> tuple[bytes, ...] | int:
+        directory = Path(self._settings.state_dir, PAYLOAD_DIRECTORY)
+        try:
+            if isinstance(request.source, PullSource):
+                return await pull_payloads(directory, request, self._peers, request.source)
+            if self._forwarder is None:
+                raise InternalError("no store was forwarded")
+            receiver = self._forwarder.receivers[request.source]
+            return await receive_payloads(directory, request, receiver)
+        except OSError as error:
+            return error.errno or errno.EIO
 
     def _restore_namespaces(self) -> None:
         """Apply the saved namespaces; the cold tier must already hold the directory lock."""
@@ -465,6 +478,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         unix=unix,
         unix_dir=settings.unix_dir,
         fallback_dir=settings.state_dir,
+        payload_dir=Path(settings.state_dir, PAYLOAD_DIRECTORY),
         tls_cert=settings.tls_cert,
         tls_key=settings.tls_key,
         tls_ca=settings.tls_ca,

@@ -29,6 +29,7 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
 from kvorum.node.metrics.requests import DataTimings
+from kvorum.v1.bulk.pulls import FileRange
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,28 @@ class PullReplicas(Event[tuple[Outcome | Miss | KvorumError, ...]]):
 
     source: PullSource
     blocks: tuple[ReplicaBlock, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PayloadCopy:
+    """A strong-tier payload to write. The `source` of a client's is a range of its PUT."""
+
+    source: FileRange
+    target: FileRange
+    frame_sizes: tuple[int, ...]
+    frame_crc32c: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WritePayloads(Event[tuple[bytes, ...] | int]):
+    """Copy and verify payloads from a member, or from the `ForwardedPut` with this number.
+
+    Returns their SHA-256 digests, which are empty unless `hashed`, or the errno of a failed write.
+    """
+
+    source: PullSource | int
+    copies: tuple[PayloadCopy, ...]
+    hashed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +220,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetOneSided,
     TakeSnapshot,
     PullReplicas,
+    WritePayloads,
     PromoteCold,
     OpenSession,
     SetDraining,

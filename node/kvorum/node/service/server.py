@@ -211,7 +211,7 @@ def _add_services(
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
     blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
-    strong = StrongService(node, lambda: deps.strong.store)
+    strong = StrongService(node, lambda: deps.strong.store, lambda: deps.strong.tier.context.peers)
     passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
     cache = CacheService(node, config.part_bytes_max, blocks)

@@ -2,13 +2,17 @@
 
 Each zone has its own short queue. A slow zone is waited for while the quorum needs it. Otherwise it
 is dropped after `LAG_S` and fetches the payload later.
+
+The payload of a bulk PUT does not pass through this process. The data process writes it to the
+local files, from which the other zones pull it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -21,12 +25,12 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.node.cluster.peer_calls import PeerCall
+from kvorum.node.cluster.peer_calls import BULK, PeerCall
 from kvorum.node.runtime import ignore_exception
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload
 from kvorum.node.strong.peer_client import PeerClient, channel_closed
-from kvorum.node.strong.store.payload_store import IncomingPayload
+from kvorum.node.strong.store.payload_store import CopiedPayloads, IncomingPayload
 from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import strong_pb2
 from kvorum.v1.frames import Frame
@@ -49,6 +53,15 @@ class PayloadChunk(NamedTuple):
 
 
 _Message: TypeAlias = "Frame[strong_pb2.StageRequest]"
+_Messages: TypeAlias = "AsyncGenerator[_Message, None]"
+
+
+class _OnDisk(NamedTuple):
+    """Written payloads: the message that lets a peer pull them, and those that carry them."""
+
+    locations: _Message
+    stream: Callable[[], _Messages]
+    size_bytes: int
 
 
 class _Remote:
@@ -64,7 +77,7 @@ class _Remote:
         self.results: dict[int, KvorumError | None] = {}
         self._payloads = payloads
         self._deadline_s = deadline_s
-        self._queue: asyncio.Queue[_Message | None] = asyncio.Queue(QUEUE_FRAMES)
+        self._queue: asyncio.Queue[_Message | _OnDisk | None] = asyncio.Queue(QUEUE_FRAMES)
         self.task = asyncio.ensure_future(self._run())
 
     async def push(self, message: _Message | None) -> None:
@@ -77,7 +90,7 @@ class _Remote:
         finally:
             waiting.cancel()
 
-    def try_push(self, message: _Message | None) -> bool:
+    def try_push(self, message: _Message | _OnDisk | None) -> bool:
         """Queue a message without waiting; return whether there was room."""
         if self._queue.full():
             return False
@@ -85,23 +98,45 @@ class _Remote:
         return True
 
     async def _run(self) -> None:
-        call, is_over = self.peer.stage(), False
         try:
             async with asyncio.timeout(self._deadline_s):
-                is_over = await self._exchange(call)
+                first = await self._queue.get()
+                if isinstance(first, _OnDisk):
+                    await self._stage_from_disk(first)
+                else:
+                    await self._stage(self._queued(first))
         except (KvorumError, TimeoutError) as error:
             failure = (
                 error if isinstance(error, KvorumError) else _timeout_error(self.peer.member.name)
             )
             for index in range(self._payloads):
                 self.results.setdefault(index, failure)
+
+    async def _queued(self, message: _Message | _OnDisk | None) -> _Messages:
+        while isinstance(message, Frame):
+            yield message
+            message = await self._queue.get()
+
+    async def _stage_from_disk(self, written: _OnDisk) -> None:
+        if self.peer.pulls:
+            await self._stage(self._queued(written.locations))
+            if not any(self.results.values()):
+                self.peer.traffic[BULK] += written.size_bytes
+                return
+        await self._stage(written.stream())
+
+    async def _stage(self, messages: _Messages) -> None:
+        call, is_over = self.peer.stage(), False
+        try:
+            async with aclosing(messages):
+                is_over = await self._exchange(call, messages)
         finally:
             if is_over:
                 self.peer.release(call)
             else:
                 call.cancel()
 
-    async def _exchange(self, call: PeerCall) -> bool:
+    async def _exchange(self, call: PeerCall, messages: _Messages) -> bool:
         """Stage the payloads and return whether the stream can be reused."""
         name = self.peer.member.name
         pending_response = asyncio.ensure_future(call.read())
@@ -109,7 +144,7 @@ class _Remote:
             ignore_exception
         )  # gRPC raises the call's error even if cancelled
         try:
-            ends = await self._send(call, pending_response)
+            ends = await self._send(call, messages, pending_response)
             response: Any = await pending_response
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, name) from error
@@ -126,16 +161,21 @@ class _Remote:
             raise UnavailableError(
                 f"{response.answerer.node} responded at the address of {name}", field="address"
             )
+        self.peer.pulls = response.pulls
         for index, result in enumerate(response.results):
             self.results[index] = None if result.durable else _rejection(name, result)
         return ends == self._payloads and not any(self.results.values())
 
-    async def _send(self, call: PeerCall, pending_response: asyncio.Future[Any]) -> int:
-        """Send until the queue ends or a response arrives; return the completed payloads."""
+    async def _send(
+        self, call: PeerCall, messages: _Messages, pending_response: asyncio.Future[Any]
+    ) -> int:
+        """Send until the messages end or a response arrives; return the completed payloads."""
         ends = 0
         try:
-            while (message := await self._queue.get()) is not None and not pending_response.done():
-                total = ends + len(message.head.ends)
+            async for message in messages:
+                if pending_response.done():
+                    break
+                total = ends + len(message.head.ends) + len(message.head.open.locations)
                 await call.write(message, last=total == self._payloads)
                 ends = total
             if ends < self._payloads:  # the peer is still expecting payload
@@ -215,6 +255,44 @@ class Fanout:
             pushing.cancel()
         return bad
 
+    async def receive(self, number: int, starts: Sequence[int]) -> None:
+        """Instead of `write`, stage the payloads at `starts` of a `ForwardedPut`.
+
+        Raises:
+            KvorumError: this node could not write them, and no zone has any.
+        """
+        payloads = [item.payload for item in self._items]
+        copied = await self._store.copy_in(number, payloads, [(0, start) for start in starts])
+        self.digests.update(enumerate([payload.digest for payload in copied.payloads]))
+        self._finishing.add(asyncio.ensure_future(self._await_sync(copied)))
+        if not self._remotes:
+            return
+        head = strong_pb2.StageRequest()
+        self._declare(head, copied.payloads)
+        for segment, offset, _ in copied.ranges:
+            head.open.locations.add(segment=segment, offset=offset)
+        size = sum([one.size for one in copied.ranges])
+        for remote in self._remotes:
+            remote.try_push(_OnDisk(Frame(head), partial(self._read_back, copied), size))
+
+    async def _await_sync(self, copied: CopiedPayloads) -> None:
+        for item, error in zip(self._items, await copied.durable, strict=True):
+            item.local.set_result(error)
+
+    async def _read_back(self, copied: CopiedPayloads) -> _Messages:
+        """Yield the messages for a peer that cannot pull."""
+        await asyncio.wait((copied.durable,))
+        head = strong_pb2.StageRequest()
+        self._declare(head, [item.payload for item in self._items])
+        for index, payload in enumerate(copied.payloads):
+            offset = 0
+            async for data in self._store.read_chunks(payload.id):
+                head.chunks.add(item=index, offset=offset, length=data.nbytes)
+                yield Frame(head, pieces=[data])
+                head, offset = strong_pb2.StageRequest(), offset + data.nbytes
+            head.ends.add(item=index, digest=payload.digest)
+        yield Frame(head)
+
     def _message(
         self, head: strong_pb2.StageRequest, pieces: Sequence[memoryview] = ()
     ) -> _Message | None:
@@ -223,9 +301,13 @@ class Fanout:
             return None
         if not self._is_open:
             self._is_open = True
-            head.open.context.CopyFrom(self._remotes[0].peer.request_context)
-            head.open.payloads.extend(item.payload.to_message() for item in self._items)
+            self._declare(head, [item.payload for item in self._items])
         return Frame(head, pieces=pieces)
+
+    def _declare(self, head: strong_pb2.StageRequest, payloads: Iterable[Payload]) -> None:
+        head.open.context.CopyFrom(self._remotes[0].peer.request_context)
+        head.open.sender = self._context.members[self._context.own].name
+        head.open.payloads.extend(payload.to_message() for payload in payloads)
 
     def _is_last(self, chunks: Sequence[PayloadChunk]) -> bool:
         """Whether these chunks complete all payloads."""

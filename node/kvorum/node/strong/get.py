@@ -87,15 +87,13 @@ class PayloadReader:
         found = []
         if self._store.find(payload_id) is not None:
             found.append(self._from_store(payload_id))
+        return found + [self._from_peer(peer, payload_id, end) for peer in self.peers_for(manifest)]
+
+    def peers_for(self, manifest: Manifest) -> list[PeerClient]:
+        """Return the holders of a payload, the source of a recent migration, and then the rest."""
         holders = [peer for peer in self._context.peers if manifest.zones >> peer.bit & 1]
         others = [peer for peer in self._context.peers if peer not in holders]
-        migrated_from = self._context.source_peers(
-            manifest.slot
-        )  # the source of a recent migration
-        found += [
-            self._from_peer(peer, payload_id, end) for peer in (*holders, *migrated_from, *others)
-        ]
-        return found
+        return [*holders, *self._context.source_peers(manifest.slot), *others]
 
     async def _from_store(
         self, payload_id: PayloadId
@@ -140,7 +138,7 @@ class PayloadReader:
         is_small = False
         async for piece in source:
             if isinstance(piece, Payload):
-                await self._check_manifest(piece, manifest, part)
+                await self.check_manifest(piece, manifest, part)
                 is_small = piece.size_bytes <= WHOLE_BYTES_MAX
             held.append(piece)
             if not is_small:
@@ -150,7 +148,7 @@ class PayloadReader:
         for each in held:
             yield each
 
-    async def _check_manifest(self, payload: Payload, manifest: Manifest, part: int) -> None:
+    async def check_manifest(self, payload: Payload, manifest: Manifest, part: int) -> None:
         """Raise `ChecksumError` unless `payload` is the one that the manifest references."""
         matches = payload.id == (manifest.write_id, part) and payload.parts == manifest.parts
         if manifest.parts == 1:

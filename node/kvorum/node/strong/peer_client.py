@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
-from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.peer_calls import PeerCall, PeerMethod
+from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
+from kvorum.node.ipc.messages import PullSource
 from kvorum.node.strong.payload import Payload, PayloadId
+from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import Member
 from kvorum.v1 import strong_pb2
 from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, decode_fetch_response, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
+
+_LOG: Final = logging.getLogger(__name__)
 
 IDLE_MAX: Final = 16
 """Idle gRPC stage streams kept per peer."""
@@ -28,10 +34,15 @@ CHUNK_TIMEOUT_S: Final = 2.0
 """Timeout for each chunk of a fetch."""
 
 StageStream: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
+_Response: TypeAlias = "Frame[strong_pb2.FetchResponse]"
 
 
 class PeerClient:
-    """Client of one member's `StrongService`. `bit` is its index in a manifest's zones."""
+    """Client of one member's `StrongService`. `bit` is its index in a manifest's zones.
+
+    Attributes:
+        pulls: whether the member could pull from this node when it last responded.
+    """
 
     def __init__(self, member: Member, bit: int, channels: PeerChannels, map_digest: bytes) -> None:
         self.member = member
@@ -42,7 +53,9 @@ class PeerClient:
         self._stage = stage_frames(channel)
         self._idle: list[tuple[StageStream, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
-        bulk, traffic = channels.bulk(member), channels.traffic
+        bulk = self._bulk = channels.bulk(member)
+        traffic = self.traffic = channels.traffic
+        self.pulls = False
         self._stage_method = PeerMethod(Method.STAGE, bulk, _parse_stage_response, traffic)
         self._fetch_method = PeerMethod(Method.FETCH, bulk, decode_fetch_response, traffic)
 
@@ -74,11 +87,60 @@ class PeerClient:
             ChecksumError: the peer has no intact copy.
             KvorumError: the RPC failed.
         """
+        async with self._fetching(payload_id, deadline_s) as (call, payload, first):
+            yield payload
+            frame: _Response | None = first
+            while frame is not None:
+                if frame.payload.nbytes:
+                    yield frame.payload
+                frame = await self._next(call)
+
+    def pull_source(self) -> PullSource | None:
+        """See `PeerBulk.pull_source`."""
+        return None if self._bulk is None else self._bulk.pull_source()
+
+    async def locate(self, payload_id: PayloadId) -> tuple[Payload, strong_pb2.PayloadLocation]:
+        """Return a payload's header and location. Raises like `fetch`."""
+        fetching = self._fetching(payload_id, CHUNK_TIMEOUT_S, locate=True)
+        async with fetching as (call, payload, first):
+            if not first.head.HasField("location"):
+                raise UnavailableError(f"{self.member.name} sent no location", field="location")
+            await self._next(call)  # the end of the call, so that its connection is reused
+            return payload, first.head.location
+
+    async def pull(
+        self,
+        store: PayloadStore,
+        payloads: Sequence[Payload],
+        locations: Sequence[strong_pb2.PayloadLocation],
+        *,
+        hashed: bool,
+    ) -> list[KvorumError | None]:
+        """Copy payloads from the member to `store`; return each error, or None if it is durable."""
+        source, starts = self.pull_source(), [(one.segment, one.offset) for one in locations]
+        if self._bulk is None or source is None:
+            return [UnavailableError(f"cannot pull from {self.member.name}")] * len(payloads)
+        try:
+            copied = await store.copy_in(source, payloads, starts, hashed=hashed)
+        except KvorumError as error:
+            if store.failure is None and not isinstance(error, OverloadedError | ChecksumError):
+                _LOG.warning("payload pull failed: peer=%s: %s", source.node, error)
+                self._bulk.pause_pulls()
+            return [error] * len(payloads)
+        self.traffic[BULK] += sum([one.size for one in copied.ranges])
+        return await copied.durable
+
+    @asynccontextmanager
+    async def _fetching(
+        self, payload_id: PayloadId, deadline_s: float, *, locate: bool = False
+    ) -> AsyncIterator[tuple[PeerCall, Payload, _Response]]:
+        """Start a `Fetch`, and yield it with the header and the first response."""
+        write_id, part = payload_id
         request = strong_pb2.FetchRequest(
-            context=self.request_context, write_id=payload_id.write_id, part=payload_id.part
+            context=self.request_context, write_id=write_id, part=part, locate=locate
         )
-        if self._fetch_method.bulk is not None:
-            await self._fetch_method.bulk.open()
+        if self._bulk is not None:
+            await self._bulk.open()
         open_grpc = partial(self._fetch, request, metadata=self._metadata, timeout=deadline_s)
         call = PeerCall(self._fetch_method, open_grpc, deadline_s)
         try:
@@ -88,18 +150,13 @@ class PeerClient:
             payload = Payload.from_message(first.head.head, "head")
             if payload.id != payload_id:
                 raise ChecksumError(f"{self.member.name} sent the wrong payload", field="head")
-            yield payload
-            frame: Frame[strong_pb2.FetchResponse] | None = first
-            while frame is not None:
-                if frame.payload.nbytes:
-                    yield frame.payload
-                frame = await self._next(call)
+            yield call, payload, first
         finally:
             call.cancel()
 
     async def _next(
         self, call: PeerCall, request: strong_pb2.FetchRequest | None = None
-    ) -> Frame[strong_pb2.FetchResponse] | None:
+    ) -> _Response | None:
         try:
             async with asyncio.timeout(CHUNK_TIMEOUT_S):
                 if request is not None:

@@ -13,7 +13,8 @@ from kvorum.core.validation import check_count, check_range
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import ConcurrencyLimit, Context
 from kvorum.node.service.proto_conversion import check_payload
-from kvorum.node.strong.payload import Payload, PayloadId
+from kvorum.node.strong.payload import Payload, PayloadId, head_bytes
+from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
@@ -30,9 +31,18 @@ IDLE_S_MAX: Final = 60.0
 
 
 class StrongService(strong_pb2_grpc.StrongServiceServicer):
-    """Handlers of `StrongService`. `store` raises `UnavailableError` until the store is open."""
+    """Handlers of `StrongService`. `store` raises `UnavailableError` until the store is open.
 
-    def __init__(self, node: ServiceContext, store: Callable[[], PayloadStore]) -> None:
+    `peers` returns the other members of the shard.
+    """
+
+    def __init__(
+        self,
+        node: ServiceContext,
+        store: Callable[[], PayloadStore],
+        peers: Callable[[], Sequence[PeerClient]] = tuple,
+    ) -> None:
+        self._peers = peers
         self._node = node
         self._open_store = store
         self._stages = ConcurrencyLimit("strong stages", STAGES_MAX)
@@ -86,7 +96,6 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             KvorumError: it is malformed, or the caller is not a member.
         """
         with self._stages.enter():
-            frame: Frame[strong_pb2.StageRequest] | None = first
             opening = _opening(first)
             self._node.authorizer.peer(opening.context, context)
             check_count(opening.payloads, limits.BATCH_ITEMS_MAX, "open.payloads")
@@ -94,15 +103,13 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
                 Payload.from_message(message, f"open.payloads[{index}]")
                 for index, message in enumerate(opening.payloads)
             ]
-            receiver = _StageReceiver(self._open_store(), payloads)
-            try:
-                while frame is not None:
-                    await receiver.receive(frame)
-                    frame = None if receiver.is_complete else await _next(requests)
-                results = await receiver.results_when_durable()
-            finally:
-                receiver.close()
+            sender = next((p for p in self._peers() if p.member.name == opening.sender), None)
+            if opening.locations:
+                results = await self._pull(sender, payloads, opening.locations)
+            else:
+                results = await _StageReceiver(self._open_store(), payloads).run(first, requests)
         return strong_pb2.StageResponse(
+            pulls=sender is not None and sender.pull_source() is not None,
             answerer=self._node.lifecycle.answerer(),
             results=[
                 strong_pb2.StageResult(durable=True)
@@ -111,6 +118,19 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
                 for error in results
             ],
         )
+
+    async def _pull(
+        self,
+        sender: PeerClient | None,
+        payloads: Sequence[Payload],
+        locations: Sequence[strong_pb2.PayloadLocation],
+    ) -> list[KvorumError | None]:
+        if sender is None or len(locations) != len(payloads) or not all(p.digest for p in payloads):
+            raise InvalidArgumentError(
+                "expected a member of this shard, and a location and digest for each payload",
+                field="open.locations",
+            )
+        return await sender.pull(self._open_store(), payloads, locations, hashed=False)
 
     async def Fetch(  # type: ignore[override]  # frames, not messages  # noqa: N802
         self, request: strong_pb2.FetchRequest, context: Context
@@ -122,12 +142,17 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             check_range(request.part, 0, limits.PARTS_MAX - 1, "part")
             payload_id = PayloadId(request.write_id, request.part)
             store = self._open_store()
-            if store.find(payload_id) is None:
+            if (entry := store.find(payload_id)) is None:
                 raise ChecksumError("payload not found", field="write_id")
             try:
                 head = await store.read_header(payload_id)
                 frame = Frame(strong_pb2.FetchResponse(head=head.to_message()))
+                if request.locate:
+                    frame.head.location.segment = entry.extent.segment
+                    frame.head.location.offset = entry.extent.offset + head_bytes(head)
                 await context.write(frame)
+                if request.locate:
+                    return
                 async for piece in store.read_chunks(payload_id):
                     await context.write(Frame(strong_pb2.FetchResponse(), pieces=[piece]))
             except ChecksumError:
@@ -150,6 +175,20 @@ class _StageReceiver:
     def is_complete(self) -> bool:
         """Whether every payload has been completed or rejected."""
         return len(self._finishing.keys() | self._results.keys()) == len(self._payloads)
+
+    async def run(
+        self,
+        frame: Frame[strong_pb2.StageRequest] | None,
+        requests: AsyncIterator[Frame[strong_pb2.StageRequest]],
+    ) -> list[KvorumError | None]:
+        """Process the first message and those after it; see `results_when_durable`."""
+        try:
+            while frame is not None:
+                await self.receive(frame)
+                frame = None if self.is_complete else await _next(requests)
+            return await self.results_when_durable()
+        finally:
+            self.close()
 
     async def receive(self, frame: Frame[strong_pb2.StageRequest]) -> None:
         """Process one message.

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome
@@ -32,6 +33,7 @@ from kvorum.core.errors import (
     QuotaError,
     UnavailableError,
 )
+from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.service.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
@@ -285,6 +287,12 @@ class StrongPut:
             bad = await self.fanout.write(chunks)
             indices = list(self._staging)
             self.results.update({indices[at]: error for at, error in bad.items()})
+
+    async def receive(self, put: ForwardedPut) -> None:
+        """Stage the whole payload of a PUT that waits in the data process."""
+        starts = list(accumulate([item.size for item in put.items], initial=0))
+        if self._staging:
+            await self.fanout.receive(put.number, [starts[index] for index in self._staging])
 
     # Committing
 

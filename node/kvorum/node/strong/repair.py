@@ -35,7 +35,7 @@ from kvorum.node.strong.get import PayloadReader
 from kvorum.node.strong.named_values import as_manifest, named_payload
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.node.strong.peer_client import PeerClient
-from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
+from kvorum.node.strong.store.payload_store import CHUNK_BYTES, IncomingPayload, PayloadStore
 
 QUEUED_MAX: Final = 65_536
 """Maximum queued repairs. The periodic scan finds any that are dropped."""
@@ -308,6 +308,10 @@ class PayloadRepair:
 
     async def _fetch_payload(self, manifest: Manifest, payload_id: PayloadId) -> None:
         """Fetch one payload into the local store."""
+        is_large = manifest.size_bytes > CHUNK_BYTES * manifest.parts
+        if is_large and await self._pull(manifest, payload_id):
+            self.fetched += 1
+            return
         store, incoming = self._context.store, None
         end = time.monotonic() + FETCH_S
         payload: Payload | None = None
@@ -323,6 +327,20 @@ class PayloadRepair:
         finally:
             if incoming is not None:
                 store.abort(incoming)
+
+    async def _pull(self, manifest: Manifest, payload_id: PayloadId) -> bool:
+        """Have the data process copy a payload; False to fall back to streaming it."""
+        for peer in self._reader.peers_for(manifest):
+            try:
+                payload, location = await peer.locate(payload_id)
+                await self._reader.check_manifest(payload, manifest, payload_id.part)
+            except KvorumError:
+                continue
+            payload = _with_local_deadline(payload, self._context.group.now_ms)
+            (error,) = await peer.pull(self._context.store, [payload], [location], hashed=True)
+            self._reader.remote_bytes += 0 if error else payload.size_bytes
+            return error is None
+        return False
 
     async def _finish(self, incoming: IncomingPayload, payload: Payload) -> None:
         await self._context.store.finish(incoming, payload.digest)

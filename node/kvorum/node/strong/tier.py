@@ -17,7 +17,9 @@ from kvorum.consensus.machines import NamespaceEntry
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.config import NodeConfig
+from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId
+from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import members_of
 from kvorum.node.strong import manifest_ops
@@ -30,6 +32,7 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.strong.quotas import StrongQuotas
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
+from kvorum.node.strong.store.paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import ClusterFile, Member
 from kvorum.v1 import cache_pb2, common_pb2, status
@@ -45,8 +48,6 @@ _REPLICA: Final = common_pb2.READ_CONSISTENCY_REPLICA
 Results = Sequence[Stored | KvorumError]
 
 _LOG: Final = logging.getLogger(__name__)
-
-PAYLOAD_DIRECTORY: Final = "payload"
 
 
 class StrongTier:
@@ -173,12 +174,12 @@ class StrongTier:
         entry: NamespaceEntry,
         opening: cache_pb2.PutOpen,
         owned: Sequence[bool],
-        frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
+        frames: AsyncIterator[Frame[cache_pb2.PutRequest]] | ForwardedPut,
         end: float,
     ) -> Results:
         """Store block parts and return each item's result; see `StrongPut`.
 
-        `frames` must yield validated messages.
+        `frames` must yield validated messages, or be a PUT that waits in the data process.
 
         Raises:
             KvorumError: nothing was stored.
@@ -187,9 +188,12 @@ class StrongTier:
         put = StrongPut(self.context, self._groups, self.quotas, entry, opening, owned, end)
         in_background = False
         try:
-            async for frame in frames:
-                await put.write(frame)
-                del frame  # release it before the next one is read
+            if isinstance(frames, ForwardedPut):
+                await put.receive(frames)
+            else:
+                async for frame in frames:
+                    await put.write(frame)
+                    del frame  # release it before the next one is read
             await put.finish()
             results = [put.results[index] for index in range(len(opening.items))]
             if len(self._background_puts) < BACKGROUND_PUTS_MAX:
@@ -237,8 +241,14 @@ class StrongHost:
     """Opens and closes the strong tier and its payload store."""
 
     def __init__(
-        self, config: NodeConfig, cluster: ClusterFile, channels: PeerChannels, groups: Groups
+        self,
+        config: NodeConfig,
+        cluster: ClusterFile,
+        channels: PeerChannels,
+        groups: Groups,
+        driver: AsyncDriver,
     ) -> None:
+        self._driver = driver
         self._config = config
         self._cluster = cluster
         self._channels = channels
@@ -271,6 +281,7 @@ class StrongHost:
         state = self._config.state_folder
         folder = state / PAYLOAD_DIRECTORY
         self._store = await PayloadStore.open(folder, self._config.payload_max)
+        self._store.write_payloads = self._driver.tell
         _LOG.info(
             "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
         )

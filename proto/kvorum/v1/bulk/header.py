@@ -46,6 +46,7 @@ class Opcode(enum.IntEnum):
     CANCEL = 13
     CALL = 14
     PULL = 15
+    PULL_FILE = 16
 
 
 class Flag(enum.IntFlag):
@@ -68,6 +69,7 @@ class Flag(enum.IntFlag):
         CALLS: in the AUTH response: the node supports CALL.
         STRIPES: in the AUTH response: the node has room for connections that only speed up a
             transfer.
+        STRONG_PUTS: in the AUTH response: the node accepts PUT for a strong namespace.
     """
 
     REPLY = 1
@@ -81,6 +83,7 @@ class Flag(enum.IntFlag):
     QUIET = 512
     CALLS = 1024
     STRIPES = 2048
+    STRONG_PUTS = 4096
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -95,6 +98,7 @@ MODE_SHIFT: Final = 7
 QUIET: Final = int(Flag.QUIET)
 CALLS: Final = int(Flag.CALLS)
 STRIPES: Final = int(Flag.STRIPES)
+STRONG_PUTS: Final = int(Flag.STRONG_PUTS)
 
 
 class Header(NamedTuple):

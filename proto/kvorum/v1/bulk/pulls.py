@@ -1,4 +1,4 @@
-"""The body of PULL, with which a member reads blocks to replicate; see docs/reference/wire.md."""
+"""The bodies of PULL and PULL_FILE, with which members copy payload; see docs/reference/wire.md."""
 
 from __future__ import annotations
 
@@ -12,6 +12,18 @@ from kvorum.v1.bulk.header import Header, Octets, check_length
 
 _NAMES: Final = struct.Struct("<HH")
 _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sQQ")
+_RANGE: Final = struct.Struct("<III")
+
+CHUNK_BYTES: Final = 1 << 20
+"""Payload per response frame of PULL_FILE; the last frame of a range has the rest."""
+
+
+class FileRange(NamedTuple):
+    """Bytes of a segment file of the strong tier."""
+
+    segment: int
+    offset: int
+    size: int
 
 
 class PullItem(NamedTuple):
@@ -50,3 +62,18 @@ def parse_pull(header: Header, body: Octets) -> PullArgs:
         check_name(names[tenant_bytes:], "namespace.name"),
         [PullItem(*fields) for fields in _ITEM.iter_unpack(body[_NAMES.size : end])],
     )
+
+
+def pack_file_pull(ranges: Sequence[FileRange]) -> bytes:
+    """Return the body of PULL_FILE."""
+    return b"".join([_RANGE.pack(*one) for one in ranges])
+
+
+def parse_file_pull(header: Header, body: Octets) -> list[FileRange]:
+    """Parse the body of PULL_FILE; raise `InvalidArgumentError` if it is malformed."""
+    check_range(header.count, 1, limits.BATCH_ITEMS_MAX, "header.count")
+    check_length(body, header.count * _RANGE.size)
+    ranges = [FileRange(*fields) for fields in _RANGE.iter_unpack(body)]
+    for one in ranges:
+        check_range(one.size, 1, limits.PART_BYTES_MAX, "ranges.size")
+    return ranges

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnavailableError
+from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.edge.events import Block, Invalidate
 from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
@@ -32,7 +33,8 @@ PEER_TOKEN = b"p" * 32
 class PullingDriver(Near):
     def __init__(self, target):
         super().__init__(target.driver)
-        self.puller = ReplicaPuller(target.driver, target.arena.capacity, None)
+        self.peers = PeerReader(lambda: None)
+        self.puller = ReplicaPuller(target.driver, target.arena.capacity, self.peers)
 
     async def tell(self, event):
         if isinstance(event, PullReplicas):
@@ -95,7 +97,7 @@ async def linked(target_bytes=128 * MIB):
         try:
             yield link
         finally:
-            link.driver.puller.close()
+            link.driver.peers.close()
         await rig.settled()
         assert link.target.open_grants == 0
 
@@ -197,7 +199,7 @@ async def test_an_edge_discards_a_block_that_is_invalidated_during_its_pull(tmp_
         drop = Invalidate((Block(SPACE, stale.key, stale.slot),))
         drop = DropSlots((stale.slot,)) if drops_slot else drop
         running_pull = handlers[PullReplicas](request)
-        with closing(edge._puller):
+        with closing(edge._peers):
             handlers[type(drop)](drop)
             assert await running_pull == (Miss.INVALIDATED, Outcome.STORED)
             assert await handlers[PullReplicas](request) == (Outcome.STORED, Outcome.ALREADY_STORED)

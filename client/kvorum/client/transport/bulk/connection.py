@@ -53,7 +53,7 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.header import STRIPES
+from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.bulk.one_sided import RemoteArena
@@ -112,7 +112,7 @@ class Connection:
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
-        self.allows_stripes = False
+        self.allows_stripes = self.supports_strong_puts = False
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
         self.stage: StagingArea | None = None
@@ -559,6 +559,7 @@ class Connection:
             self.supports_modes = bool(header.flags & MODE)
             self.supports_calls = bool(header.flags & CALLS)
             self.allows_stripes = bool(header.flags & STRIPES)
+            self.supports_strong_puts = bool(header.flags & STRONG_PUTS)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

@@ -12,22 +12,18 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from google.protobuf.message import DecodeError
-
 from kvorum.client.buffers.sources import Source
-from kvorum.client.errors import bulk_write_error, parse_miss_reason
+from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import NodeLease, StoreOutcome
-from kvorum.client.transport.bulk.call import Call
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.put import put, put_staged, put_window
+from kvorum.client.transport.bulk.put import put, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.client.transport.exceptions import clear_tracebacks
-from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.messages import (
     BlockInfo,
     LookupQuery,
@@ -38,17 +34,12 @@ from kvorum.client.transport.messages import (
 from kvorum.core import limits
 from kvorum.core.errors import (
     DeadlineError,
-    InternalError,
     KvorumError,
-    OutcomeUnknownError,
     UnauthenticatedError,
 )
 from kvorum.core.keys import Chain
 from kvorum.placement import Member
-from kvorum.v1 import cache_pb2
 from kvorum.v1.bulk import REFUSED, LookupResult, PutResult
-from kvorum.v1.bulk.calls import CALLS_FIELD, Method
-from kvorum.v1.frames import serialize
 
 T = TypeVar("T")
 
@@ -393,103 +384,3 @@ def _split_requests(
         body_left -= size
         left -= payload
     yield indices[begin:]
-
-
-def open_put(
-    bulk: BulkTransport,
-    member: Member,
-    context: PutContext,
-    deadline: float,
-    is_hung: Callable[[], bool] | None = None,
-) -> BulkPut:
-    """Return the kind of put that the namespace's tier requires."""
-    return (StrongPut if context.meta.strong else BulkPut)(bulk, member, context, deadline, is_hung)
-
-
-class StrongPut(BulkPut):
-    """A strong-tier store: through the staging area of a local node, or else as a bulk call.
-
-    Once the request was sent, only the node's response gives a definite result. Any other failure
-    raises `OutcomeUnknownError`, and there is no fallback to gRPC.
-    """
-
-    _call: Call | None = None
-
-    @property
-    def available(self) -> bool:
-        """Whether the node has a bulk session."""
-        return self._bulk.strong_pool(self._member) is not None
-
-    def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
-        """Store blocks and return one result each; None if the store certainly had no effect."""
-        pool, node = self._bulk.strong_pool(self._member), self._member.name
-        if (
-            pool is None
-            or (conn := pool.acquire(self._connect_deadline(), self._bulk.stall_s)) is None
-        ):
-            return None
-        self._conn = conn
-
-        def store(conn: Connection) -> list[PutResult] | None:
-            results = self._stage(conn, chain, source, indices)
-            if results is None and conn.supports_calls and pool.takes_calls:
-                return self._send(conn, chain, source, indices)
-            return results
-
-        try:
-            results = run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
-        except KvorumError as error:
-            is_node_error = error is (conn.node_error if self._call is None else self._call.error)
-            if is_node_error and error.field == CALLS_FIELD:
-                pool.pause_calls()
-                return None
-            classified = bulk_write_error(error, node, is_node_error=is_node_error)
-            if classified is error or not self._may_take_effect():
-                raise
-            raise classified from error
-        if results is None and self._may_take_effect():
-            raise OutcomeUnknownError(
-                f"connection to {node} closed before the write was acknowledged"
-            )
-        return results
-
-    def _may_take_effect(self) -> bool:
-        call = self._call
-        if call is None:
-            return bool(self.sent)
-        return call.is_closed and not isinstance(call.error, UnauthenticatedError)
-
-    def _response_s(self) -> float:
-        return max(self._deadline - time.monotonic(), self._bulk.stall_s)
-
-    def _stage(
-        self, conn: Connection, chain: Chain, source: Source, indices: Sequence[int]
-    ) -> list[PutResult] | None:
-        meta = self._context.meta
-        if conn.shared is None or not fits_one_frame(source, indices, self._context.first_block):
-            return None
-        timeouts = Timeouts(self._deadline, self._response_s(), self._is_hung)
-        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        batch = self._context.batch(chain, source, indices, handle, self._count_sent)
-        return put_staged(conn, batch, timeouts)
-
-    def _send(
-        self, conn: Connection, chain: Chain, source: Source, indices: Sequence[int]
-    ) -> list[PutResult]:
-        timeouts = Timeouts(self._deadline, self._bulk.strong_stall_s, self._is_hung)
-        call = self._call = Call(conn, Method.PUT, self._bulk.metadata, timeouts)
-        opening = self._context.blocking_open_message(chain, source, indices)
-        call.send(serialize(opening), quiet=True)
-        frames = list(self._context.payload(source, indices))
-        for frame in frames:
-            call.send(serialize(frame), last=frame is frames[-1])
-            self.sent[call.transport] = self.sent.get(call.transport, 0) + frame.payload_bytes
-        timeouts.stall_s = self._response_s()
-        call.wait()
-        try:
-            response = cache_pb2.PutResponse.FromString(bytes(call.responses.pop()))
-        except (IndexError, DecodeError):
-            conn.fail(InternalError(f"unparsable response from {conn.node}", field="response"))
-        if not call.is_over:
-            conn.close()
-        return put_results(response, len(indices), conn.node)

@@ -40,6 +40,11 @@ def is_large(count: int, item_bytes: int) -> bool:
 def split(sizes: Sequence[int], width: int) -> list[slice]:
     """Split items into at least `width` windows if possible, each within a node's window."""
     bytes_max = min(max(sum(sizes) // width, _WINDOW_BYTES_MIN), limits.BULK_WINDOW_BYTES)
+    return windows_of(sizes, bytes_max)
+
+
+def windows_of(sizes: Sequence[int], bytes_max: int) -> list[slice]:
+    """Split items into windows of at most `bytes_max`, or of one item."""
     windows, start, total = [], 0, 0
     for at, size in enumerate(sizes):
         if at > start and (total + size > bytes_max or at - start == limits.BULK_WINDOW_ITEMS):
@@ -55,7 +60,7 @@ class StripedTransfer:
     Aborting `conn` aborts all of them.
 
     Attributes:
-        width: the number of connections to use. With 1, all items are one window.
+        width: the number of connections to use. With 1, the default `windows` are a single one.
     """
 
     def __init__(
@@ -65,6 +70,7 @@ class StripedTransfer:
         widths: StripeWidth,
         sizes: Sequence[int],
         timeouts: Timeouts,
+        windows: list[slice] | None = None,
     ) -> None:
         self.width = widths.choose()
         self._pool = pool
@@ -72,7 +78,8 @@ class StripedTransfer:
         self._widths = widths
         self._size = sum(sizes)
         self._timeouts = timeouts
-        windows = split(sizes, self.width) if self.width > 1 else [slice(0, len(sizes))]
+        if windows is None:
+            windows = split(sizes, self.width) if self.width > 1 else [slice(0, len(sizes))]
         self._waiting = windows[::-1]
         self._active: dict[int, Connection] = {}  # by the first item of their window
         self._changed = threading.Condition()

@@ -34,7 +34,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.service import proto_conversion
 from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.service.blocks.put_stream import PutStream, messages
-from kvorum.node.service.blocks.strong import StrongBlocks
+from kvorum.node.service.blocks.strong import Frames, StrongBlocks
 from kvorum.node.service.context import ReadContext, ServiceContext
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import block_stat, block_state, miss_value, put_result
@@ -237,10 +237,10 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         self,
         namespace: NamespaceId,
         opening: cache_pb2.PutOpen,
-        frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
+        frames: Frames,
         left_s: float,
     ) -> cache_pb2.PutResponse:
-        """Store strong-tier parts that a local client staged in shared memory."""
+        """Store strong-tier parts that the data process forwarded."""
         admission = self._admission
         with admission.calls.enter(), admission.puts.enter():
             record, owned = self._admit(namespace, opening)

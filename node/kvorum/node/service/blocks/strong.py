@@ -1,4 +1,4 @@
-"""Serves `CacheService` requests for strong-tier namespaces, from gRPC and from local clients.
+"""Serves `CacheService` requests for strong-tier namespaces, from gRPC and the bulk plane.
 
 A payload staged in shared memory is copied immediately, so the client cannot change it afterwards,
 and is then verified like one received over gRPC.
@@ -37,7 +37,7 @@ MARGIN_S: Final = 0.05
 
 _LOG: Final = logging.getLogger(__name__)
 
-Frames: TypeAlias = "AsyncIterator[Frame[cache_pb2.PutRequest]]"
+Frames: TypeAlias = "AsyncIterator[Frame[cache_pb2.PutRequest]] | ForwardedPut"
 Store: TypeAlias = (
     "Callable[[NamespaceId, cache_pb2.PutOpen, Frames, float], "
     "Coroutine[Any, Any, cache_pb2.PutResponse]]"
@@ -138,14 +138,15 @@ class StrongBlocks:
         opening: cache_pb2.PutOpen,
         record: NamespaceRecord,
         owned: Sequence[bool],
-        frames: AsyncIterator[Frame[cache_pb2.PutRequest]],
+        frames: Frames,
         left_s: float,
     ) -> cache_pb2.PutResponse:
         """Store parts of blocks."""
         entry, tier = self.entry(record), self._host.tier
         end = time.monotonic() + left_s
-        checked = _checked(frames, len(opening.items))
-        results = await tier.put(entry, opening, owned, checked, end)
+        if not isinstance(frames, ForwardedPut):
+            frames = _checked(frames, len(opening.items))
+        results = await tier.put(entry, opening, owned, frames, end)
         return cache_pb2.PutResponse(
             answerer=self.answerer(), results=[tier.put_result(result) for result in results]
         )
@@ -183,7 +184,7 @@ async def _checked(
 
 
 class ForwardedPuts:
-    """Executes strong-tier stores that the data process forwards from local clients.
+    """Executes strong-tier stores that the data process forwards.
 
     Args:
         driver: returns results to the data process.
@@ -202,25 +203,21 @@ class ForwardedPuts:
     def start(self, put: ForwardedPut) -> None:
         """Start a forwarded store. Its result is posted to the data process."""
         try:
-            area = self._find(put.area)
+            frames = put if put.area is None else _copied(self._find(put.area), put.items)
         except (InternalError, OSError) as error:  # out of file descriptors or memory
             _LOG.warning("cannot map staging area: %s", error)
             self._reject(put, UnavailableError("the node cannot read the staging area"))
             return
-        messages = pack([area[item.offset : item.offset + item.size]] for item in put.items)
-        frames = [Frame(one.head, memoryview(b"".join(one.pieces))) for one in messages]
         task = asyncio.ensure_future(self._execute(put, frames))
         self._stores.add(task)
         task.add_done_callback(self._stores.discard)
 
-    async def _execute(
-        self, put: ForwardedPut, frames: Sequence[Frame[cache_pb2.PutRequest]]
-    ) -> None:
+    async def _execute(self, put: ForwardedPut, frames: Frames) -> None:
         left_s = put.left_ms / 1000
         error: KvorumError
         try:
             async with asyncio.timeout(left_s):
-                answer = await self._store(put.namespace, _opening(put), _each(frames), left_s)
+                answer = await self._store(put.namespace, _opening(put), frames, left_s)
         except KvorumError as rejection:
             error = rejection
         except TimeoutError:
@@ -270,6 +267,12 @@ def _result(result: cache_pb2.PutResult) -> PutResult:
     )
 
 
-async def _each(frames: Sequence[Frame[cache_pb2.PutRequest]]) -> Frames:
-    for frame in frames:
-        yield frame
+def _copied(area: memoryview, items: Sequence[PutItem]) -> Frames:
+    messages = pack([area[item.offset : item.offset + item.size]] for item in items)
+    frames = [Frame(one.head, memoryview(b"".join(one.pieces))) for one in messages]
+
+    async def each() -> AsyncIterator[Frame[cache_pb2.PutRequest]]:
+        for frame in frames:
+            yield frame
+
+    return each()

@@ -4,6 +4,8 @@ Staging has three steps: `begin` reserves space, `write` takes the bytes in orde
 returns once they would survive a power loss. Concurrent finishes share a sync. Reads are verified
 against the writer's checksums. After a failed write or sync the store rejects all writes, because
 the state of the disk is unknown.
+
+`copy_in` stages a batch whose bytes the data process writes.
 """
 
 from __future__ import annotations
@@ -13,13 +15,21 @@ import logging
 import os
 import shutil
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvorum.core.errors import (
     ArenaFullError,
@@ -29,6 +39,7 @@ from kvorum.core.errors import (
     KvorumError,
     TooLargeError,
 )
+from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
 from kvorum.node.storage.files import write_all
 from kvorum.node.storage.group_commit import GroupCommit
 from kvorum.node.strong.payload import (
@@ -51,6 +62,7 @@ from kvorum.node.strong.store.segments import (
     disk_errors,
     read_at,
 )
+from kvorum.v1.bulk.pulls import FileRange
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -82,6 +94,14 @@ class IncomingPayload:
         self.held: memoryview | None = None
 
 
+class CopiedPayloads(NamedTuple):
+    """A written batch. `durable` resolves to each payload's error, or None."""
+
+    payloads: Sequence[Payload]
+    ranges: Sequence[FileRange]
+    durable: asyncio.Future[list[KvorumError | None]]
+
+
 class PayloadStore:
     """Stores, reads and removes payloads. Create it with `open` and use it on one event loop.
 
@@ -90,6 +110,7 @@ class PayloadStore:
         corrupt: number of corrupt payloads found.
         failure: the disk error that stopped writes, or None.
         index: payload locations; only the store adds or removes entries.
+        write_payloads: sends a request of `copy_in` to the data process.
     """
 
     def __init__(self, segments: Segments, capacity_bytes: int) -> None:
@@ -98,6 +119,8 @@ class PayloadStore:
         self.corrupt = 0
         self.failure: PayloadDiskError | None = None
         self.index = PayloadIndex()
+        self.write_payloads: Callable[[WritePayloads], Awaitable[tuple[bytes, ...] | int]]
+        self._commits: set[asyncio.Task[list[KvorumError | None]]] = set()
         self._segments = segments
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="payload")
         self._group_commit = GroupCommit(
@@ -150,6 +173,7 @@ class PayloadStore:
     async def close(self) -> None:
         """Finish pending work, write a checkpoint and unlock the directory."""
         await self._group_commit.drain()
+        await asyncio.gather(*self._commits)
         await self._checkpoints.close(self.index)
         await asyncio.to_thread(self._pool.shutdown, wait=True)
         await asyncio.to_thread(self._segments.close)
@@ -264,6 +288,58 @@ class PayloadStore:
         )
         if (error := await self._group_commit.submit(record)) is not None:
             raise error
+
+    async def copy_in(
+        self,
+        source: PullSource | int,
+        payloads: Sequence[Payload],
+        locations: Iterable[tuple[int, int]],
+        *,
+        hashed: bool = True,
+    ) -> CopiedPayloads:
+        """Write payloads from their (segment, offset) in `source`, and start their sync.
+
+        If `hashed`, their digests are computed, and compared with those that they have.
+
+        Raises:
+            KvorumError: none of them was stored.
+        """
+        batch, ranges, fds = list[IncomingPayload](), list[FileRange](), dict[int, int]()
+
+        def reserve() -> None:
+            for incoming in batch:
+                size = incoming.payload.size_bytes
+                extent = incoming.extent = self._segments.reserve(incoming.offset + size)
+                if extent.segment not in fds:  # before the writes, so that a sync sees their errors
+                    incoming.fd = fds[extent.segment] = self._segments.open(extent.segment)
+                ranges.append(FileRange(extent.segment, extent.offset + incoming.offset, size))
+
+        try:
+            batch.extend(map(self.begin, payloads))
+            reserving = self._pool.submit(reserve)
+            for incoming in batch:
+                incoming.busy = reserving
+            await asyncio.wrap_future(reserving)
+            copies = [
+                PayloadCopy(FileRange(*start, to.size), to, one.frame_sizes, one.frame_crc32c)
+                for one, start, to in zip(payloads, locations, ranges, strict=True)
+            ]
+            reply = await self.write_payloads(WritePayloads(source, tuple(copies), hashed))
+            payloads = _with_digests(payloads, reply)
+        except BaseException as error:
+            if isinstance(error, PayloadDiskError):
+                self._fail(error)
+            for incoming in batch:
+                self.abort(incoming)
+            raise
+        records = [
+            CompletedPayload(payload, incoming.offset, None, incoming.extent, fds[to.segment])
+            for payload, incoming, to in zip(payloads, batch, ranges, strict=True)
+        ]
+        commit = asyncio.ensure_future(self._commit_batch(records))
+        self._commits.add(commit)
+        commit.add_done_callback(self._commits.discard)
+        return CopiedPayloads(payloads, ranges, asyncio.shield(commit))
 
     async def _commit_batch(self, records: list[CompletedPayload]) -> list[KvorumError | None]:
         """Write, sync and index payloads, even those whose callers were cancelled."""
@@ -441,3 +517,14 @@ class PayloadStore:
     def _fail(self, error: PayloadDiskError) -> PayloadDiskError:
         self.failure = self.failure or error
         return error
+
+
+def _with_digests(payloads: Sequence[Payload], reply: tuple[bytes, ...] | int) -> list[Payload]:
+    """Apply the reply to `WritePayloads`."""
+    if isinstance(reply, int):
+        with disk_errors("write a payload"):
+            raise OSError(reply, os.strerror(reply))
+    pairs = list(zip(payloads, reply, strict=True))
+    if any(digest and payload.digest not in (b"", digest) for payload, digest in pairs):
+        raise ChecksumError("payload has the wrong digest", field="payload")
+    return [replace(payload, digest=payload.digest or digest) for payload, digest in pairs]

@@ -36,6 +36,7 @@ from kvorum.node.strong.payload import (
     header_length,
 )
 from kvorum.node.strong.store.index import Extent
+from kvorum.node.strong.store.paths import SUFFIX, segment_path
 
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2
@@ -46,7 +47,6 @@ SEGMENT_GRANULES: Final = (256 << 20) // GRANULE_BYTES
 """Target size of a segment. A record that does not fit starts the next one."""
 STEP_GRANULES: Final = (8 << 20) // GRANULE_BYTES
 """Preallocation step."""
-SUFFIX: Final = ".seg"
 
 _NO_DESCRIPTOR_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)
 _OLDER: Final = re.compile(r"[0-9a-f]{32}\.[0-9]+")
@@ -272,7 +272,7 @@ class Segments:
 
     def segment_path(self, number: int) -> Path:
         """Return a segment's path."""
-        return self.path / f"{number:08x}{SUFFIX}"
+        return segment_path(self.path, number)
 
     @contextmanager
     def opened(self, number: int) -> Iterator[int]:

@@ -12,10 +12,9 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.exchange import StrongPut
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.shm import SharedMemory
+from kvorum.client.transport.bulk.strong_put import StrongPut
 from kvorum.client.transport.messages import PutContext
 from kvorum.core.errors import (
     DeadlineError,
@@ -23,6 +22,7 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     OverloadedError,
     UnauthenticatedError,
+    UnavailableError,
 )
 from kvorum.core.keys import Chain
 from kvorum.placement import Member
@@ -36,8 +36,8 @@ DATA = b"x" * 5_000
 STORED = bulk.PutResult(1, None, 2, 5, ("a", "b"), 3)
 
 
-def store(conn: Connection, size: int = 10_000, messages: int = 1) -> list[bulk.PutResult] | None:
-    """Store one block; `size` is the staging area's, 0 for none. A call sends it in `messages`."""
+def store(conn, size=10_000, messages=1, blocks=1):
+    """Store blocks; `size` is the staging area's, 0 for none. A call sends them in `messages`."""
     conn.shared = cast("SharedMemory", object())
     conn.stage = area(size) if size else None
     conn.welcome = cast("Any", SimpleNamespace(stage_bytes_max=0))
@@ -58,7 +58,9 @@ def store(conn: Connection, size: int = 10_000, messages: int = 1) -> list[bulk.
         return made
 
     call = SimpleNamespace(
-        meta=SimpleNamespace(namespace="n", fingerprint_digest=b"d"),
+        meta=SimpleNamespace(
+            namespace="n", fingerprint_digest=b"d", fingerprint=SimpleNamespace(parts=4)
+        ),
         first_block=0,
         batch=offered,
         blocking_open_message=lambda *_: Frame(cache_pb2.PutRequest()),
@@ -73,7 +75,7 @@ def store(conn: Connection, size: int = 10_000, messages: int = 1) -> list[bulk.
         timeouts().deadline,
     )
     source: Any = SimpleNamespace(frame_sizes=lambda _: (len(DATA),))
-    return storing.run(cast("Chain", None), source, [0])
+    return storing.run(cast("Chain", None), source, range(blocks))
 
 
 def refusing(error: KvorumError) -> Callable[[Peer], None]:
@@ -196,3 +198,26 @@ def test_a_refusal_by_the_handler_is_definite():
     with playing(failing(OverloadedError("busy"))) as conn, pytest.raises(OverloadedError) as found:
         store_by_call(conn)
     assert found.value.__cause__ is None  # the client follows the causes to their end
+
+
+@pytest.mark.parametrize(
+    ("second", "errors"),
+    [
+        (hang_up, [OutcomeUnknownError, UnavailableError]),
+        (refusing(DeadlineError("late")), [OutcomeUnknownError, UnavailableError]),
+        (refusing(OverloadedError("busy")), [OverloadedError, OverloadedError]),
+    ],
+)
+def test_only_a_window_that_was_sent_has_an_unknown_outcome(monkeypatch, second, errors):
+    for name in ("SMALL_BYTES_MAX", "_ITEM_BYTES_MIN", "_WINDOW_BYTES"):
+        monkeypatch.setattr(f"kvorum.client.transport.bulk.strong_put.{name}", 1)
+
+    def script(peer):
+        peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
+        second(peer)
+
+    with playing(script) as conn:
+        conn.supports_strong_puts = True
+        first, *others = store(conn, blocks=3)
+    assert first == STORED
+    assert [type(result.error) for result in others] == errors
