@@ -17,7 +17,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
-from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from kvorum.v1.bulk.pulls import FileRange, PullArgs, PullItem, pack_file_pull, pack_pull
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201
@@ -285,11 +285,14 @@ def _calls() -> list[dict[str, Any]]:
 
 def _pulls() -> list[dict[str, Any]]:
     request = PullArgs("default", "llama", [PullItem(KEY, 9, 4), PullItem(PARENT, 9, 4)])
+    ranges = [FileRange(3, 4_300, 4)]
     pull, last = bulk.Opcode.PULL, bulk.REPLY | bulk.LAST
     return [
         frame("pull", pull, pack_pull(request), request, count=2),
         frame("pull answered", pull, b"\0", {}, b"data", flags=bulk.REPLY, count=1),
         frame("pull answered with a miss", pull, b"\2", {}, flags=last, count=1),
+        frame("pull file", bulk.Opcode.PULL_FILE, pack_file_pull(ranges), ranges, count=1),
+        frame("pull file answered", bulk.Opcode.PULL_FILE, b"", {}, b"data", flags=last),
     ]
 
 

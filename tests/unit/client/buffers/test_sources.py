@@ -29,7 +29,7 @@ def expected(kv: Any, fingerprint: Any, blocks: int) -> list[bytes]:
 
 
 def read(source: Any, blocks: int) -> list[bytes]:
-    return [b"".join(source.runs(at)) for at in range(blocks)]
+    return [b"".join(map(bytes, source.runs(at))) for at in range(blocks)]
 
 
 def kv_of(fingerprint: Any, blocks: int, rest: int = 0) -> Any:
@@ -51,7 +51,7 @@ def test_long_rows_are_read_in_place() -> None:
     kv = kv_of(LONG_ROWS, 2).copy()
     runs = open_source(kv, LONG_ROWS, 2).runs(1)
     kv[...] = 0
-    assert not any(b"".join(runs))
+    assert not any(b"".join(map(bytes, runs)))
 
 
 @given(st.permutations(range(5)), st.sampled_from([LONG_ROWS, SHORT_ROWS]))
@@ -102,7 +102,7 @@ def test_buffers_of_a_shaped_layout_have_a_frame_for_each_layer() -> None:
     st.lists(st.integers(0, 9), max_size=6),
 )
 def test_checksums_are_those_of_the_joined_bytes(runs: list[bytes], cuts: list[int]) -> None:
-    data = b"".join(runs)
+    data = b"".join(map(bytes, runs))
     edges = sorted({min(cut, len(data)) for cut in cuts} | {0, len(data)})
     sizes = [end - begin for begin, end in pairwise(edges)]
     views = [memoryview(run) for run in runs]

@@ -37,7 +37,9 @@ def test_a_store_reads_the_bits_of_a_tensor(kv_dtype: str) -> None:
     fingerprint, bits = build(kv_dtype=kv_dtype), bits_of(kv_dtype)
     source = open_source(tensor_of(kv_dtype, bits), fingerprint, 2)
     blocks = BlockLayout.of(fingerprint).split(bits, 2)
-    assert [b"".join(source.runs(at)) for at in range(2)] == [block.tobytes() for block in blocks]
+    assert [b"".join(map(bytes, source.runs(at))) for at in range(2)] == [
+        block.tobytes() for block in blocks
+    ]
 
 
 @pytest.mark.parametrize("kv_dtype", DTYPE_BYTES)
@@ -57,7 +59,7 @@ def test_a_tensor_with_a_history_is_read_all_the_same() -> None:
     bits = bits_of("float32")
     tensor = tensor_of("float32", bits).requires_grad_()
     source = open_source(tensor, build(kv_dtype="float32"), 2)
-    assert b"".join(source.runs(0))
+    assert b"".join(map(bytes, source.runs(0)))
 
 
 def test_a_flat_tensor_is_a_buffer() -> None:

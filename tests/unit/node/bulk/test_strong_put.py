@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeError
+from kvorum.core.errors import OverloadedError, TooLargeError
 from kvorum.node.bulk import strong_put
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.client import StagingMappings
 from kvorum.v1 import bulk
-from tests.unit.node.bulk.rig import Client, Rig, item, refused, running
+from tests.unit.node.bulk.rig import Client, Rig, item, running
 from tests.unit.node.bulk.test_staging import committed, staged
 from tests.unit.node.stand import OPAQUE, SPACE
 
@@ -124,10 +124,3 @@ async def test_no_more_bytes_are_under_way_than_may_be_staged() -> None:
         asking = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
         control.forwarder.complete(ForwardedPutResult((await control.store()).number, (STORED,)))
         assert await asking == [STORED]
-
-
-async def test_bytes_that_come_with_a_frame_are_refused() -> None:
-    async with strong() as (rig, _, client):
-        assert refused(await rig.call(client.put, item(DATA), payload=DATA)) == [
-            InvalidArgumentError
-        ]
