@@ -8,10 +8,11 @@ they are in the CPU cache. Payload of rejected items is discarded.
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Final, Protocol, TypeAlias
 
 from kvorum.core import limits
@@ -68,6 +69,7 @@ class BatchWrite:
         self._granted = 0
         self._freed = 0
         self._positions: dict[int, int] = {}
+        self._starts = [0, *accumulate([item.size for item in put.items])]
 
     def open(self, start: int) -> tuple[int, list[memoryview | int]]:
         """Open the window that starts at item `start`.
@@ -156,12 +158,9 @@ class BatchWrite:
 
     def _window(self, start: int) -> tuple[int, int]:
         """Return the size of the window at `start` and the index after its last item."""
-        items = self.items
-        size, end, last = 0, start, min(start + WINDOW_ITEMS, len(items))
-        while end < last and size < WINDOW_BYTES:
-            size += items[end].size
-            end += 1
-        return size, end
+        starts, last = self._starts, min(start + WINDOW_ITEMS, len(self.items))
+        end = bisect_left(starts, starts[start] + WINDOW_BYTES, start, last)
+        return starts[end] - starts[start], end
 
     def _admitted(self, start: int, end: int) -> Sequence[int]:
         """Return the items of a window that pass `check_admission`."""
@@ -193,7 +192,7 @@ class BatchWrite:
             self._ns.fingerprint_digest,
             self._put.writer,
             CONDITIONS[self._put.condition],
-            [write_item(items[index]) for index in requested],
+            [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
         )
         self._grant_id, answers = self._context.driver.tell(event)
         granted = 0
@@ -233,11 +232,6 @@ class BatchWrite:
 
 
 UNPROCESSED: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
-
-
-def write_item(item: bulk.PutItem) -> WriteItem:
-    """Convert a wire item to the engine's type."""
-    return _NEW_ITEM(item[:_WRITE_FIELDS])
 
 
 def check_admission(context: ServerContext, index: int, item: bulk.PutItem) -> None:

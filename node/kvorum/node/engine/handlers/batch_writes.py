@@ -289,18 +289,15 @@ class BatchWriteHandler:
     ) -> list[WriteReply | KvorumError] | None:
         """Vectorised commit of direct items that are still absent; None if it does not apply."""
         namespace = batch.namespace
-        if (
-            namespace is None
-            or namespace.deleted
-            or namespace.orphans
-            or len(positions) < _VECTORIZE_MIN
-        ):
+        if namespace is None or namespace.deleted or len(positions) < _VECTORIZE_MIN:
             return None
         if len(set(positions)) < len(positions) or not batch.runs.keys() >= set(positions):
             return None
         columns = tuple(zip(*map(batch.items.__getitem__, positions), strict=True))
         keys, parents, indexes, slots, _, _, frames, checksums, *_ = columns
         if not namespace.rows.keys().isdisjoint(keys) or not are_in_order(keys, parents):
+            return None
+        if namespace.orphans and not namespace.orphans.keys().isdisjoint(keys):
             return None
         runs = list(map(batch.runs.pop, positions))
         groups = groups_of(keys, batch.writer, frames, map(packed, checksums))

@@ -19,7 +19,7 @@ class PinHandler:
     def page(self, event: ListPins) -> PinPage:
         """Return the next pins and unpins."""
         namespace = self._namespaces.get(event.namespace)
-        return self._pins.page(namespace, frozenset(event.slots), event.after)
+        return self._pins.page(namespace, event.slots, event.after)
 
     def merge(self, event: MergePins) -> PinResults:
         """Apply a peer's pins and unpins."""

@@ -141,6 +141,7 @@ class PinTable:
         marks = self._marks.get(namespace.number) or _Marks()
         start = bisect_right(marks.log, after, key=lambda mark: mark.serial)
         changes = marks.log[start : start + PINS_MAX]
+        slots = frozenset(slots if changes else ())
         found = tuple(
             self._export(namespace, mark)
             for mark in changes

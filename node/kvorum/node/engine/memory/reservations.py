@@ -307,6 +307,10 @@ class Reservations:
         except OverloadedError:
             return None  # the per-part path reports the error
         if runs is not None:
+            if min(sizes) == max(sizes):
+                # Eviction frees a prompt from its end. In ascending order, adjacent runs are
+                # received and sent as one range.
+                runs.sort(key=self._parts.runs.start.__getitem__)
             self.staged_bytes += need
             self.index_bytes += index_cost
             namespace.staged_bytes += need

@@ -215,3 +215,14 @@ def test_at_the_end_nothing_is_kept_that_was_under_way(count: int) -> None:
     assert (*effects, *told) == ()
     assert (engine.status().used_bytes, engine.status().open_writes) == (0, 0)
     check_invariants(engine)
+
+
+def test_a_prompt_that_replaces_another_is_contiguous():
+    engine = engine_of(12)
+    for letter in "ab":
+        items = [item(word) for word in words(letter * 12)]
+        begin = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, items)
+        grant_id, spans = engine.handle(begin, 0)[0]
+        engine.handle(CommitWriteBatch(grant_id, range(12)), 0)
+        assert [span.offset for span in spans] == list(range(0, 12 * PAGE, PAGE))
+    check_invariants(engine)
