@@ -8,9 +8,7 @@ are dropped and only their count is sent.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, cast
@@ -28,7 +26,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.ipc.calls import CallInput
-from kvorum.node.ipc.codec import ERROR, FrameReader, frame
+from kvorum.node.ipc.codec import ERROR, FrameReader, frame, write
 from kvorum.node.ipc.messages import (
     CODECS,
     REQUESTS,
@@ -218,16 +216,7 @@ class IpcServer(asyncio.Protocol):
         out, self._out = self._out, []
         if out and self._transport is not None:
             packed = [one if isinstance(one, bytes) else _packed(one) for one in out]
-            _write(self._transport, b"".join(packed))
-
-
-def _write(transport: asyncio.WriteTransport, data: bytes) -> None:
-    """Write without the GIL if possible: uvloop keeps it, and the reader may take this CPU."""
-    if not transport.get_write_buffer_size() and not transport.is_closing():
-        with contextlib.suppress(OSError):  # the transport retries or reports it
-            data = data[os.write(transport.get_extra_info("socket").fileno(), data) :]
-    if data:
-        transport.write(data)
+            write(self._transport, b"".join(packed))
 
 
 def _packed(effect: _SentEffect) -> bytes:
