@@ -82,7 +82,8 @@ def _check_count(count: int) -> None:
 
 
 def _as_array(tokens: Tokens) -> npt.NDArray[np.generic]:
-    if isinstance(tokens, np.ma.MaskedArray):
+    # `np.ma` is imported on first use, which would delay the first call.
+    if hasattr(tokens, "mask") and isinstance(tokens, np.ma.MaskedArray):
         # min() and max() would skip masked ids, but hashing would not.
         raise InvalidArgumentError("tokens is masked", field="tokens", limit=_KINDS)
     if isinstance(tokens, np.ndarray):

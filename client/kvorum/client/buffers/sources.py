@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import ClassVar, Final, Protocol, TypeGuard
 
 import numpy as np
@@ -104,10 +105,14 @@ class TensorSource:
         by_row = block.strides[3:] == (block.shape[4] * block.itemsize, block.itemsize)
         if run_bytes < _RUN_BYTES_MIN or not by_row:
             return [np.ascontiguousarray(block).reshape(-1).view(np.uint8).data]
-        if (rows := as_rows(block)) is not None:
-            return [rows.data]
+        if self._rows is not None:
+            return [self._rows[:, position * run_bytes : (position + 1) * run_bytes].data]
         heads = block.view(np.uint8).reshape(*block.shape[:3], run_bytes)
         return [half.data for layer in heads for half in layer]
+
+    @cached_property
+    def _rows(self) -> Array | None:
+        return as_rows(self.array)
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:

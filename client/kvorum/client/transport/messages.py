@@ -209,7 +209,7 @@ class PutContext(NamedTuple):
             items.append(_NEW(PutItem, item))
             runs.append(pieces)
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
-        return PutBatch(items, runs, self.writer, condition, handle, sent)
+        return PutBatch(items, runs, self.writer, condition, handle, sent, not self.meta.strong)
 
     def payload(
         self, source: Source, indices: Sequence[int]
@@ -231,6 +231,7 @@ class PutBatch:
     condition: int
     handle: int
     sent: Callable[[int], None] = field(default=lambda _: None)
+    may_use_trailer: bool = True
 
     @property
     def size(self) -> int:

@@ -45,6 +45,7 @@ from kvorum.node.ipc.messages import (
     MessageKind,
     Ping,
     TakeSnapshot,
+    build_codecs,
     reply_codec,
     request_codec,
 )
@@ -184,6 +185,7 @@ class RemoteDriver(asyncio.Protocol):
     """
 
     def __init__(self, arena: Arena, clock: Clock) -> None:
+        build_codecs()
         self.clock = clock
         self.on_effect: Callable[[Effect], None] = _unhandled
         self.on_lost: Callable[[int], None] = _note_lost

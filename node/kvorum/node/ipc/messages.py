@@ -264,3 +264,10 @@ def request_codec(number: int) -> Codec:
 def reply_codec(number: int) -> Codec:
     """Return the codec of a request type's replies."""
     return Codec(reply_type(REQUESTS[number]))
+
+
+def build_codecs() -> None:
+    """Build all codecs at startup; each would otherwise stall the event loop on its first use."""
+    for number in range(len(REQUESTS)):
+        request_codec(number)
+        reply_codec(number)

@@ -33,6 +33,7 @@ from kvorum.node.ipc.messages import (
     MessageKind,
     Ping,
     TakeSnapshot,
+    build_codecs,
     reply_codec,
     request_codec,
 )
@@ -78,6 +79,7 @@ class IpcServer(asyncio.Protocol):
     """
 
     def __init__(self, driver: Driver, handlers: Handlers) -> None:
+        build_codecs()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.lost = 0
         self._driver = driver

@@ -158,10 +158,10 @@ def _send(
     before_end: Callable[[], None] | None,
 ) -> int:
     """Send a batch and return the request id. `before_end` runs before the last byte is sent."""
-    is_one = len(batch.items) == batch.items[0].parts == 1 and before_end is None
+    is_one = len(batch.items) == batch.items[0].parts == 1 and batch.may_use_trailer
     try:
         if is_one and size >= TRAILER_BYTES_MIN and conn.supports_trailers:
-            _send_with_trailer(conn, batch, timeouts)
+            _send_with_trailer(conn, batch, timeouts, before_end)
         else:
             body = pack_put(batch.with_checksums(), batch.writer, batch.condition)
             frame = conn.frame(
@@ -183,7 +183,9 @@ def _send(
     return conn.request_id
 
 
-def _send_with_trailer(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> None:
+def _send_with_trailer(
+    conn: Connection, batch: PutBatch, timeouts: Timeouts, before_end: Callable[[], None] | None
+) -> None:
     """Send one block followed by its checksums, computed while the node receives."""
     (item,), (runs,), send = batch.items, batch.runs, conn.stream.send
     blank = bytes(4 * len(item.frame_sizes))
@@ -193,6 +195,8 @@ def _send_with_trailer(conn: Connection, batch: PutBatch, timeouts: Timeouts) ->
     send((conn.frame(_PUT, TRAILER, batch.handle, 1, body, timeouts.deadline, size),), timeouts)
     sums = FrameSums(item.frame_sizes)
     send(runs, timeouts, sums)
+    if before_end is not None:
+        before_end()
     send((sums.packed,), timeouts)
 
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
@@ -82,7 +84,11 @@ class StripedTransfer:
             windows = split(sizes, self.width) if self.width > 1 else [slice(0, len(sizes))]
         self._waiting = windows[::-1]
         self._active: dict[int, Connection] = {}  # by the first item of their window
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        # Notified when the key becomes the first of `_active`; None when that is empty.
+        self._turns = defaultdict[int | None, threading.Condition](
+            partial(threading.Condition, self._lock)
+        )
         self._progress_at = 0.0
         self._move: Move | None = None
         self._error: BaseException | None = None
@@ -91,7 +97,7 @@ class StripedTransfer:
     @property
     def progress_at(self) -> float:
         """When any connection last sent or received bytes."""
-        with self._changed:
+        with self._lock:
             return max([self._progress_at, *[c.stream.progress_at for c in self._active.values()]])
 
     def run(self, move: Move) -> None:
@@ -106,13 +112,13 @@ class StripedTransfer:
         started_at, self._move = time.monotonic(), move
         try:
             self._serve(self._conn, self.width - 1)
-            self._wait(self._conn, lambda: not self._active)
+            self._wait(self._conn, None)
         finally:
-            with self._changed:
+            with self._lock:
                 self._abort(None)
                 while self._active:
                     with contextlib.suppress(KeyboardInterrupt):  # they use the caller's memory
-                        self._changed.wait()
+                        self._turns[None].wait()
                 # Neither a thread that is still connecting nor a cycle may keep that memory alive.
                 error, self._move, self._error = self._error, None, None
         try:
@@ -125,19 +131,19 @@ class StripedTransfer:
 
     def wait_turn(self, conn: Connection, window: slice) -> None:
         """Within `move`, wait until all earlier windows have ended."""
-        self._wait(conn, lambda: min(self._active) == window.start)
+        self._wait(conn, window.start)
 
-    def _wait(self, conn: Connection, is_done: Callable[[], bool]) -> None:
-        with self._changed:
-            while not is_done():
-                self._changed.wait(_ABORT_CHECK_S if conn is self._conn else None)
+    def _wait(self, conn: Connection, first: int | None) -> None:
+        with self._lock:
+            while min(self._active, default=None) != first:
+                self._turns[first].wait(_ABORT_CHECK_S if conn is self._conn else None)
                 if conn is self._conn and not conn.open:
                     self._abort(UnavailableError(f"transfer with {conn.node} was aborted"))
 
     def _serve(self, conn: Connection, more: int) -> None:
         """Transfer windows until none is left, and start up to `more` further stripes."""
         while True:
-            with self._changed:
+            with self._lock:
                 if not self._waiting or (move := self._move) is None:
                     return
                 window = self._waiting.pop()
@@ -151,10 +157,11 @@ class StripedTransfer:
             except BaseException as error:  # noqa: BLE001  # raised by `run`
                 self._fail(conn, error)
             finally:
-                with self._changed:
+                with self._lock:
                     del self._active[window.start], move
                     self._progress_at = max(self._progress_at, conn.stream.progress_at)
-                    self._changed.notify_all()
+                    if turn := self._turns.get(min(self._active, default=None)):
+                        turn.notify()
 
     def _start_stripe(self, more: int) -> None:
         def stripe() -> None:
@@ -184,13 +191,13 @@ class StripedTransfer:
             self._abort(error, keep=conn)
 
     def _stop(self) -> None:
-        with self._changed:
+        with self._lock:
             self._waiting.clear()
             self._is_sample = False
 
     def _abort(self, error: BaseException | None, keep: Connection | None = None) -> None:
         """Start no more windows, and end the running ones except that of `keep`."""
-        with self._changed:
+        with self._lock:
             self._waiting.clear()
             self._error = self._error or error
             for conn in self._active.values():
