@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.client import ClientSettings, StoreOutcome
+from kvorum.client import ClientSettings, NamespacePolicy, StoreOutcome
 from kvorum.core.errors import (
     ArenaFullError,
     ChecksumError,
@@ -348,3 +348,13 @@ async def test_a_silent_replica_does_not_hide_one_that_answers(
                 await asyncio.sleep(0.01)
             cluster.every(lambda faults: faults.errors.clear())
     assert storing.result().stored == isinstance(error, OverloadedError)
+
+
+@pytest.mark.slow
+async def test_a_strong_store_stays_with_a_node_that_makes_progress(cluster, connect):
+    """All batches together take longer than one replica's share of the deadline."""
+    settings = ClientSettings(put_batch_bytes=1 << 20, stall_s=10, hedge_max_s=10)
+    client = await connect(cluster, settings=settings, policy=NamespacePolicy(tier="strong"))
+    cluster.node("a").faults.delays_s["Put"] = 0.7
+    result = await client.store(Case(8).tokens, [bytes(1 << 20)] * 8, deadline_s=15)
+    assert (result.stored, result.zones) == (8, ("a",))

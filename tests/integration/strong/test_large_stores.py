@@ -11,7 +11,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import Client, ClientSettings, NamespacePolicy
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, QuotaError
 from tests.integration.support.release import RELEASES, extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
@@ -34,13 +34,13 @@ def cluster_in(directory, **settings):
 
 
 @contextmanager
-def connected(cluster, zone="a", transport="tcp", fingerprint=OPAQUE, **options):
+def connected(cluster, zone="a", transport="tcp", fingerprint=OPAQUE, quota_bytes=0, **options):
     """Yield a client after some small stores, during which the bulk sessions open."""
     with Client(
         cluster.endpoints,
         namespace="strong",
         fingerprint=fingerprint,
-        policy=NamespacePolicy(tier="strong"),
+        policy=NamespacePolicy(tier="strong", quota_bytes=quota_bytes),
         zone=zone,
         settings=ClientSettings(transport=transport, lookup_budget_s=20, stall_s=10),
         **options,
@@ -122,6 +122,15 @@ def test_a_node_with_a_full_store_still_coordinates(tmp_path):
         assert client.store(tokens, blocks).stored == len(blocks)
         assert client.stats.failovers == failovers
         assert read(client, tokens) == blocks
+
+
+def test_a_quota_keeps_the_beginning_of_a_prompt(tmp_path):
+    tokens, blocks = [1] * OPAQUE.block_tokens * 10, [bytes(16 * MIB)] * 10
+    with cluster_in(tmp_path) as cluster, connected(cluster, quota_bytes=100 * MIB) as client:
+        errors = [
+            block.error and type(block.error) for block in client.store(tokens, blocks).blocks
+        ]
+        assert errors == [None] * 6 + [QuotaError] * 4
 
 
 def test_the_parts_of_two_ranks_form_one_block(tmp_path):

@@ -100,6 +100,7 @@ class _Job:
     source: Source
     deadline: float
     candidates: Sequence[Member] = ()  # of the current attempt, including its node
+    final_deadline: float = 0.0  # of the whole store, during an attempt
 
 
 class StoreRunner:
@@ -173,7 +174,9 @@ class StoreRunner:
                 deadline = self._planner.store_deadline(
                     job.context.meta, job.deadline, len(nodes), now
                 )
-                attempt = replace(job, deadline=deadline, candidates=nodes)
+                attempt = replace(
+                    job, deadline=deadline, candidates=nodes, final_deadline=job.deadline
+                )
                 elapsed_s = await self._send_group(nodes[0], group, attempt)
             if not plan.ended(nodes[0], group.error(), elapsed_s, closed=bulk.closed):
                 return
@@ -212,6 +215,12 @@ class StoreRunner:
                 return
             for block, result in zip(batch, results, strict=True):
                 _apply_result(block, result)
+            if job.context.meta.strong and results[-1].outcome != REFUSED:
+                # Cutting off a node that makes progress would only leave unknown outcomes.
+                deadline = self._planner.store_deadline(
+                    job.context.meta, job.final_deadline, len(job.candidates), time.monotonic()
+                )
+                job = replace(job, deadline=deadline)
 
     async def _put_bulk(
         self, member: Member, indices: Sequence[int], job: _Job
@@ -233,7 +242,7 @@ class StoreRunner:
             raise
         finally:
             self._planner.stats.count_stored_bytes(member.zone, put.sent)
-        if results is not None:
+        if results and not any(isinstance(one.error, OutcomeUnknownError) for one in results):
             health.of(member.name).breaker.record_success()
         return results
 

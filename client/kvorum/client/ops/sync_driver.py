@@ -257,8 +257,9 @@ class SyncDriver:
         chain = meta.chain(call.tokens, call.extras)
         planner = self._planner
         replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
-        if not replicas:
-            return None
+        sizes = (sum(source.frame_sizes(index - call.first_block)) for index in indices)
+        if not replicas or (meta.strong and sum(sizes) > planner.settings.put_batch_bytes):
+            return None  # on the event loop, each batch gets its own share of the deadline
         is_striped = exchange.is_large_store(source, indices, call.first_block)
         if requests := planner.announcements(meta, chain, is_striped=is_striped):
             exchange.lookup_all(self._bulk, requests, call.deadline, QUIET_S)

@@ -311,8 +311,8 @@ class DataProcess:
         try:
             if isinstance(request.source, PullSource):
                 return await pull_payloads(directory, request, self._peers, request.source)
-            if self._forwarder is None:
-                raise InternalError("no store was forwarded")
+            if self._forwarder is None or request.source not in self._forwarder.receivers:
+                raise DeadlineError("the store has already ended", field="payload")
             receiver = self._forwarder.receivers[request.source]
             return await receive_payloads(directory, request, receiver)
         except OSError as error:

@@ -54,6 +54,8 @@ COMMIT_SHARE: Final = 0.9
 """Share of the remaining time that a commit may use, so that its result reaches the client."""
 PARTS_S: Final = 1.0
 """How long a part of a multi-part block waits for zones beyond the quorum."""
+QUOTA_MARGIN_BYTES: Final = 64 << 20
+"""Free quota that a PUT must leave, or it could displace earlier blocks that are in flight."""
 
 _CONDITIONS: Final = {
     cache_pb2.PUT_CONDITION_UNSPECIFIED: Condition.IF_ABSENT,
@@ -290,6 +292,10 @@ class StrongPut:
 
     async def receive(self, put: ForwardedPut) -> None:
         """Stage the whole payload of a PUT that waits in the data process."""
+        if self._room_bytes < QUOTA_MARGIN_BYTES:
+            raise UnavailableError(
+                "the quota is nearly used up; send the blocks in one call", field="quota_margin"
+            )
         starts = list(accumulate([item.size for item in put.items], initial=0))
         if self._staging:
             await self.fanout.receive(put.number, [starts[index] for index in self._staging])

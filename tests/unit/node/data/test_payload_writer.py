@@ -22,6 +22,7 @@ from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.node.strong.store.segments import PayloadDiskError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import FileRange, pack_file_pull
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item
 from tests.unit.node.bulk.test_strong_put import STORED, strong
 
@@ -102,3 +103,16 @@ async def test_a_tenant_cannot_pull_files():
             await rig.call(
                 client.ask, bulk.Opcode.PULL_FILE, pack_file_pull([FileRange(1, 0, 9)]), count=1
             )
+
+
+async def test_a_cancelled_copy_is_completed_and_counted(tmp_path):
+    async with node(tmp_path) as (rig, control, client, store):
+        body = bulk.pack_put(ITEMS, "w")
+        sending = asyncio.ensure_future(rig.call(client.send, bulk.Opcode.PUT, body, DATA, count=4))
+        number = (await control.store()).number
+        copying = asyncio.ensure_future(store.copy_in(number, PAYLOADS, STARTS))
+        await asyncio.sleep(0)
+        copying.cancel()
+        await sending
+        await eventually_async(lambda: len(store) == len(PAYLOADS))
+        assert store.used_bytes > len(DATA)

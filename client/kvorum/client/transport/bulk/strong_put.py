@@ -46,7 +46,8 @@ _WINDOW_BYTES: Final = 16 << 20
 """Each window costs a sync in every zone and a log entry."""
 _WINDOWS_MAX: Final = 4
 """Windows in flight, shared by all ranks: each counts towards a node's `concurrent_puts_max`."""
-_DISK_FIELDS: Final = ("payload_max", "state_dir")
+_CALL_FIELDS: Final = ("payload_max", "state_dir", "quota_margin")
+"""Refusals of a PUT that a call avoids: it needs no local disk, and takes a quota in order."""
 
 
 def open_put(
@@ -79,10 +80,9 @@ class StrongPut(BulkPut):
         """Store blocks and return one result each; None if the store certainly had no effect."""
         results = self._attempt(chain, source, indices)
         errors = [result.error for result in results or ()]
-        again = [at for at, error in enumerate(errors) if error and error.field in _DISK_FIELDS]
+        again = [at for at, error in enumerate(errors) if error and error.field in _CALL_FIELDS]
         if results is None or not again or not self._has_put:
             return results
-        # A PUT needs the disk of this node, while a call can reach a quorum in the other zones.
         try:
             retried = self._attempt(chain, source, [indices[at] for at in again])
         except KvorumError as error:

@@ -29,7 +29,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvorum.core.errors import (
     ArenaFullError,
@@ -40,6 +40,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
+from kvorum.node.runtime import ignore_exception
 from kvorum.node.storage.files import write_all
 from kvorum.node.storage.group_commit import GroupCommit
 from kvorum.node.strong.payload import (
@@ -120,7 +121,7 @@ class PayloadStore:
         self.failure: PayloadDiskError | None = None
         self.index = PayloadIndex()
         self.write_payloads: Callable[[WritePayloads], Awaitable[tuple[bytes, ...] | int]]
-        self._commits: set[asyncio.Task[list[KvorumError | None]]] = set()
+        self._copies: set[asyncio.Future[Any]] = set()
         self._segments = segments
         self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="payload")
         self._group_commit = GroupCommit(
@@ -173,7 +174,8 @@ class PayloadStore:
     async def close(self) -> None:
         """Finish pending work, write a checkpoint and unlock the directory."""
         await self._group_commit.drain()
-        await asyncio.gather(*self._commits)
+        while self._copies:
+            await asyncio.wait(self._copies)
         await self._checkpoints.close(self.index)
         await asyncio.to_thread(self._pool.shutdown, wait=True)
         await asyncio.to_thread(self._segments.close)
@@ -304,6 +306,24 @@ class PayloadStore:
         Raises:
             KvorumError: none of them was stored.
         """
+        # If a cancellation freed the ranges, the data process would allocate them again.
+        return await self._shielded(self._copy_in(source, payloads, locations, hashed=hashed))
+
+    def _shielded(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        task = asyncio.ensure_future(work)
+        self._copies.add(task)
+        task.add_done_callback(self._copies.discard)
+        task.add_done_callback(ignore_exception)
+        return asyncio.shield(task)
+
+    async def _copy_in(
+        self,
+        source: PullSource | int,
+        payloads: Sequence[Payload],
+        locations: Iterable[tuple[int, int]],
+        *,
+        hashed: bool,
+    ) -> CopiedPayloads:
         batch, ranges, fds = list[IncomingPayload](), list[FileRange](), dict[int, int]()
 
         def reserve() -> None:
@@ -336,10 +356,7 @@ class PayloadStore:
             CompletedPayload(payload, incoming.offset, None, incoming.extent, fds[to.segment])
             for payload, incoming, to in zip(payloads, batch, ranges, strict=True)
         ]
-        commit = asyncio.ensure_future(self._commit_batch(records))
-        self._commits.add(commit)
-        commit.add_done_callback(self._commits.discard)
-        return CopiedPayloads(payloads, ranges, asyncio.shield(commit))
+        return CopiedPayloads(payloads, ranges, self._shielded(self._commit_batch(records)))
 
     async def _commit_batch(self, records: list[CompletedPayload]) -> list[KvorumError | None]:
         """Write, sync and index payloads, even those whose callers were cancelled."""
