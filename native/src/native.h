@@ -46,6 +46,10 @@ void sums_release(FrameSums *sums);
 /* Adds bytes, and copies them to `target` unless that is NULL. */
 void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size);
 
+/* permits.c: used without the GIL. After `wait_s`, a thread gets a permit beyond the limit. */
+void permit_acquire(double wait_s);
+void permit_release(void);
+
 /* stream.c and tls.c. The transfer functions need no GIL and never wait. Like system calls, they
  * return -1 with `errno` set; EPROTO means that `tls_error` has the reason. */
 extern PyTypeObject StreamType, TlsContextType;

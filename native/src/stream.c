@@ -25,6 +25,8 @@
  * of a quarter of this were a third slower. */
 #define SUMMED_BYTES (1 << 20)
 #define WAIT_S_MAX 3600.0
+#define PERMIT_BYTES_MIN (2 << 20)
+#define PERMIT_WAIT_S_MAX 0.08
 /* A longer gap between two checks of a busy poll means that the thread was preempted. */
 #define PREEMPTED_S 100e-6
 
@@ -42,11 +44,13 @@ typedef struct {
     bool closing; /* `close` was called while another thread was busy */
 } Stream;
 
-/* One call of `send` or `receive`. */
+/* One call of `send`, `send_file` or `receive`. */
 typedef struct {
     Buffers buffers;
     FrameSums *sums;
     double wait_s, poll_s, deadline;
+    double permit_wait_s; /* how much longer it may wait for permits */
+    bool has_permit;
     bool flag; /* `more` or `fill` */
     size_t done;
     int error;
@@ -58,10 +62,41 @@ static double now_s(void) {
     return (double)now.tv_sec + (double)now.tv_nsec * 1e-9;
 }
 
+/* The wait extends the deadline, so that it does not count as a stall of the peer. */
+static void acquire(Transfer *transfer) {
+    double began = now_s();
+    permit_acquire(transfer->permit_wait_s);
+    double waited_s = fmin(now_s() - began, transfer->permit_wait_s);
+    transfer->permit_wait_s -= waited_s;
+    transfer->deadline += waited_s;
+    transfer->has_permit = true;
+}
+
+/* Returns whether the transfer had a permit. */
+static bool release(Transfer *transfer) {
+    bool had_permit = transfer->has_permit;
+    if (had_permit)
+        permit_release();
+    transfer->has_permit = false;
+    return had_permit;
+}
+
+static void begin(Transfer *transfer, size_t size) {
+    transfer->deadline = transfer->wait_s > 0 ? now_s() + transfer->wait_s : 0;
+    transfer->permit_wait_s = fmin(4 * transfer->wait_s, PERMIT_WAIT_S_MAX);
+    if (transfer->wait_s > 0 && size >= PERMIT_BYTES_MIN)
+        acquire(transfer);
+}
+
 /* Returns false at the deadline. Python's signal handlers run later, so callers keep waits short. */
-static bool wait_ready(int fd, short events, double deadline) {
-    double left_s = deadline - now_s();
-    return left_s > 0 && poll(&(struct pollfd){fd, events, 0}, 1, (int)ceil(left_s * 1e3)) != 0;
+static bool wait_ready(int fd, short events, Transfer *transfer) {
+    bool had_permit = release(transfer);
+    double left_s = transfer->deadline - now_s();
+    if (left_s <= 0 || !poll(&(struct pollfd){fd, events, 0}, 1, (int)ceil(left_s * 1e3)))
+        return false;
+    if (had_permit)
+        acquire(transfer);
+    return true;
 }
 
 static int busy_poll(int fd, double poll_s) {
@@ -117,7 +152,7 @@ static void send_all(Stream *self, Transfer *transfer) {
             transfer->error = errno;
             return;
         }
-        if ((sent < 0 || full) && !wait_ready(self->fd, POLLOUT, transfer->deadline)) {
+        if ((sent < 0 || full) && !wait_ready(self->fd, POLLOUT, transfer)) {
             transfer->error = transfer->done ? 0 : EAGAIN;
             return;
         }
@@ -128,7 +163,7 @@ static bool wait_readable(Stream *self, Transfer *transfer) {
     if (transfer->poll_s > 0 && self->poll_outcome <= ARRIVED &&
         (self->poll_outcome = busy_poll(self->fd, transfer->poll_s)) == ARRIVED)
         return now_s() < transfer->deadline;
-    return wait_ready(self->fd, POLLIN, transfer->deadline);
+    return wait_ready(self->fd, POLLIN, transfer);
 }
 
 static void receive_all(Stream *self, Transfer *transfer) {
@@ -221,8 +256,9 @@ static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool
     } else if (sums_acquire(count > 2 ? args[2] : Py_None, &transfer.sums) && enter(self)) {
         buffers_advance(&transfer.buffers, skip, NULL);
         Py_BEGIN_ALLOW_THREADS
-        transfer.deadline = transfer.wait_s > 0 ? now_s() + transfer.wait_s : 0;
+        begin(&transfer, transfer.buffers.left);
         (sending ? send_all : receive_all)(self, &transfer);
+        release(&transfer);
         Py_END_ALLOW_THREADS
         if (leave(self))
             result = transfer.error ? raise_errno(self, transfer.error)
@@ -253,12 +289,14 @@ static PyObject *stream_send_file(Stream *self, PyObject *args) {
         return NULL;
     off_t offset = (off_t)start;
     Py_BEGIN_ALLOW_THREADS
-    double deadline = now_s() + fmin(wait_s, WAIT_S_MAX);
+    Transfer transfer = {.wait_s = fmin(wait_s, WAIT_S_MAX)};
+    begin(&transfer, (size_t)size);
     do {
         ssize_t sent = sendfile(self->fd, file, &offset, (size_t)(size - (offset - start)));
         if (!sent || (sent < 0 && errno != EAGAIN && errno != EINTR))
             error = sent ? errno : EIO;
-    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, deadline));
+    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, &transfer));
+    release(&transfer);
     Py_END_ALLOW_THREADS
     if (!leave(self))
         return NULL;

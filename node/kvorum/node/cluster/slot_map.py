@@ -179,6 +179,11 @@ class ServedSlots:
         """Return whether this node serves a slot."""
         return self.slots.owners[slot] == self._shard
 
+    def unserved(self) -> list[int]:
+        """Return the slots that this node does not serve."""
+        shard = self._shard
+        return [slot for slot, owner in enumerate(self.slots.owners) if owner != shard]
+
     async def adopt(self, cluster_map: ClusterMap) -> None:
         """Switch to a new cluster map.
 

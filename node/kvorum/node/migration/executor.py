@@ -19,7 +19,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeAlias
 
-from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.membership import MemberState
@@ -506,8 +505,4 @@ class OrphanCleanup:
             if not entry.is_over
             for slot in entry.batch.slots
         }
-        return tuple(
-            slot
-            for slot in range(limits.SLOTS)
-            if not served_slots.serves(slot) and slot not in moving
-        )
+        return tuple([slot for slot in served_slots.unserved() if slot not in moving])

@@ -33,6 +33,7 @@ class Stream(Protocol):
     A transfer takes runs of which the first `skip` bytes are already done, and adds the bytes
     that it moves to `sums`. It returns their number after at most `wait_s`, and raises
     `BlockingIOError` if there are none. Any other `OSError` means that the connection is broken.
+    In C, a large transfer may also wait up to 80 ms for a CPU; see `native/src/permits.c`.
     """
 
     @property
