@@ -11,6 +11,8 @@ import socket
 import ssl
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 
 import pytest
 import trustme
@@ -283,3 +285,22 @@ def test_a_file_range_is_sent_in_parts_or_whole_and_never_around_tls(kind, tmp_p
 @needs_native
 def test_the_native_cpu_clock_is_that_of_the_thread():
     assert time.thread_time_ns() <= native.extension.thread_time_ns() <= time.thread_time_ns()
+
+
+def test_more_large_transfers_than_cpus_all_complete():
+    """Both ends share this process's permits, and each has to wait for the other."""
+    data, count = random.Random(0).randbytes(3 << 20), 8
+
+    def move(transfer, view):
+        done = 0
+        while done < len(view):
+            done += transfer([view], done, None, 30.0)
+        return view
+
+    with ExitStack() as stack, ThreadPoolExecutor(2 * count) as pool:
+        futures = []
+        for _ in range(count):
+            near, far = (stack.enter_context(closing(open_stream(s))) for s in socket.socketpair())
+            futures.append(pool.submit(move, near.send, data))
+            futures.append(pool.submit(move, far.receive, memoryview(bytearray(len(data)))))
+        assert all(bytes(future.result()) == data for future in futures)
