@@ -5,6 +5,7 @@
 
 #include <math.h>
 #include <poll.h>
+#include <sched.h>
 #include <sys/socket.h>
 #include <time.h>
 
@@ -27,6 +28,9 @@
 #define WAIT_S_MAX 3600.0
 #define PERMIT_BYTES_MIN (2 << 20)
 #define PERMIT_WAIT_S_MAX 0.08
+/* Linux preempts a copying thread only at a timer tick, commonly every 4 ms, and an event loop on its
+ * CPU waits that long. A yield forfeits the rest of a time slice, and this is the shortest slice. */
+#define YIELD_INTERVAL_S 700e-6
 /* A longer gap between two checks of a busy poll means that the thread was preempted. */
 #define PREEMPTED_S 100e-6
 
@@ -50,6 +54,7 @@ typedef struct {
     FrameSums *sums;
     double wait_s, poll_s, deadline;
     double permit_wait_s; /* how much longer it may wait for permits */
+    double yield_at;
     bool has_permit;
     bool flag; /* `more` or `fill` */
     size_t done;
@@ -69,6 +74,7 @@ static void acquire(Transfer *transfer) {
     double waited_s = fmin(now_s() - began, transfer->permit_wait_s);
     transfer->permit_wait_s -= waited_s;
     transfer->deadline += waited_s;
+    transfer->yield_at = began + waited_s + YIELD_INTERVAL_S;
     transfer->has_permit = true;
 }
 
@@ -133,7 +139,14 @@ static ssize_t move_plain(int fd, Transfer *transfer, bool sending, bool *draine
     return moved;
 }
 
-static bool is_over(const Transfer *transfer) {
+/* Records moved bytes, and returns whether the transfer has ended. */
+static bool advance(Transfer *transfer, size_t moved) {
+    buffers_advance(&transfer->buffers, moved, transfer->sums);
+    transfer->done += moved;
+    if (transfer->has_permit && now_s() >= transfer->yield_at) {
+        sched_yield();
+        transfer->yield_at = now_s() + YIELD_INTERVAL_S;
+    }
     return !transfer->buffers.left || (transfer->wait_s > 0 && now_s() >= transfer->deadline);
 }
 
@@ -144,9 +157,7 @@ static void send_all(Stream *self, Transfer *transfer) {
         ssize_t sent = self->tls ? tls_send(self->tls, pieces)
                                  : move_plain(self->fd, transfer, true, &full);
         if (sent >= 0) {
-            buffers_advance(pieces, (size_t)sent, transfer->sums);
-            transfer->done += (size_t)sent;
-            if (is_over(transfer))
+            if (advance(transfer, (size_t)sent))
                 return;
         } else if (errno != EAGAIN && errno != EINTR) {
             transfer->error = errno;
@@ -177,9 +188,7 @@ static void receive_all(Stream *self, Transfer *transfer) {
         if (!got)
             return;
         if (got > 0) {
-            buffers_advance(views, (size_t)got, transfer->sums);
-            transfer->done += (size_t)got;
-            if (is_over(transfer))
+            if (advance(transfer, (size_t)got))
                 return;
             if (!drained)
                 continue;

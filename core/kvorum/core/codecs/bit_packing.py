@@ -28,11 +28,6 @@ def run_length(count: int) -> int:
     return -(-count // (4 * _RUN_MULTIPLE)) * _RUN_MULTIPLE
 
 
-def packed_bytes(count: int) -> int:
-    """Return the packed size of `count` numbers."""
-    return 3 * run_length(count)
-
-
 def pack(numbers: Wide, spare: Wide) -> Wide:
     """Pack four runs of numbers below 64 in place, eight bytes at once; return the packed part.
 
