@@ -26,6 +26,7 @@ _POLL_HANGUP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP 
 _HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
+_PULL_UNSENT_BYTES: Final = 2 << 20
 _HEADER_BYTES: Final = bulk.HEADER_BYTES
 
 Run = tuple[int, int]
@@ -60,6 +61,11 @@ class Channel:
     def fileno(self) -> int:
         """Return the descriptor to watch."""
         return self._fd
+
+    def widen_send_queue(self) -> None:
+        """Allow more unsent bytes, which saves wake-ups. Only for pulls, since members are few."""
+        if (sock := self._stream.socket).family != socket.AF_UNIX:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _PULL_UNSENT_BYTES)
 
     def handshake(self) -> bool:
         """Continue the TLS handshake; return whether it is complete.

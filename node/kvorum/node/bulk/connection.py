@@ -49,6 +49,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _AUTH: Final = int(bulk.Opcode.AUTH)
 _PUT: Final = int(bulk.Opcode.PUT)
+_PULL: Final = int(bulk.Opcode.PULL)
 _CANCEL: Final = int(bulk.Opcode.CANCEL)  # an enum member lookup costs 0.3 µs
 FRAMES_PER_TURN: Final = 64
 WAITING_BYTES_MAX: Final = 1 << 20
@@ -264,6 +265,8 @@ class Connection:
                 return
             self._check_caller(header)
             answer = self._handler.handle(header, body)
+            if header.opcode == _PULL:
+                self._channel.widen_send_queue()
             self._start(header, answer)
         except KvorumError as error:
             if isinstance(error, UnauthenticatedError):

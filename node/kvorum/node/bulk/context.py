@@ -119,9 +119,10 @@ class ServerContext:
         self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 
     def end_turn(self) -> None:
-        """Run deferred engine work and start busy-polling."""
+        """Run deferred engine work and start busy-polling, unless I/O threads need the GIL."""
         self.driver.catch_up()
-        self.poller.on_request()
+        if not self.io_threads.busy:
+            self.poller.on_request()
 
     def begin_read(self, tenant: str, grant_id: int, size: int) -> None:
         """Charge a read grant to a tenant until `end_read`."""

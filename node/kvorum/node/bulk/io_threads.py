@@ -81,7 +81,7 @@ class IoThreads:
         ]
         for thread in self._threads:
             thread.start()
-        self._busy = 0
+        self.busy = 0
         self._last_fd = -1
         self._last_s = self._concurrent_until_s = 0.0
 
@@ -91,20 +91,20 @@ class IoThreads:
         For up to one window, a single connection would only pay for the handoff. So would a
         process that was restricted to one CPU after it started.
         """
-        if size < TRANSFER_BYTES_MIN or self._busy >= self._count:
+        if size < TRANSFER_BYTES_MIN or self.busy >= self._count:
             return False
         now_s = monotonic()
         if fd != self._last_fd and now_s - self._last_s < _CONCURRENT_S:
             self._concurrent_until_s = now_s + _CONCURRENT_S
         self._last_fd, self._last_s = fd, now_s
-        is_alone = not self._busy and now_s >= self._concurrent_until_s
+        is_alone = not self.busy and now_s >= self._concurrent_until_s
         if is_alone and size <= limits.BULK_WINDOW_BYTES + TRANSFER_BYTES_MIN:
             return False
-        return usable_cpus() - 1 > (0 if size >= LONG_BYTES_MIN else self._busy)
+        return usable_cpus() - 1 > (0 if size >= LONG_BYTES_MIN else self.busy)
 
     def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
         """Run `transfer` in a thread, and then `on_done` on the event loop."""
-        self._busy += 1
+        self.busy += 1
         self._counters.thread_transfers += 1
         future = Future[int]()
         self._waiting.append((transfer, future, on_done))
@@ -131,7 +131,7 @@ class IoThreads:
     def _finish(self) -> None:
         os.read(self._done_out, 1)
         on_done, cpu_us = self._finished.popleft()
-        self._busy -= 1
+        self.busy -= 1
         self._counters.cpu_us += cpu_us
         on_done()
 

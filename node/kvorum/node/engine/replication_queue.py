@@ -62,6 +62,7 @@ class ReplicationQueue:
         *,
         window_entries: int = 64,
         window_bytes: int = 32 << 20,
+        batch_bytes: int = 0,
     ) -> None:
         bounds = (capacity_entries, capacity_bytes, window_entries, window_bytes)
         if min(bounds) <= 0:
@@ -72,6 +73,7 @@ class ReplicationQueue:
         self.capacity_bytes = capacity_bytes
         self._window_entries = window_entries
         self._window_bytes = window_bytes
+        self._batch_bytes = batch_bytes
         self._waiting: OrderedDict[int, QueueEntry] = OrderedDict()
         self._sent: OrderedDict[int, QueueEntry] = OrderedDict()
         self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # unsent blocks, in order
@@ -97,6 +99,12 @@ class ReplicationQueue:
         """Fraction of the capacity in use, by entries or bytes, whichever is larger."""
         size_bytes = self._sent_bytes + self._waiting_bytes
         return max(len(self) / self.capacity_entries, size_bytes / self.capacity_bytes)
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether `batch_bytes` or half a window of entries are unsent."""
+        is_long = 2 * len(self._waiting) >= self._window_entries
+        return is_long or self._waiting_bytes >= self._batch_bytes
 
     def push(self, effect: Replicate | ReplicateTombstone, now_ms: int) -> int:
         """Append an entry, replacing an unsent one for the same block; return its number."""

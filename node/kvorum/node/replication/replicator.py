@@ -374,4 +374,5 @@ def new_queue(config: NodeConfig) -> ReplicationQueue:
         config.pipe_bytes_max,
         window_entries=min(_WINDOW_ENTRIES, config.pipe_entries_max - 1),
         window_bytes=config.window,
+        batch_bytes=min(3 * config.window, config.memory // 16, config.pipe_bytes_max // 8),
     )

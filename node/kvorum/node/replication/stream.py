@@ -74,6 +74,8 @@ PULLED_BYTES_MIN: Final = 32 << 10
 """Smaller blocks travel in the stream, which saves a round trip."""
 _PULL_WINDOWS: Final = 4
 """By default, this gives each of eight stripes a block of 16 MiB."""
+_LINGER_S: Final = 0.05
+"""After a pull, how long new blocks may wait for a full batch: much of the work is per batch."""
 
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
@@ -353,6 +355,7 @@ class ReplicationStream:
         self._lifecycle = lifecycle
         self._membership = membership
         self._wake = asyncio.Event()
+        self._batch_ready = asyncio.Event()
         self._reconnect = asyncio.Event()
         self._in_flight: deque[tuple[int, bool]] = deque()
 
@@ -375,6 +378,12 @@ class ReplicationStream:
         """Queue a block or a tombstone."""
         self.queue.push(effect, self._driver.clock.now_ms())
         self._wake.set()
+        if self.queue.has_batch:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the queued entries without waiting for more."""
+        self._batch_ready.set()
 
     async def run(self) -> None:
         """Replicate, reconnecting as needed, until cancelled."""
@@ -468,6 +477,9 @@ class ReplicationStream:
                 await _wait_acknowledged(call)
                 self.traffic.writing_s += time.monotonic() - started_s
                 await asyncio.sleep(0)  # `_receive` frees the window
+                if not self.queue.has_batch:
+                    self._batch_ready.clear()
+                    await wait_for_event(self._batch_ready, _LINGER_S)
             if not entries:
                 await self._wait_idle(call)
 
@@ -589,6 +601,7 @@ class BackfillThrottle:
                     f"replication queue to {stream.peer.name} was full for {QUEUE_TIMEOUT_S:g} s",
                     field="pipe",
                 )
+            stream.flush()
             await asyncio.sleep(_POLL_S)
         stream.offer(effect)
         if isinstance(effect, Replicate):

@@ -215,3 +215,14 @@ def test_an_acknowledgement_of_what_was_never_sent_is_refused() -> None:
 def test_bounds_that_make_no_sense_are_refused(entries: int, size_bytes: int, window: int) -> None:
     with pytest.raises(InvalidArgumentError):
         ReplicationQueue(entries, size_bytes, window_entries=window)
+
+
+@pytest.mark.parametrize(("size_bytes", "needed"), [(40, 3), (1, 4)])
+def test_batch_is_full_by_unsent_bytes_or_entries(size_bytes, needed):
+    queue = ReplicationQueue(100, 1000, window_entries=8, batch_bytes=100)
+    for key in range(needed):
+        assert not queue.has_batch
+        queue.push(store(key, size_bytes), 0)
+    assert queue.has_batch
+    queue.take()
+    assert not queue.has_batch

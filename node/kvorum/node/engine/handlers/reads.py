@@ -166,12 +166,12 @@ class ReadHandler:
         self._check_open()
         runs = tuple(self._parts.runs_of(self._rows.run[row]))
         extents = tuple(map(self._parts.extent, runs))
-        return Snapshot(self._open([row], hits=0), self.block(namespace, row), extents)
+        return Snapshot(self._open([row], hits=0), self.block(namespace, row, extents), extents)
 
-    def block(self, namespace: Namespace, row: int) -> ReplicaBlock:
+    def block(self, namespace: Namespace, row: int, extents: Sequence[Extent] = ()) -> ReplicaBlock:
         """Return a block's metadata for a peer or the cold tier."""
         rows = self._rows
-        extents = tuple(map(self._parts.extent, self._parts.runs_of(rows.run[row])))
+        extents = extents or tuple(map(self._parts.extent, self._parts.runs_of(rows.run[row])))
         return ReplicaBlock(
             namespace=namespace.record.id,
             fingerprint_digest=namespace.digest,
