@@ -27,6 +27,7 @@ def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
         queue=queue,
         peer=SimpleNamespace(name="gone"),
         offer=lambda effect: queue.push(effect, 0),
+        flush=lambda: None,
     )
     config = SimpleNamespace(pipe_entries_max=8, pipe_bytes_max=1 << 20)
 
