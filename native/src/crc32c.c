@@ -31,6 +31,7 @@
 #define POLYNOMIAL 0x82F63B78u
 #define ONE 0x80000000u
 #define LANE_BYTES 1024
+#define LINE_BYTES 64
 /* Bytes copied before they are checksummed, small enough to stay in the L1 cache. */
 #define COPY_BYTES (6 * LANE_BYTES)
 
@@ -61,14 +62,20 @@ static inline uint64_t word_at(const uint8_t *data) {
     return word;
 }
 
-/* Three independent lanes hide the instruction's latency of three cycles. */
+/* Three independent lanes hide the instruction's latency of three cycles. The hardware prefetcher
+ * does not follow lanes that share a page, so each round prefetches the next. */
 CRC_TARGET static uint32_t sum_lanes(uint32_t crc, const uint8_t *data, size_t size) {
     for (; size >= 3 * LANE_BYTES; data += 3 * LANE_BYTES, size -= 3 * LANE_BYTES) {
         uint32_t second = 0, third = 0;
-        for (size_t at = 0; at < LANE_BYTES; at += 8) {
-            crc = step8(crc, word_at(data + at));
-            second = step8(second, word_at(data + LANE_BYTES + at));
-            third = step8(third, word_at(data + 2 * LANE_BYTES + at));
+        for (const uint8_t *line = data; line < data + LANE_BYTES; line += LINE_BYTES) {
+            for (size_t lane = 3; lane < 6; lane++)
+                __builtin_prefetch(line + lane * LANE_BYTES);
+#pragma GCC unroll 8
+            for (size_t at = 0; at < LINE_BYTES; at += 8) {
+                crc = step8(crc, word_at(line + at));
+                second = step8(second, word_at(line + LANE_BYTES + at));
+                third = step8(third, word_at(line + 2 * LANE_BYTES + at));
+            }
         }
         crc = skip_lane(skip_lane(crc) ^ second) ^ third;
     }
