@@ -378,7 +378,7 @@ class ReplicationStream:
         """Queue a block or a tombstone."""
         self.queue.push(effect, self._driver.clock.now_ms())
         self._wake.set()
-        if self.queue.has_batch:
+        if self.queue.has_batch or isinstance(effect, ReplicateTombstone):
             self.flush()
 
     def flush(self) -> None:
@@ -457,6 +457,7 @@ class ReplicationStream:
         await self._responded.wait()
         replace_at_s = time.monotonic() + GRPC_S_MIN
         while not self._should_replace(call, replace_at_s):
+            self._batch_ready.clear()
             entries = self.queue.take(_PULL_WINDOWS if self._peer_pulls else 1)
             writer.may_pull = self._peer_pulls and self._method.bulk is not None
             is_pulled = writer.may_pull and not (self._compressor and self._should_compress())
@@ -478,7 +479,6 @@ class ReplicationStream:
                 self.traffic.writing_s += time.monotonic() - started_s
                 await asyncio.sleep(0)  # `_receive` frees the window
                 if not self.queue.has_batch:
-                    self._batch_ready.clear()
                     await wait_for_event(self._batch_ready, _LINGER_S)
             if not entries:
                 await self._wait_idle(call)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,12 +13,13 @@ from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.events import Replicate
+from kvorum.node.engine.events import Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication import stream as module
 from kvorum.node.replication.stream import ReplicationStream, read_batches
 from kvorum.placement import ClusterFile
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.stand import SPACE, Time, stand
 
 FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
@@ -120,3 +123,24 @@ def test_compression_stays_off_while_a_faster_link_works_through_a_backlog(strea
     stream.traffic.compressing_s, stream.traffic.offered_bytes = 2.0, 10**9
     stream.traffic.writing_s, stream.traffic.payload_bytes = 10.0, 40 * 10**9
     assert not stream._should_compress()
+
+
+async def test_a_delete_after_a_pull_does_not_wait_for_a_full_batch(stream, monkeypatch):
+    monkeypatch.setattr(module, "_LINGER_S", 3_600.0)
+    stream.queue = ReplicationQueue(100, 1 << 20, batch_bytes=1 << 20)
+    stream._responded.set()
+    call, writer = AsyncMock(needs_new_keys=False, grpc_call=None), AsyncMock(pulled_bytes=0)
+
+    async def send(entry):
+        if isinstance(entry.effect, Replicate):
+            writer.pulled_bytes = 10
+            stream.offer(ReplicateTombstone(SPACE, bytes(64), 0, 2, 2))
+        return True
+
+    writer.send.side_effect = send
+    stream._method = stream._method._replace(bulk=None)
+    stream.offer(Replicate(SPACE, bytes(64), 0, 2, 1, 10, overwrite=False))
+    sending = asyncio.ensure_future(stream._send(call, writer))
+    await eventually_async(lambda: writer.send.await_count == 2, "the delete")
+    sending.cancel()
+    await asyncio.wait([sending])
