@@ -70,7 +70,7 @@ static double now_s(void) {
 /* The wait extends the deadline, so that it does not count as a stall of the peer. */
 static void acquire(Transfer *transfer) {
     double began = now_s();
-    permit_acquire(transfer->permit_wait_s);
+    permit_acquire(fmin(transfer->permit_wait_s, PERMIT_WAIT_S_MAX));
     double waited_s = fmin(now_s() - began, transfer->permit_wait_s);
     transfer->permit_wait_s -= waited_s;
     transfer->deadline += waited_s;
@@ -89,7 +89,7 @@ static bool release(Transfer *transfer) {
 
 static void begin(Transfer *transfer, size_t size) {
     transfer->deadline = transfer->wait_s > 0 ? now_s() + transfer->wait_s : 0;
-    transfer->permit_wait_s = fmin(4 * transfer->wait_s, PERMIT_WAIT_S_MAX);
+    transfer->permit_wait_s = fmax(fmin(4 * transfer->wait_s, PERMIT_WAIT_S_MAX), transfer->wait_s);
     if (transfer->wait_s > 0 && size >= PERMIT_BYTES_MIN)
         acquire(transfer);
 }

@@ -93,8 +93,14 @@ async def _serve(
     for number in _SIGNALS:
         loop.add_signal_handler(number, node.shut_down)
     loop.add_signal_handler(signal.SIGHUP, node.reload)
+
+    def on_serving(name: str, address: str) -> None:
+        runtime.batch_schedule_other_threads()
+        if ready is not None:
+            ready(name, address)
+
     try:
-        await node.serve(ready)
+        await node.serve(on_serving)
     finally:
         for number in _SIGNALS:
             loop.remove_signal_handler(number)

@@ -135,7 +135,7 @@ class SocketWatcher:
     ) -> None:
         self.reads = False
         self.writes = False
-        self._ended = False
+        self._ended = self._is_paused = False
         self._loop = loop
         self._fd = fd
         self._on_readable = on_readable
@@ -177,13 +177,19 @@ class SocketWatcher:
 
     def pause(self) -> None:
         """Disable both callbacks until `resume`; neither may be changed meanwhile."""
+        if self._is_paused:
+            return
+        self._is_paused = True
         if self.reads:
             self._loop.remove_reader(self._fd)
         if self.writes:
             self._loop.remove_writer(self._fd)
 
     def resume(self) -> None:
-        """Undo `pause`."""
+        """Undo `pause`, if it was called."""
+        if not self._is_paused:
+            return
+        self._is_paused = False
         if self.reads:
             self._loop.add_reader(self._fd, self._on_readable)
         if self.writes:

@@ -118,11 +118,12 @@ class Connection:
         self._put_request: Request | None = None
         self._threads, self._fd = context.io_threads, channel.fileno()
         self._transfer: Future[int] | None = None  # while set, only its thread uses the channel
+        self._transfer_s = min(TRANSFER_S, context.settings.stall_s / 4)
         self._timers: dict[int, tuple[Histogram, float]] = {}  # of the requests in `_tasks`
         self._begun_s = self._progress_s = self._time()
         self._close_at_s: float | None = None  # close deadline, set after a fatal error
         self._ack_poller = AckPoller(context.loop, self._reap, self._writable)
-        self._closed = self._is_open = self._is_slow = False
+        self._closed = self._is_open = self._is_slow = self._is_puller = False
         self._watch = SocketWatcher(self._loop, self._fd, self._readable, self._writable)
         self._watch.read(on=True)
 
@@ -152,7 +153,10 @@ class Connection:
             context.counters.cpu_us += (thread_time_ns() - began_ns) * TURNS_PER_SAMPLE // 1000
 
     def _guarded(self, work: Callable[[], object]) -> None:
-        if self._closed or self._transfer is not None:
+        if self._closed:
+            return
+        if self._transfer is not None:
+            self._watch.pause()  # only now, because a send rarely has an event meanwhile
             return
         try:
             if self._handler.handles:  # only a client with an open namespace can write
@@ -202,7 +206,9 @@ class Connection:
         in_thread = not self._outbox.frames and self._wants_thread(receiver.left)
         views, sums = receiver.targets(TRANSFER_BYTES_MAX if in_thread else budget)
         if views and in_thread:
-            self._start_transfer(partial(receive, views, 0, sums, TRANSFER_S, True), self._received)
+            transfer = partial(receive, views, 0, sums, self._transfer_s, True)
+            self._watch.pause()
+            self._start_transfer(transfer, self._received)
         elif views:
             return self._received(receive(views, 0, sums))
         return 0
@@ -265,7 +271,8 @@ class Connection:
                 return
             self._check_caller(header)
             answer = self._handler.handle(header, body)
-            if header.opcode == _PULL:
+            if header.opcode == _PULL and not self._is_puller:
+                self._is_puller = True
                 self._channel.widen_send_queue()
             self._start(header, answer)
         except KvorumError as error:
@@ -390,7 +397,7 @@ class Connection:
                 elif self._wants_send_thread():
                     front = self._outbox.front(TRANSFER_BYTES_MAX)
                     self._start_transfer(
-                        partial(self._channel.send, *front, TRANSFER_S), self._sent
+                        partial(self._channel.send, *front, self._transfer_s), self._sent
                     )
                     return
                 else:
@@ -400,7 +407,8 @@ class Connection:
         if self._context.counters.bytes_out != sent:
             self._progress_s = self._time()
         self._watch.write(on=blocked or bool(self._outbox.frames) or self._may_step())
-        if self._outbox.has_unacked:
+        # A puller sends a frame when it has read a response.
+        if self._outbox.has_unacked and (self._tasks or not self._is_puller):
             self._ack_poller.soon()
         if self._close_at_s is not None:
             if not self._outbox.frames:
@@ -484,7 +492,6 @@ class Connection:
                 then(count)
             self._catch_up()  # the callbacks that were due meanwhile did nothing
 
-        self._watch.pause()
         self._transfer = future = self._threads.start(transfer, finish)
 
     # Timeouts and closing

@@ -119,9 +119,9 @@ class ServerContext:
         self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 
     def end_turn(self) -> None:
-        """Run deferred engine work and start busy-polling, unless I/O threads need the GIL."""
+        """Run deferred engine work and start busy-polling, unless large transfers need the GIL."""
         self.driver.catch_up()
-        if not self.io_threads.busy:
+        if not self.io_threads.is_active:
             self.poller.on_request()
 
     def begin_read(self, tenant: str, grant_id: int, size: int) -> None:

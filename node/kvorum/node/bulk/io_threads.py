@@ -29,7 +29,7 @@ TRANSFER_BYTES_MIN: Final = 512 << 10
 LONG_BYTES_MIN: Final = 2 << 20
 """From this size, a handoff costs less than the event loop's turns, even without a spare CPU."""
 TRANSFER_BYTES_MAX: Final = 16 << 20
-TRANSFER_S: Final = 0.05
+TRANSFER_S: Final = 0.25
 """How long one transfer may keep a thread, and so delay its connection's other requests."""
 _CONCURRENT_S: Final = 0.005
 """Transfers of two connections that begin within this time count as concurrent."""
@@ -83,7 +83,12 @@ class IoThreads:
             thread.start()
         self.busy = 0
         self._last_fd = -1
-        self._last_s = self._concurrent_until_s = 0.0
+        self._last_s = self._concurrent_until_s = self._active_until_s = 0.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a thread is transferring, or was within `TRANSFER_S`."""
+        return self.busy > 0 or monotonic() < self._active_until_s
 
     def should_use(self, fd: int, size: int) -> bool:
         """Return whether a thread should transfer the next of a connection's `size` bytes.
@@ -132,6 +137,7 @@ class IoThreads:
         os.read(self._done_out, 1)
         on_done, cpu_us = self._finished.popleft()
         self.busy -= 1
+        self._active_until_s = monotonic() + TRANSFER_S
         self._counters.cpu_us += cpu_us
         on_done()
 

@@ -167,22 +167,25 @@ class ServedSlots:
 
     def __init__(self, shard: int, cluster_map: ClusterMap, listener: SlotsListener) -> None:
         self.map = cluster_map
-        self.slots = cluster_map.slots
         self.moves: dict[int, MoveEntry] = {}
         self.forward_targets: dict[int, int] = {}
         self._shard = shard
         self._listener = listener
         self._released: set[int] = set()
         self._lock = asyncio.Lock()
+        self._set_slots(cluster_map.slots)
 
     def serves(self, slot: int) -> bool:
         """Return whether this node serves a slot."""
         return self.slots.owners[slot] == self._shard
 
-    def unserved(self) -> list[int]:
+    def unserved(self) -> tuple[int, ...]:
         """Return the slots that this node does not serve."""
-        shard = self._shard
-        return [slot for slot, owner in enumerate(self.slots.owners) if owner != shard]
+        return self._unserved
+
+    def _set_slots(self, slots: SlotMap) -> None:
+        self.slots, shard = slots, self._shard
+        self._unserved = tuple([slot for slot, owner in enumerate(slots.owners) if owner != shard])
 
     async def adopt(self, cluster_map: ClusterMap) -> None:
         """Switch to a new cluster map.
@@ -218,7 +221,7 @@ class ServedSlots:
             slots = served(self.map.slots, self._shard, staying)
             if slots != self.slots:
                 await self._listener(slots)
-                self.slots = slots
+                self._set_slots(slots)
             # Includes released batches: a store that began before the release may finish after it.
             self.forward_targets = {
                 slot: batch.target

@@ -31,7 +31,7 @@ class PeerReader:
 
     def __init__(self, tls_files: Callable[[], TlsFiles | None]) -> None:
         self._tls_files = tls_files
-        self._executor = IoExecutor()
+        self._executor = IoExecutor(use_batch_scheduling)
         self._pools: dict[str, tuple[ConnectionPool, asyncio.TimerHandle]] = {}
 
     @cached_property
@@ -51,7 +51,6 @@ class PeerReader:
             move(conn, slice(None))
 
         def run() -> None:
-            use_batch_scheduling()
             conn = pool.acquire(timeouts.deadline, STALL_S)
             if conn is None:
                 raise UnavailableError(f"no bulk connection to {pool.node}", field="endpoints")

@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
@@ -74,7 +74,7 @@ class ReplicaPuller:
             discarded.update(slots)
 
     async def _pull(self, request: PullReplicas, discarded: set[int]) -> tuple[_Result, ...]:
-        timeouts = Timeouts(time.monotonic() + PULL_S_MAX, STALL_S)
+        timeouts = Timeouts(time.monotonic() + PULL_S_MAX, STALL_S, slice_s=LONG_SLICE_S)
         results = dict[int, _Result]()
         blocks = enumerate(request.blocks)
         while len(results) < len(request.blocks):

@@ -175,7 +175,7 @@ class ReplicaComparer:
         theirs = (await self._fetch_digest(namespace)).sums
         ours = (await self._driver.tell(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
-        return tuple(slot for slot in slots if slot % BUCKETS in buckets)
+        return tuple([slot for slot in slots if slot % BUCKETS in buckets]) if buckets else ()
 
     async def buckets_behind(self, namespace: NamespaceId) -> set[int]:
         """Return the buckets in which the peer may hold blocks that this node lacks."""

@@ -241,11 +241,11 @@ class PythonStream:
         self.socket.close()
 
 
-def use_batch_scheduling() -> None:
-    """Keep this transfer thread from preempting the thread that wakes it, which has the GIL."""
+def use_batch_scheduling(thread_id: int = 0) -> None:
+    """Keep a thread, by default this one, from preempting its waker, which may have the GIL."""
     with contextlib.suppress(AttributeError, OSError):  # Linux only
-        if os.sched_getscheduler(0) == os.SCHED_OTHER:
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        if os.sched_getscheduler(thread_id) == os.SCHED_OTHER:
+            os.sched_setscheduler(thread_id, os.SCHED_BATCH, os.sched_param(0))
 
 
 def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:

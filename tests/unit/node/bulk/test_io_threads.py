@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -152,3 +153,23 @@ async def test_closing_a_connection_ends_the_wait_of_its_thread(monkeypatch, opc
         await eventually_async(lambda: connection._transfer)
         connection.close()
         assert rig.stand.open_grants == 0
+
+
+@pytest.mark.usefixtures("always")
+async def test_a_request_that_arrives_during_a_send_does_not_spin_the_loop(monkeypatch):
+    monkeypatch.setattr("kvorum.node.bulk.connection.TRANSFER_S", 3_600.0)
+    async with running(memory=64 * MIB, stall_s=60.0) as rig:
+        client, one = await rig.client(), item(DATA)
+        await rig.call(client.put, one, payload=DATA)
+        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
+        (connection,) = rig.server._connections
+        await eventually_async(lambda: connection._transfer)
+        turn = Mock(wraps=connection._turn)
+        monkeypatch.setattr(connection, "_turn", turn)
+        ping = client.send(bulk.Opcode.PING)
+        await eventually_async(lambda: turn.called)
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert turn.call_count < 5
+        replies = [await rig.call(client.receive) for _ in range(2)]
+        assert (replies[0].payload == DATA, replies[1].header.request_id) == (True, ping)

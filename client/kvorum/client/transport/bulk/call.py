@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
 from kvorum.client.transport.options import Transport
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.v1.bulk import LAST, QUIET, Opcode
@@ -125,7 +125,8 @@ class AsyncCall:
         self._pool = pool
         self._method = method
         self._metadata = metadata
-        self._timeouts = Timeouts(deadline, max(deadline - time.monotonic(), CONNECT_S))
+        stall_s = max(deadline - time.monotonic(), CONNECT_S)
+        self._timeouts = Timeouts(deadline, stall_s, slice_s=LONG_SLICE_S)
         self._cancel_handle = CancelHandle()
         self._lock = threading.Lock()
         self._conn: Connection | None = None

@@ -55,10 +55,13 @@ class CancelHandle:
 
 
 class IoExecutor:
-    """Thread pools that run blocking bulk I/O for the event loop."""
+    """Thread pools that run blocking bulk I/O for the event loop.
 
-    def __init__(self) -> None:
-        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, thread_name_prefix="kvorum-bulk")
+    Each transfer thread first calls `initializer`.
+    """
+
+    def __init__(self, initializer: Callable[[], None] | None = None) -> None:
+        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, "kvorum-bulk", initializer)
         self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-lookup")
         self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
         self._closed = False

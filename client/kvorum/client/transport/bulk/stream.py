@@ -21,7 +21,8 @@ _now: Final = time.monotonic
 _RESET: Final = struct.pack("ii", 1, 0)
 _FRESH_S: Final = 0.001
 _SLICE_S: Final = 0.02
-"""Longest call of the stream; progress is recorded and limits are checked between calls."""
+LONG_SLICE_S: Final = 0.25
+"""The `slice_s` of a thread whose progress is not monitored. Each call takes the GIL."""
 CHECK_S: Final = 0.05
 """Seconds without progress after which a waiting request checks whether its node is hung."""
 
@@ -31,11 +32,13 @@ class Timeouts:
     """Limits of a transfer: a monotonic `deadline`, and `stall_s` without progress.
 
     `is_hung` is called repeatedly after `CHECK_S` without progress, and ends the transfer if true.
+    `slice_s` limits one call of the stream; progress is recorded and limits are checked in between.
     """
 
     deadline: float
     stall_s: float
     is_hung: Callable[[], bool] | None = None
+    slice_s: float = _SLICE_S
 
     def wait_s(self) -> float:
         """Return the limit for the next wait; 0 or less after the deadline."""
@@ -197,7 +200,7 @@ class SocketStream:
         elif quiet_s >= CHECK_S and timeouts.is_hung is not None and timeouts.is_hung():
             message = f"{self.peer} is not responding"
         else:
-            return min(left_s, timeouts.stall_s - quiet_s, _SLICE_S)
+            return min(left_s, timeouts.stall_s - quiet_s, timeouts.slice_s)
         self.open = False
         raise DeadlineError(message)
 

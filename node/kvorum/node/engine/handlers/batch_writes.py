@@ -39,7 +39,7 @@ from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.index.parts import groups_of, packed
 from kvorum.node.engine.index.store import BatchInserter, InsertBatch
 from kvorum.node.engine.index.table import NO_ROW
-from kvorum.node.engine.memory.allocator import GRANULE_BYTES
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.state import State
 
 # From this many items on, NumPy is faster than a loop.
@@ -113,7 +113,7 @@ class BatchWriteHandler:
         if namespace is None:
             return None
         sizes = [size for key, size in event.parts if key not in namespace.rows]
-        if not sizes:
+        if not sizes or self._parts.allocator.fits(sum(map(granule_bytes, sizes))):
             return None
         held = self._hold(namespace, event.parts[-1][0], ())
         try:

@@ -354,11 +354,6 @@ class Reservations:
         adjacent blocks are evicted in one step.
         """
         need, is_one = sum(map(granule_bytes, sizes)), len(sizes) == 1
-        if is_one and self._allocator.fits(need):
-            return None
-        return self._evict_ahead(need, freed, is_one=is_one)
-
-    def _evict_ahead(self, need: int, freed: int, *, is_one: bool) -> int | None:
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
         average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
