@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -150,9 +151,8 @@ class Handoff:
 
     async def run_once(self, driver: AsyncDriver, record: NamespaceRecord) -> int:
         """Hand off one namespace and return the number of blocks dropped."""
-        slots = self._foreign_slots(record)
         contents = await driver.tell(GetDigest(record.id))
-        left = deque([[slot for slot in slots if contents.sums[slot % BUCKETS]]])
+        left = deque([self._foreign_slots(record, contents.sums)])
         kept = list[Replicate]()
         dropped = 0
         # A draining peer is about to lose its blocks, and has sent some here for that reason.
@@ -231,14 +231,16 @@ class Handoff:
             await asyncio.sleep(_POLL_S)
         return True
 
-    def _foreign_slots(self, record: NamespaceRecord) -> list[int]:
-        """Return the slots that only other members should hold."""
+    def _foreign_slots(self, record: NamespaceRecord, sums: Sequence[int]) -> list[int]:
+        """Return the slots of non-empty buckets that only other members should hold."""
         members = len(self._streams) + 1
+        period = math.lcm(members, BUCKETS)  # of both a slot's replicas and its bucket
+        foreign = {at for at in range(members) if self._own not in self._homes(record, at)}
         return [
             slot
-            for first in range(members)
-            if self._own not in self._homes(record, first)
-            for slot in range(first, limits.SLOTS, members)
+            for first in range(period)
+            if sums[first % BUCKETS] and first % members in foreign
+            for slot in range(first, limits.SLOTS, period)
             # Migration moves the slots that are not served; hot slots keep their copies.
             if self._served_slots.serves(slot) and slot not in self._hot.slots
         ]
