@@ -1,17 +1,24 @@
 /* The entry point of `kvorum.native._native`. */
 #include "native.h"
 
-#include <time.h>
-
 static PyObject *thread_time_ns(PyObject *module, PyObject *unused) {
-    struct timespec used = {0};
+    long long used_ns;
     Py_BEGIN_ALLOW_THREADS
-    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &used);
+    used_ns = thread_cpu_ns();
     Py_END_ALLOW_THREADS
-    return PyLong_FromLongLong(used.tv_sec * 1000000000LL + used.tv_nsec);
+    return PyLong_FromLongLong(used_ns);
 }
 
-static PyMethodDef functions[] = {{"thread_time_ns", thread_time_ns, METH_NOARGS, NULL}, {0}};
+static PyObject *set_background_receives(PyObject *module, PyObject *enabled) {
+    background_receives = enabled == Py_True;
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef functions[] = {
+    {"thread_time_ns", thread_time_ns, METH_NOARGS, NULL},
+    {"set_background_receives", set_background_receives, METH_O, NULL},
+    {0},
+};
 
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,

@@ -28,6 +28,8 @@
 #define WAIT_S_MAX 3600.0
 #define PERMIT_BYTES_MIN (2 << 20)
 #define PERMIT_WAIT_S_MAX 0.08
+/* Starting a thread takes a few percent of the time to copy this. */
+#define BACKGROUND_BYTES_MIN (4 << 20)
 /* Linux preempts a copying thread only at a timer tick, commonly every 4 ms, and an event loop on its
  * CPU waits that long. A yield forfeits the rest of a time slice, and this is the shortest slice. */
 #define YIELD_INTERVAL_S 700e-6
@@ -50,16 +52,19 @@ typedef struct {
 
 /* One call of `send`, `send_file` or `receive`. */
 typedef struct {
+    Stream *stream;
     Buffers buffers;
     FrameSums *sums;
     double wait_s, poll_s, deadline;
     double permit_wait_s; /* how much longer it may wait for permits */
     double yield_at;
-    bool has_permit;
+    bool is_send, is_background, has_permit;
     bool flag; /* `more` or `fill` */
     size_t done;
     int error;
 } Transfer;
+
+bool background_receives;
 
 static double now_s(void) {
     struct timespec now;
@@ -143,7 +148,7 @@ static ssize_t move_plain(int fd, Transfer *transfer, bool sending, bool *draine
 static bool advance(Transfer *transfer, size_t moved) {
     buffers_advance(&transfer->buffers, moved, transfer->sums);
     transfer->done += moved;
-    if (transfer->has_permit && now_s() >= transfer->yield_at) {
+    if (transfer->has_permit && !transfer->is_background && now_s() >= transfer->yield_at) {
         sched_yield();
         transfer->yield_at = now_s() + YIELD_INTERVAL_S;
     }
@@ -204,6 +209,13 @@ static void receive_all(Stream *self, Transfer *transfer) {
     transfer->error = transfer->done ? 0 : self->receive_errno;
 }
 
+static void move_all(void *argument) {
+    Transfer *transfer = argument;
+    begin(transfer, transfer->buffers.left);
+    (transfer->is_send ? send_all : receive_all)(transfer->stream, transfer);
+    release(transfer);
+}
+
 static PyObject *raise_errno(Stream *self, int number) {
     const char *text = self->tls && number == EPROTO ? tls_error(self->tls) : strerror(number);
     PyObject *args = Py_BuildValue("is", number, text);
@@ -253,7 +265,8 @@ static bool to_seconds(PyObject *object, double *seconds) {
 static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool sending) {
     if (count < 1 || count > 6 - sending)
         return PyErr_Format(PyExc_TypeError, "expected 1 to %d arguments", 6 - sending);
-    Transfer transfer = {.flag = count > 4 && args[4] == Py_True};
+    Transfer transfer = {
+        .stream = self, .is_send = sending, .flag = count > 4 && args[4] == Py_True};
     size_t skip = count > 1 ? PyLong_AsSize_t(args[1]) : 0;
     if (PyErr_Occurred() || (count > 3 && !to_seconds(args[3], &transfer.wait_s)) ||
         (count > 5 && !to_seconds(args[5], &transfer.poll_s)) ||
@@ -264,10 +277,13 @@ static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool
         PyErr_SetString(PyExc_ValueError, "no bytes to transfer");
     } else if (sums_acquire(count > 2 ? args[2] : Py_None, &transfer.sums) && enter(self)) {
         buffers_advance(&transfer.buffers, skip, NULL);
+        transfer.is_background = (sending || background_receives) && transfer.wait_s > 0 &&
+                                 transfer.buffers.left >= BACKGROUND_BYTES_MIN;
         Py_BEGIN_ALLOW_THREADS
-        begin(&transfer, transfer.buffers.left);
-        (sending ? send_all : receive_all)(self, &transfer);
-        release(&transfer);
+        if (transfer.is_background)
+            run_in_background(move_all, &transfer);
+        else
+            move_all(&transfer);
         Py_END_ALLOW_THREADS
         if (leave(self))
             result = transfer.error ? raise_errno(self, transfer.error)
