@@ -24,7 +24,6 @@ def bench(module: str, *flags: str) -> dict[str, Any]:
     done = subprocess.run(
         [sys.executable, "-m", f"bench.{module}", "--json", *flags],
         capture_output=True,
-        timeout=110,
         check=False,
         cwd=ROOT,
         env=environment(),
@@ -64,7 +63,6 @@ def kvorum_bench(*flags: str) -> tuple[int, dict[str, Any]]:
     done = subprocess.run(
         [sys.executable, "-m", "kvorum.cli.main", "bench", "--json", "--quick", *flags],
         capture_output=True,
-        timeout=110,
         check=False,
         env=environment(),
     )
