@@ -2,6 +2,7 @@
 
 import os
 import random
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -90,6 +91,8 @@ def test_payload_bypasses_the_control_processes_and_survives_a_kill(tmp_path, tr
             cluster.kill(member.name)
         for member in cluster.members:
             cluster.process(member.name).start()
+        for member in cluster.members:  # until its store is open, a node reads from other zones
+            cluster.process(member.name).wait_ready(time.monotonic() + 60)
         for zone in "abc":
             with connected(cluster, zone, **options) as client:
                 assert read(client, tokens) == blocks
