@@ -55,6 +55,7 @@ def run(
     index_bytes = config.index_max or default_index_bytes(config.capacity_bytes)
     check_memory_limit(config.capacity_bytes, index_bytes + config.staging_max)
     runtime.tune_malloc()
+    runtime.freeze_gc()
     runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path), edge=edge))
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import resource
@@ -43,6 +44,15 @@ def run(main: Coroutine[Any, Any, None]) -> None:
         asyncio.run(main)
     else:
         uvloop.run(main)
+
+
+def freeze_gc() -> None:
+    """Exclude long-lived objects, such as modules and index columns, from garbage collection.
+
+    At 300,000 keys this cuts the data process's full collection from 33 ms to 2 ms.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def raise_descriptor_limit() -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import gc
 import logging
 import signal
 import socket
@@ -64,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         arena = Arena.attach(file, settings.capacity_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
-        _freeze_gc()
+        runtime.freeze_gc()
         runtime.run(process.serve(connection, boot))
     except KvorumError as error:
         # Only startup raises these, so report the error as the reply to `Boot`.
@@ -81,15 +80,6 @@ def _boot(connection: socket.socket) -> tuple[int, DataSettings]:
         raise InternalError(f"expected Boot as the first request, got request type {number}")
     connection.setblocking(False)
     return identity, cast("Boot", request_codec(number).decode(body)).settings
-
-
-def _freeze_gc() -> None:
-    """Exclude long-lived objects, including the index columns, from garbage collection.
-
-    At 300,000 keys this cuts a full collection from 33 ms to 2 ms.
-    """
-    gc.collect()
-    gc.freeze()
 
 
 def _ignore_signals() -> None:
