@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from concurrent.futures import Future, wait
 from functools import partial
 from time import perf_counter
 from typing import Final
@@ -33,6 +32,8 @@ from kvorum.node.bulk.io_threads import (
     LONG_BYTES_MIN,
     TRANSFER_BYTES_MAX,
     TRANSFER_S,
+    Result,
+    take,
     thread_time_ns,
 )
 from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
@@ -117,7 +118,7 @@ class Connection:
         self._receiver: PayloadReceiver | None = None
         self._put_request: Request | None = None
         self._threads, self._fd = context.io_threads, channel.fileno()
-        self._transfer: Future[int] | None = None  # while set, only its thread uses the channel
+        self._transfer: Result | None = None  # while set, only its thread uses the channel
         self._transfer_s = min(TRANSFER_S, context.settings.stall_s / 4)
         self._timers: dict[int, tuple[Histogram, float]] = {}  # of the requests in `_tasks`
         self._begun_s = self._progress_s = self._time()
@@ -485,14 +486,14 @@ class Connection:
 
         def resume() -> None:
             try:
-                count = future.result()
+                count = take(result)
             except BlockingIOError:
                 self._is_slow = True
             else:
                 then(count)
             self._catch_up()  # the callbacks that were due meanwhile did nothing
 
-        self._transfer = future = self._threads.start(transfer, finish)
+        self._transfer = result = self._threads.start(transfer, finish)
 
     # Timeouts and closing
 
@@ -555,7 +556,7 @@ class Connection:
         self._closed = True
         if self._transfer is not None:
             self._channel.interrupt()
-            wait([self._transfer])  # its thread still uses the socket and the arena
+            self._transfer.get()  # its thread still uses the socket and the arena
         self._release()
         self._outbox.close()
         self._channel.close()

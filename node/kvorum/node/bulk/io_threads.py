@@ -12,14 +12,18 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
 from time import monotonic
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum import native
 from kvorum.core import limits
 from kvorum.node.bulk.outbox import Counters
 from kvorum.v1.bulk.stream import use_batch_scheduling
+
+Result: TypeAlias = "SimpleQueue[int | Exception]"
+"""Receives a transfer's byte count or error. A `Future` would do the same in Python code."""
 
 thread_time_ns: Final = native.extension.thread_time_ns if native.ENABLED else time.thread_time_ns
 """Linux often preempts a thread that reads its CPU clock, so the C function releases the GIL."""
@@ -28,7 +32,8 @@ TRANSFER_BYTES_MIN: Final = 512 << 10
 """A handoff costs the event loop about as much as transferring a quarter of this."""
 LONG_BYTES_MIN: Final = 2 << 20
 """From this size, a handoff costs less than the event loop's turns, even without a spare CPU."""
-TRANSFER_BYTES_MAX: Final = 16 << 20
+TRANSFER_BYTES_MAX: Final = (16 << 20) + (32 << 10)
+"""A block of Llama-3-8B with its trailing checksums."""
 TRANSFER_S: Final = 0.25
 """How long one transfer may keep a thread, and so delay its connection's other requests."""
 _CONCURRENT_S: Final = 0.005
@@ -40,6 +45,17 @@ def usable_cpus() -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
+
+
+def take(result: Result) -> int:
+    """Return a finished transfer's byte count, or raise its error."""
+    count = result.get_nowait()
+    if isinstance(count, int):
+        return count
+    try:
+        raise count
+    finally:
+        del count  # the traceback refers to this frame
 
 
 def started_pool(count: int, name: str) -> ThreadPoolExecutor:
@@ -71,7 +87,7 @@ class IoThreads:
         self._loop = loop
         self._count = count
         self._counters = counters
-        self._waiting: deque[tuple[Callable[[], int], Future[int], Callable[[], None]]] = deque()
+        self._waiting: deque[tuple[Callable[[], int], Result, Callable[[], None]]] = deque()
         self._finished: deque[tuple[Callable[[], None], int]] = deque()
         self._work_out, self._work_in = os.pipe()
         self._done_out, self._done_in = os.pipe()
@@ -107,14 +123,14 @@ class IoThreads:
             return False
         return usable_cpus() - 1 > (0 if size >= LONG_BYTES_MIN else self.busy)
 
-    def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Future[int]:
+    def start(self, transfer: Callable[[], int], on_done: Callable[[], None]) -> Result:
         """Run `transfer` in a thread, and then `on_done` on the event loop."""
         self.busy += 1
         self._counters.thread_transfers += 1
-        future = Future[int]()
-        self._waiting.append((transfer, future, on_done))
+        result: Result = SimpleQueue()
+        self._waiting.append((transfer, result, on_done))
         os.write(self._work_in, b".")
-        return future
+        return result
 
     def _work(self) -> None:
         use_batch_scheduling()
@@ -123,15 +139,15 @@ class IoThreads:
             os.write(self._done_in, b".")
 
     def _run(
-        self, transfer: Callable[[], int], future: Future[int], on_done: Callable[[], None]
+        self, transfer: Callable[[], int], result: Result, on_done: Callable[[], None]
     ) -> None:
         began_ns = thread_time_ns()
         try:
-            future.set_result(transfer())
-        except Exception as error:  # noqa: BLE001  # raised by the future
-            future.set_exception(error)
+            result.put(transfer())
+        except Exception as error:  # noqa: BLE001  # raised on the event loop
+            result.put(error)
         self._finished.append((on_done, (thread_time_ns() - began_ns) // 1000))
-        del future, on_done  # an error's traceback refers to this frame
+        del result, on_done  # an error's traceback refers to this frame
 
     def _finish(self) -> None:
         os.read(self._done_out, 1)

@@ -362,6 +362,9 @@ class PutReceiver:
             size -= len(destination)
             if size <= 0:
                 break
+        else:
+            if self._trailer:  # saves a turn; `FrameSums` ignores bytes after the last frame
+                views.append(self._trailer[:size])
         return views, self._sums
 
     def arrived(self, count: int) -> None:

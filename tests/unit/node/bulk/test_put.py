@@ -113,6 +113,16 @@ async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: 
         assert rig.server.status()["granted_bytes"] == rig.stand.open_grants == 0
 
 
+async def test_one_receive_takes_a_block_and_its_trailer() -> None:
+    async with running() as rig:
+        one = item(DATA[:60], 20, 40)
+        store = receiver(rig, blank(one), 8)
+        views, sums = store.targets(MIB)
+        sums.copy([memoryview(DATA[:60] + one.frame_crc32c)], views)
+        store.arrived(68)
+        assert (store.left, refused(store.results())) == (0, [None])
+
+
 @pytest.mark.parametrize("sizes", [(MIB,), (1_000, MIB - 1_000)])
 async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[int, ...]) -> None:
     """Goal: readers get its true checksums, and replicas its true group; new, and overwritten."""
