@@ -14,7 +14,7 @@ PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
 # Runs the tests that match a marker expression: first those that need the whole machine, then the
 # others in parallel. Exit code 5 means that ARGS selected no test in that pass.
 TWO_PASSES = $(BIN)/pytest -m "$(1)alone" $(ARGS); alone=$$?; $(PYTEST) -m "$(1)not alone" $(ARGS); \
-    case $$alone$$? in 00|05|50) ;; *) exit 1;; esac
+    case $$alone$$? in 00|05|50) ;; 55) test "$$quick" = 0;; *) exit 1;; esac
 ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
@@ -33,8 +33,8 @@ test: $(VENV)/dev.stamp ## Run all but the slow tests; narrow with ARGS="-k aren
 test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite, and the compatibility tests; installs torch
 	@$(call TWO_PASSES,smoke and )
 
-test-all: $(VENV)/engines.stamp ## Run every test; installs torch
-	@$(call TWO_PASSES,)
+test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, all others; installs torch
+	@$(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and )
 
 test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
 	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)))
