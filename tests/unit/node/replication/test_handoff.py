@@ -21,6 +21,7 @@ from kvorum.node.engine.events import (
     NamespaceId,
     Policy,
     Replicate,
+    slots_of,
 )
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
@@ -160,6 +161,22 @@ def test_what_a_pipe_let_go_is_offered_until_it_arrives() -> None:
         assert second.blocks == BLOCKS.keys()
 
     virtual.run(live())
+
+
+@pytest.mark.parametrize("buckets", [(), (0,), (1, BUCKETS - 1), range(BUCKETS)])
+def test_only_foreign_slots_of_nonempty_buckets_are_listed(buckets) -> None:
+    listed = []
+
+    async def tell(event):
+        if isinstance(event, GetDigest):
+            return SimpleNamespace(sums=[int(bucket in buckets) for bucket in range(BUCKETS)])
+        listed.extend(event.slots)
+        return ()
+
+    handoff = stand_between(Home(MEMBERS[1], set()), Home(MEMBERS[2], set()))
+    virtual.run(handoff.run_once(SimpleNamespace(tell=tell), RECORD))
+    slots = sorted(slot for bucket in buckets for slot in slots_of(bucket))
+    assert sorted(listed) == [slot for slot in slots if MEMBERS[0] not in MAP.homes(0, slot, 2)]
 
 
 def test_a_namespace_that_is_gone_is_forgotten() -> None:
