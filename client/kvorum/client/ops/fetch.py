@@ -73,6 +73,15 @@ class GetContext(NamedTuple):
     layers: tuple[int, int] | None
     frame_sizes: tuple[int, ...] | None
 
+    @property
+    def size_bytes(self) -> int:
+        """About how many bytes the fetch transfers."""
+        blocks, fingerprint = self.hit.blocks, self.meta.fingerprint
+        size = len(blocks) * blocks[0].size_bytes // fingerprint.parts
+        if self.layers and self.frame_sizes:
+            return size * len(self.frame_sizes) // fingerprint.layers
+        return size
+
     def bulk_request(
         self,
         conn: Connection,
@@ -544,7 +553,8 @@ class FetchRunner:
                 task.cancel()
 
     def _slow_at(self, attempt: FetchAttempt) -> float:
-        return self._planner.read_slow_at(attempt.member.name, attempt.started_at)
+        size = self._context.size_bytes
+        return self._planner.read_slow_at(attempt.member.name, attempt.started_at, size)
 
     def _is_slow(self, attempt: FetchAttempt) -> bool:
         return not attempt.begun and time.monotonic() >= self._slow_at(attempt)

@@ -67,6 +67,8 @@ _EDGE_WAIT_S_MAX: Final = 0.1
 """Longest wait for an edge node before the core is queried too."""
 _KEY_S: Final = 20e-6
 """Allowance for each key of a request before its response counts as slow."""
+_HEDGE_BYTES_PER_S: Final = 4e9
+"""A fetch is not hedged before it would have ended at this rate."""
 QUIET_S: Final = 0.05
 """Seconds that delivering a request without a response may take, plus two round trips."""
 _SAME_NODE_RETRY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
@@ -381,16 +383,21 @@ class RequestPlanner:
         wait_s = QUIET_S if query.quiet else self.settings.stall_s
         return wait_s + 2 * self.health.of(node).round_trip_s
 
-    def first_read_wait(self, node: NodeHealth, replicas: int) -> tuple[float, bool]:
+    def first_read_wait(self, node: NodeHealth, replicas: int, size: int) -> tuple[float, bool]:
         """Credit a blocking read; return (first-byte wait, whether a timeout is a hedge)."""
         self.fetch_budgets.earn()
         if replicas > 1 and self.fetch_budgets.hedges.available:
-            return node.reads.hedge_delay_s, True
+            return self._read_hedge_s(node, size), True
         return self.settings.stall_s, False
 
-    def read_slow_at(self, node: str, started_at: float) -> float:
+    def read_slow_at(self, node: str, started_at: float, size: int) -> float:
         """Return when a read that has received nothing should be hedged."""
-        return started_at + self.health.of(node).reads.hedge_delay_s
+        return started_at + self._read_hedge_s(self.health.of(node), size)
+
+    def _read_hedge_s(self, node: NodeHealth, size: int) -> float:
+        """A hedge can transfer all `size` bytes again, so a large fetch waits longer for one."""
+        transfer_s = min(size / _HEDGE_BYTES_PER_S, self.settings.hedge_max_s)
+        return max(node.reads.hedge_delay_s, transfer_s)
 
     def store_deadline(
         self, meta: ClusterMetadata, deadline: float, replicas: int, now: float

@@ -178,8 +178,9 @@ class SyncDriver:
         if member is None or pool is None or conn is None:
             return None
         node, replicas = self._health.of(member.name), len(meta.readers_of(blocks[0].slot))
-        wait_s, is_hedge = self._planner.first_read_wait(node, replicas)
         attempt, start = _SyncFetch(self._driver, meta, call, member), time.monotonic()
+        size = attempt.get_context.size_bytes
+        wait_s, is_hedge = self._planner.first_read_wait(node, replicas, size)
         try:
             attempt.run(conn, wait_s, pool if call.after_send is None else None)
         except KvorumError as error:

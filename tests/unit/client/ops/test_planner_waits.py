@@ -52,6 +52,13 @@ def test_both_drivers_hedge_a_lookup_at_the_same_time():
     assert planner.stats.hedges == 1
 
 
+@pytest.mark.parametrize(("size", "wait_s"), [(1 << 20, 0.02), (400_000_000, 0.1), (4 << 30, 0.25)])
+def test_both_drivers_hedge_a_large_fetch_later(size, wait_s):
+    planner = planner_with()
+    assert planner.first_read_wait(planner.health.of(FIRST), 2, size) == (wait_s, True)
+    assert planner.read_slow_at(FIRST, 0.0, size) == wait_s
+
+
 def test_a_draining_node_is_avoided_by_both_drivers():
     planner = planner_with()
     planner.health.record_failure(FIRST, DrainingError("draining"), 0.0)
