@@ -69,9 +69,11 @@ class Connection:
         try:
             return Tls.from_files(ca=self.tls_ca, cert=self.tls_cert, key=self.tls_key)
         except OSError as error:
-            raise FileError(
-                f"cannot read {error.filename}: {error.strerror}", field="--tls-ca"
-            ) from error
+            paths = {"--tls-cert": self.tls_cert, "--tls-key": self.tls_key}
+            flags = {path.resolve(): flag for flag, path in paths.items() if path}
+            flag = flags.get(Path(str(error.filename)).resolve(), "--tls-ca")
+            message = f"cannot read {error.filename}: {error.strerror}"
+            raise FileError(message, field=flag) from error
 
     def observer(self) -> Client:
         """Return a client for status requests, which opens no namespace."""

@@ -75,6 +75,16 @@ def test_the_token_flag_overrides_the_token_file(monkeypatch, tmp_path) -> None:
         token_of()
 
 
+@pytest.mark.parametrize("missing", ["--tls-ca", "--tls-cert", "--tls-key"])
+def test_an_unreadable_tls_file_names_its_flag(missing, monkeypatch, tmp_path, capsys) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("present.pem").write_text("x")
+    files = dict.fromkeys(("--tls-ca", "--tls-cert", "--tls-key"), "present.pem")
+    files[missing] = "absent.pem"
+    run(["status", "--endpoint=127.0.0.1:1", *[f"{flag}={name}" for flag, name in files.items()]])
+    assert f"field: {missing}" in capsys.readouterr().err
+
+
 def test_no_command_defines_a_flag_twice() -> None:
     commands = [group.get_command(click.Context(group), name) for name in COMMANDS]
     for command in commands:
