@@ -14,6 +14,7 @@ import pytest
 
 from kvorum.cli.errors import ExitCode
 from tests.integration.cli.commands import environment
+from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -134,6 +135,21 @@ def test_bench_measures_a_running_cluster_and_removes_its_namespaces(cluster, kv
     assert kvorum("namespace", "list", "--json").value["namespaces"] == []
     refused = kvorum("bench", "--endpoints", endpoints, "--system", "redis")
     assert (refused.code, "--system cannot be used" in refused.err) == (ExitCode.USAGE, True)
+
+
+def test_sigterm_removes_the_namespace_from_a_running_cluster(cluster, kvorum):
+    def namespaces():
+        return kvorum("namespace", "list", "--json").value["namespaces"]
+
+    flags = ["--endpoints", ",".join(cluster.endpoints), "--rounds", "100"]
+    command = [sys.executable, "-m", "kvorum.cli.main", "bench", *flags]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment()) as bench:
+        try:
+            eventually(namespaces, deadline_s=60)
+        finally:
+            bench.terminate()
+        assert bench.wait(60) == ExitCode.INTERRUPTED
+    assert namespaces() == []
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")

@@ -6,7 +6,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
@@ -107,11 +107,10 @@ def table(rows: list[PromptRow]) -> Table:
 @contextmanager
 def _namespace(connection: Connection, fingerprint: Fingerprint, copies: int) -> Iterator[Client]:
     name, policy = f"bench-{secrets.token_hex(4)}", NamespacePolicy(replicas=copies, ttl_s=_TTL_S)
-    client = connection.opened(name, fingerprint, create=True, policy=policy)
     try:
-        yield client
+        with closing(connection.opened(name, fingerprint, create=True, policy=policy)) as client:
+            yield client
     finally:
-        client.close()
         run_admin(connection, lambda admin: admin.delete(name))
 
 

@@ -118,7 +118,8 @@ def command(  # noqa: PLR0913  # one per flag
     medians are shown. See docs/testing/benchmarks.md.
 
     With `--endpoints`, measures a running cluster from this host instead: whole prompts with one
-    and two copies, in temporary namespaces. This can evict up to 512 MiB from each node.
+    and two copies, in temporary namespaces. This can evict up to 512 MiB from each node. It
+    takes the connection flags, `--rounds`, `--quick` and `--json`.
     """
     if connection is not None:
         return _measure_cluster(connection, rounds, quick=quick, as_json=as_json)
@@ -208,10 +209,12 @@ def _compare_prompts(
 
 def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
     from kvorum.cli.bench import cluster  # noqa: PLC0415  # only this form needs it
+    from kvorum.cli.bench.runner import stoppable  # noqa: PLC0415  # as above
 
     _reject_flags(_LOCAL_FLAGS, "--endpoints")
     tokens = _PROMPT_TOKENS // 4 if quick else _PROMPT_TOKENS
-    rows = cluster.measure(connection, tokens, rounds, _print_progress)
+    with stoppable():
+        rows = cluster.measure(connection, tokens, rounds, _print_progress)
     table, value = cluster.table(rows), {"rounds": rounds, "prompts": list(map(asdict, rows))}
     print_result(as_json, value, f"{table.title}\n{table.plain()}")
     return ExitCode.OK

@@ -229,7 +229,7 @@ class BenchResult:
 
 @contextlib.contextmanager
 def stoppable() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, so that no server is left running."""
+    """Treat SIGTERM like Ctrl-C, so that no server or namespace is left behind."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
