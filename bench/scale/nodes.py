@@ -30,6 +30,7 @@ from kvorum.node.engine.events import (
     Policy,
     Snapshot,
 )
+from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.replicator import Replicator
@@ -162,9 +163,10 @@ class Node:
             Admission(config),
             cast("Any", SimpleNamespace(view=_FakeControlView())),
             cast("Any", None),
+            ClusterPrices(),
         )
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
-        self.cache = CacheService(context, CAPACITY_BYTES, strong)
+        self.cache = CacheService(context, CAPACITY_BYTES, strong, cast("Any", None))
         self.cluster = ClusterService(
             context,
             self.membership,
@@ -173,7 +175,7 @@ class Node:
             lambda: 0,
             monitor=cast("Any", None),
         )
-        self.namespaces = NamespaceService(context)
+        self.namespaces = NamespaceService(context, self.membership)
         self.replication = ReplicationService(context, self.membership, self.replicator.resend)
 
     async def run(self, peers: Iterable[Member]) -> None:

@@ -233,7 +233,11 @@ def infrastructure() -> dashboard.Dashboard:
             graph(
                 "Cross-zone traffic",
                 "Bps",
-                {"{{zone}} {{kind}}": rate("cross_zone_bytes_total", "zone, kind")},
+                {
+                    "{{zone}} and {{caller_zone}}": rate(
+                        "zone_traffic_bytes_total", "zone, caller_zone"
+                    )
+                },
             ),
         ],
         "Consensus": [
@@ -245,6 +249,32 @@ def infrastructure() -> dashboard.Dashboard:
         ],
     }
     return board("infrastructure", rows, cluster_variable())
+
+
+def cost() -> list[Panel]:
+    """Return the panels that compare the GPU time saved with the traffic between zones."""
+
+    def with_edges(name: str, extra: str = "") -> str:
+        return f"({rate(name, extra=extra)} + ({rate(f'edge_{name}', extra=extra)} or vector(0)))"
+
+    def highest(name: str) -> str:
+        return f"max({series(name)})"
+
+    restored = with_edges("restored_bytes_total")
+    crossed = with_edges("zone_traffic_bytes_total", 'caller_zone!="(unknown)"')
+    gpus = f"{restored} / {highest('gpu_kv_bytes_per_second')}"
+    money = {
+        "GPU time saved": f"{gpus} * {highest('gpu_price_per_hour')}",
+        "between zones": f"{crossed} * 3600 / 1e9 * {highest('cross_zone_price_per_gigabyte')}",
+    }
+    note = "At the prices of `kvorum prices`. The nodes' own cost is not included."
+    return [
+        graph("Saving and transfer cost per hour", "short", money, note=note),
+        graph("GPUs saved", "short", {"GPUs": gpus}, note=note),
+        graph(
+            "Restored and between zones", "Bps", {"restored": restored, "between zones": crossed}
+        ),
+    ]
 
 
 def cache() -> dashboard.Dashboard:
@@ -310,6 +340,7 @@ def cache() -> dashboard.Dashboard:
             graph("Size per namespace", "bytes", {space: total("namespace_used_bytes", spaces)}),
             graph("Disk tiers", "bytes", {"{{tier}}": total("disk_used_bytes", "tier")}),
         ],
+        "Cost": cost(),
         "Traffic": [
             graph(
                 "Node latency, p99",

@@ -369,3 +369,27 @@ tests:
       - expr: count(ALERTS{alertname="KvorumMarginalPerformanceLow", alertstate="firing"})
         eval_time: 75m
         exp_samples: [{value: 1}]
+
+  # 4 GB/s are restored, which is worth 2.5 per hour. After two hours, 0.1 GB/s cross zones for 7.2.
+  - name: KvorumLosingMoney
+    interval: 1m
+    input_series:
+      - series: kvorum_restored_bytes_total{cluster="c"}
+        values: 0+240000000000x300
+      - series: kvorum_zone_traffic_bytes_total{cluster="c", caller_zone="b"}
+        values: 0+600000000x120 72000000000+6000000000x180
+      - series: kvorum_zone_traffic_bytes_total{cluster="c", caller_zone="(unknown)"}
+        values: 0+60000000000x300
+      - series: kvorum_cross_zone_price_per_gigabyte{cluster="c"}
+        values: 0.02x300
+      - series: kvorum_gpu_price_per_hour{cluster="c"}
+        values: 2.5x300
+      - series: kvorum_gpu_kv_bytes_per_second{cluster="c"}
+        values: 4000000000x300
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumLosingMoney"})
+        eval_time: 2h
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumLosingMoney", alertstate="firing"})
+        eval_time: 4h
+        exp_samples: [{value: 1}]

@@ -202,3 +202,20 @@ groups:
         annotations:
           summary: "More shards would add little to the performance of {{ $labels.cluster }} for their cost."
           runbook_url: docs/guides/runbooks.md#kvorummarginalperformancelow
+
+      # Edge nodes are included. Costs below 0.1 per hour, such as those of heartbeats, are ignored.
+      - alert: KvorumLosingMoney
+        expr: |
+          (
+            sum by (cluster) (rate(kvorum_zone_traffic_bytes_total{caller_zone!="(unknown)"}[1h])
+              or rate(kvorum_edge_zone_traffic_bytes_total{caller_zone!="(unknown)"}[1h]))
+            * 3600 / 1e9 * max by (cluster) (kvorum_cross_zone_price_per_gigabyte)
+          ) - (
+            sum by (cluster) (rate(kvorum_restored_bytes_total[1h]) or rate(kvorum_edge_restored_bytes_total[1h]))
+            / max by (cluster) (kvorum_gpu_kv_bytes_per_second) * max by (cluster) (kvorum_gpu_price_per_hour)
+          ) > 0.1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Traffic between the zones of {{ $labels.cluster }} costs {{ $value | humanize }} per hour more than the GPU time saved."
+          runbook_url: docs/guides/runbooks.md#kvorumlosingmoney

@@ -55,7 +55,7 @@ class Estimate:
         load: demand over rated capacity.
         hit_ratio: from the miss-ratio curve; None without a curve.
         throughput: share of the demand that is served within `scale_out_load`.
-        cost_per_hour: alpha * nodes + beta * GiB of arena.
+        cost_per_hour: alpha * nodes + beta * GiB of arena + the traffic between zones.
         performance: gamma * hit ratio + delta * throughput.
     """
 
@@ -78,6 +78,7 @@ class CostModel:
         demand: as in `Observation.demand`.
         shard_bytes: arena bytes of all the nodes of one shard.
         zones: nodes per shard.
+        transfer_per_hour: the cost of the traffic between zones, at any size.
     """
 
     settings: CostSettings
@@ -86,6 +87,7 @@ class CostModel:
     demand: float
     shard_bytes: float
     zones: int = 3
+    transfer_per_hour: float = 0.0
 
     def estimate(self, shards: int) -> Estimate:
         """Return the values at `shards`, which is at least 1."""
@@ -97,7 +99,7 @@ class CostModel:
             hit_ratio = 1 - float(np.interp(capacity, sizes, misses))
         load = self.demand / shards
         throughput = min(1.0, self.control.scale_out_load / load) if load else 1.0
-        cost = settings.compute_per_node_hour * shards * self.zones
+        cost = self.transfer_per_hour + settings.compute_per_node_hour * shards * self.zones
         cost += settings.storage_per_gib_hour * capacity / _GIB
         performance = settings.hit_weight * (hit_ratio or 0.0)
         performance += settings.throughput_weight * throughput
@@ -121,12 +123,11 @@ class CostModel:
         fewest = min(control.shards_max, max(control.shards_min, carrying))
         estimates = map(self.estimate, range(fewest, control.shards_max + 1))
         exponent = self.settings.marginal_min
-        # Cost is proportional to the shards.
-        return max(estimates, key=lambda one: one.performance / one.shards**exponent).shards
+        return max(estimates, key=lambda one: one.performance / one.cost_per_hour**exponent).shards
 
 
 def _elasticity(smaller: Estimate, larger: Estimate) -> float:
     if not smaller.performance:
         return 1.0 if larger.performance else 0.0
     gain = math.log(max(1.0, larger.performance / smaller.performance))
-    return gain / math.log(larger.shards / smaller.shards)  # cost is proportional to the shards
+    return gain / math.log(larger.cost_per_hour / smaller.cost_per_hour)

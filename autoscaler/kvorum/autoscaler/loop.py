@@ -234,6 +234,7 @@ class ControlLoop:
                 demand=reading.demand,
                 shard_bytes=reading.arena_bytes * zones,
                 zones=zones,
+                transfer_per_hour=reading.transfer_per_hour,
             ).marginal(shards)
         signals = {
             **reading.signals,

@@ -36,12 +36,14 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     ),
     "explain": ("kvorum.cli.commands.data.explain", "Say why a prompt misses, in any namespace"),
     "analyze": ("kvorum.cli.commands.analyze", "Find the prefix reuse in a log of requests"),
+    "plan": ("kvorum.cli.plan.command", "Estimate whether a cache pays, and its size"),
     "named": ("kvorum.cli.commands.data.named", "Read, write and watch named values"),
     "namespace": (
         "kvorum.cli.commands.namespace",
         "List, change, invalidate and delete namespaces",
     ),
     "quota": ("kvorum.cli.commands.quota", "Show and set tenant quotas"),
+    "prices": ("kvorum.cli.commands.prices", "Show and set the prices of zone traffic and GPUs"),
     "usage": ("kvorum.cli.commands.usage", "Show usage and cost, and set prices"),
     "tenant": (
         "kvorum.cli.commands.security.tenant",

@@ -19,7 +19,10 @@ from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import (
     parse_duration,
     parse_host,
+    parse_number,
+    parse_rate,
     parse_size,
+    parse_unit_price,
     split_list,
 )
 
@@ -47,6 +50,12 @@ ADDRESSES: Final = _Parsed("host:port,...", lambda text, _: split_list(text))
 """A tuple of endpoints, from a comma-separated list. The client validates them."""
 HOST: Final = _Parsed("host", parse_host)
 """A DNS name or an IP address."""
+NUMBER: Final = _Parsed("number", parse_number)
+"""A float, from text such as 0.7 or 70%."""
+RATE: Final = _Parsed("rate", parse_rate)
+"""Bytes per second, from text such as 4GB/s or 25Gbit."""
+GB_PRICE: Final = _Parsed("price", parse_unit_price)
+HOUR_PRICE: Final = _Parsed("price", lambda text, field: parse_unit_price(text, field, "hour|hr|h"))
 
 
 def duration(min_s: float = 0.0, max_s: float = math.inf) -> _Parsed:

@@ -30,6 +30,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
 from kvorum.v1.malloc import tune
+from kvorum.v1.zone_traffic import ZONE_HEADER
 
 
 class AsyncClient:
@@ -55,7 +56,8 @@ class AsyncClient:
         token: the tenant's token, or the `Path` of a file with it, which is read again when it
             changes. Without `tls` it is sent to loopback addresses only.
         tls: certificates; None for plain text.
-        policy: policy of the namespace if this client creates it.
+        policy: policy of the namespace if this client creates it. If it is not given, a namespace
+            with a tensor layout gets the locality "auto".
         create: whether to create the namespace if it does not exist.
         part: which part of each block this client reads and writes, from 0.
         writer: name shared by all ranks of one engine, whose parts form a block together. Required
@@ -90,6 +92,8 @@ class AsyncClient:
         if endpoints is None and zone is None:
             zone = environment.preferred_zone()
         endpoints, token, tls = environment.complete(endpoints, token, tls)
+        if policy is DEFAULT_POLICY and fingerprint.layout != "opaque":
+            policy = NamespacePolicy(locality="auto")
         target = ClientTarget(
             endpoints=calls.check_endpoints(
                 endpoints, token=None if token is None else str(token), tls=tls
@@ -106,7 +110,7 @@ class AsyncClient:
             target,
             calls.check_part(part, fingerprint),
             ChannelPool(tls, settings.channels_per_node),
-            call_metadata(token),
+            (*call_metadata(token), *([(ZONE_HEADER, zone)] if zone else ())),
             settings,
         )
         self._closed = False

@@ -32,8 +32,14 @@ class Locality(enum.StrEnum):
     """The zones that its slot maps to, so all zones hold equal shares."""
     WRITER = "writer"
     """Only the writer's zone; no bytes cross zones until another zone reads the block."""
+    LOCAL = "local"
+    """Each zone that uses it. Another zone's copy is read only if that beats recomputing."""
+    AUTO = "auto"
+    """LOCAL if the cluster has a cross-zone price when the policy is applied, otherwise SPREAD."""
 
 
+_AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
+_WRITER: Final = namespace_pb2.LOCALITY_WRITER
 _TIERS: Final = {
     Tier.EVENTUAL: common_pb2.TIER_EVENTUAL,
     Tier.STRONG: common_pb2.TIER_STRONG,
@@ -56,12 +62,14 @@ class NamespacePolicy:
             strong reads are linearizable. The tier cannot be changed later.
         adaptive_ttl: whether nodes choose the idle lifetime of a block from the reuse of similar
             blocks, between `idle_ttl_s` and `ttl_s`.
-        locality: "spread" or "writer". "writer" keeps blocks in the zone that stored them, where
-            other zones read them; it requires one replica on the eventual tier.
+        locality: "spread", "local", "writer" or "auto"; see docs/design/zones.md. "local" and
+            "writer" keep blocks in the zone that stored them, and need one replica on the eventual
+            tier. "auto" selects "local" if the cluster has a cross-zone price.
+        prefer_latency: with "local", fetch hits from other zones even if recomputing is cheaper.
 
     Raises:
         InvalidArgumentError: a value is out of range, `adaptive_ttl` lacks one of the two TTLs, or
-            "writer" locality is combined with more replicas or the strong tier.
+            "local" or "writer" is combined with more replicas or the strong tier.
     """
 
     replicas: int = 0
@@ -72,6 +80,7 @@ class NamespacePolicy:
     adaptive_ttl: bool = False
     tier: Tier | str = "eventual"
     locality: Locality | str = "spread"
+    prefer_latency: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
@@ -88,10 +97,9 @@ class NamespacePolicy:
                 )
         if self.adaptive_ttl:
             check_adaptive(self.ttl_s, self.idle_ttl_s, "policy.adaptive_ttl")
-        if self.locality is Locality.WRITER:
-            check_at_writer(
-                self.replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality"
-            )
+        if self.locality in _AT_WRITER:
+            replicas = self.replicas or int(self.locality is Locality.LOCAL)
+            check_at_writer(replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality")
 
     def _check_count(self, name: str, high: int) -> None:
         value = getattr(self, name)
@@ -105,18 +113,22 @@ class NamespacePolicy:
         codec = codec_policy_of(self.codec, "policy.codec")
         return namespace_pb2.NamespacePolicy(
             tier=_TIERS[Tier(self.tier)],
-            replicas=self.replicas,
+            replicas=1 if self.locality in _AT_WRITER else self.replicas,
             ttl_ms=math.ceil(self.ttl_s * 1000),
             idle_ttl_ms=math.ceil(self.idle_ttl_s * 1000),
             quota_bytes=self.quota_bytes,
             codec=namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{codec.name}"),
             adaptive_ttl=self.adaptive_ttl,
-            locality=namespace_pb2.Locality.Value(f"LOCALITY_{Locality(self.locality).name}"),
+            locality=_WRITER if self.locality in _AT_WRITER else namespace_pb2.LOCALITY_SPREAD,
+            local=self.locality is Locality.LOCAL,
+            prefer_latency=self.prefer_latency,
+            auto_locality=self.locality is Locality.AUTO,
         )
 
     @classmethod
     def from_message(cls, message: namespace_pb2.NamespacePolicy) -> Self:
         """Convert from the protobuf message."""
+        at_writer = Locality.LOCAL if message.local else Locality.WRITER
         return cls(
             tier=Tier.STRONG if message.tier == common_pb2.TIER_STRONG else Tier.EVENTUAL,
             replicas=message.replicas,
@@ -125,11 +137,8 @@ class NamespacePolicy:
             quota_bytes=message.quota_bytes,
             codec=codec_policy_of(message.codec, "policy.codec"),
             adaptive_ttl=message.adaptive_ttl,
-            locality=(
-                Locality.WRITER
-                if message.locality == namespace_pb2.LOCALITY_WRITER
-                else Locality.SPREAD
-            ),
+            locality=at_writer if message.locality == _WRITER else Locality.SPREAD,
+            prefer_latency=message.prefer_latency,
         )
 
 

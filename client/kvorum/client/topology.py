@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.miss_reason import WireEnum
+from kvorum.core.zone_prices import ZonePrices
 
 
 class NodeState(WireEnum):
@@ -190,6 +191,7 @@ class NodeStatus:
         http_url: URL of its probes, metrics and status page; empty if it serves no HTTP.
         loop_delay_s: recent 90th percentile of the time that work waited for its event loops.
         round_trip_s: recent 90th percentile of its heartbeats' round trips, by member.
+        prices: the prices that it applies; None if its release has none.
     """
 
     info: NodeInfo
@@ -214,6 +216,7 @@ class NodeStatus:
     http_url: str = ""
     loop_delay_s: float = 0.0
     round_trip_s: Mapping[str, float] = field(default_factory=dict)
+    prices: ZonePrices | None = None
 
     @property
     def reachable(self) -> bool:

@@ -42,6 +42,7 @@ node:
       # Also the request. The arena gets what the processes and the index leave.
       memory: 8Gi
   # Node settings by their names in docs/reference/configuration.md, such as {eviction: prefix-lru}.
+  # If your cloud charges for traffic between zones, set {cross_zone_price: 0.02}; see docs/guides/sizing.md.
   settings: {}
   logLevel: info
   # Raft logs and the strong tier. The file system must support hole punching, as ext4 and XFS do.

@@ -25,9 +25,11 @@ from kvorum.core.parsing.values import (
     parse_boolean,
     parse_duration,
     parse_size,
+    parse_unit_price,
     split_address,
 )
 from kvorum.core.validation import check_name
+from kvorum.core.zone_prices import PRICE_MAX
 from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
 
 _MIB: Final = 1 << 20
@@ -74,6 +76,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "spread_max": (0, 1 << 40),
     "scrub_max": (0, 1 << 40),
     "drain_s": (0.0, 3_600.0),
+    "cross_zone_price": (0.0, PRICE_MAX),
 }
 
 ENVIRONMENT_PREFIX: Final = "KVORUM_NODE_"
@@ -204,6 +207,8 @@ class NodeConfig:
         scrub_max: bytes per second for background checksum verification, with at most one pass per
             half hour; 0 disables scrubbing.
         drain_s: time at shutdown for giving peers copies of the blocks that only this node holds.
+        cross_zone_price: price of 1 GB between zones, such as 0.02; 0 for that of the cluster
+            file. `kvorum prices` overrides both. See docs/design/zones.md.
     """
 
     name: str
@@ -268,6 +273,7 @@ class NodeConfig:
     spread_max: int = 32 * _MIB
     scrub_max: int = 16 * _MIB
     drain_s: float = 10.0
+    cross_zone_price: float = 0.0
 
     def __post_init__(self) -> None:
         self.validate()
@@ -567,7 +573,7 @@ def _check_names(values: Mapping[str, object], source: str = "") -> dict[str, ob
 
 def _parse(name: str, value: object) -> object:
     types = {field.name: str(field.type) for field in fields(NodeConfig)}
-    kind = "size" if name in SIZES else types[name]
+    kind = "size" if name in SIZES else "price" if name.endswith("_price") else types[name]
     if name == "resp_port" and type(value) is int:
         value = str(value)
     if isinstance(value, str):
@@ -576,6 +582,7 @@ def _parse(name: str, value: object) -> object:
         "size": int,
         "int": int,
         "float": (int, float),
+        "price": (int, float),
         "bool": bool,
     }
     is_flag = isinstance(value, bool) == (kind == "bool")
@@ -595,6 +602,7 @@ _FROM_TEXT: Final[Mapping[str, Callable[[str, str], object]]] = {
     "size": parse_size,
     "int": _parse_integer,
     "float": parse_duration,
+    "price": parse_unit_price,
     "bool": parse_boolean,
     "str": lambda text, _: text.strip("\r\n"),  # a variable filled from a file ends in a newline
 }
@@ -608,6 +616,7 @@ def _type_error(name: str, kind: str) -> InvalidArgumentError:
             "str": "text",
             "int": "an integer",
             "float": "a duration",
+            "price": "a number",
             "size": "a size",
             "bool": "true or false",
         }[kind],

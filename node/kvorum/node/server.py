@@ -8,8 +8,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.tuning import TUNING_POLICY
+from kvorum.core.zone_prices import PRICES_POLICY
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
@@ -32,12 +34,13 @@ from kvorum.node.engine.events import (
     Effect,
     NamespaceId,
     NamespaceRecord,
-    Policy,
     SegmentEvicted,
 )
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
+from kvorum.node.groups.control_view import engine_policy
 from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.groups.tuning import apply_tuning
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
@@ -51,6 +54,7 @@ from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.server import RespServer
 from kvorum.node.resp.store import KeyStore
@@ -103,7 +107,7 @@ class Node:
         self._draining = asyncio.Event()
         self._stopping = asyncio.Event()
         self._probes = GrpcProbes(SERVICES)
-        self._admission = Admission(config)
+        self._admission = Admission(config, member.zone, cluster_map.zones)
         self._lifecycle = Lifecycle(NodeIdentity(member, incarnation, cluster.digest()), clock)
         self._membership = Membership(
             cluster_map,
@@ -115,7 +119,10 @@ class Node:
         self._arena = Arena(config.capacity_bytes)
         self._driver = RemoteDriver(self._arena, clock)
         self._channels = PeerChannels(
-            config, cluster.peer_token, self.certificates.files if self.certificates else None
+            config,
+            cluster.peer_token,
+            self.certificates.files if self.certificates else None,
+            member.zone,
         )
         self._reconfigurer = Reconfigurer(
             self._map_store, self._membership, self._channels, self._driver, self.stop
@@ -144,6 +151,8 @@ class Node:
         )
         self._driver.on_effect = self._route_effect
         self._driver.on_lost = self._replicator.count_lost
+        self._prices = ClusterPrices(config.cross_zone_price or cluster.cross_zone_price)
+        self._zone_copies = ZoneCopies(config, self._driver, self._replicator, self._prices)
         self._anti_entropy = AntiEntropy(
             config,
             self._served_slots,
@@ -151,6 +160,7 @@ class Node:
             self._driver,
             self._channels,
             self._lifecycle,
+            zone_copies=self._zone_copies,
         )
         self._monitor = Monitor(
             self._driver,
@@ -190,10 +200,13 @@ class Node:
             ),
             self._probes,
         )
-        self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
-        page = StatusPage(member.name, self._map_store, self._channels, self._groups.view.policies)
-        self._routes |= page.routes
+        self._add_routes()
         self._workers = self._create_workers(skew_estimator, read_peer_token)
+
+    def _add_routes(self) -> None:
+        name, policies = self._map_store.member.name, self._groups.view.policies
+        self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
+        self._routes |= StatusPage(name, self._map_store, self._channels, policies).routes
 
     def _create_workers(
         self, skew_estimator: ClockSkewEstimator, read_peer_token: Callable[[], str] | None
@@ -201,6 +214,7 @@ class Node:
         self._edges = EdgeRegistry(self._groups, self._control)
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
+        self._groups.view.watch_policy(PRICES_POLICY, self._prices.apply)
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
             "heartbeats": self._heartbeats,
@@ -342,9 +356,10 @@ class Node:
             self._admission,
             self._groups,
             self._control,
+            self._prices,
         )
         host, _ = split_address(self._lifecycle.identity.member.address)
-        bulk = BulkService(node, host, child.endpoints)
+        bulk = BulkService(node, host, child.endpoints, self._admission)
         self._reconfigurer.on_tokens_changed.append(bulk.limit_sessions)
         return ServerDependencies(
             self._config,
@@ -364,6 +379,7 @@ class Node:
             KeyStore(node, self._replicator, self.health.is_refilling, self._config),
             self._usage,
             self._channels,
+            self._zone_copies,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:
@@ -415,9 +431,7 @@ class Node:
 
 
 def _first_record(spec: NamespaceSpec) -> NamespaceRecord:
-    numbers = spec.policy()
-    adaptive, at_writer = (bool(numbers.pop(name)) for name in ("adaptive_ttl", "at_writer"))
-    policy = Policy(**numbers, adaptive_ttl=adaptive, at_writer=at_writer)
+    policy = engine_policy(NamespacePolicy(**{k: int(v) for k, v in spec.policy().items()}))
     return NamespaceRecord(
         NamespaceId(spec.tenant, spec.name), spec.fingerprint, policy, revision=1
     )

@@ -21,6 +21,7 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import SECRET_BYTES
+from kvorum.core.zone_prices import ZonePrices
 from kvorum.placement import canonical_encoding
 from kvorum.placement.cluster_file_schema import FORMAT, ClusterDocument, errors_at, parse_document
 from kvorum.placement.slots import SlotMap, SlotRun
@@ -45,6 +46,7 @@ class ClusterFile:
         admin_token: authenticates operators; must differ from the other tokens.
         tenants: if empty, every caller is the tenant "default" and needs no token.
         namespaces: created at bootstrap.
+        cross_zone_price: of 1 GB between zones, until `kvorum prices` sets another.
 
     Raises:
         InvalidArgumentError: a field is malformed, or two fields conflict.
@@ -57,6 +59,7 @@ class ClusterFile:
     admin_token: str = field(repr=False)
     tenants: tuple[Tenant, ...] = ()
     namespaces: tuple[NamespaceSpec, ...] = ()
+    cross_zone_price: float = 0.0
 
     def __post_init__(self) -> None:
         if not isinstance(self.key_secret, bytes) or len(self.key_secret) != SECRET_BYTES:
@@ -70,6 +73,7 @@ class ClusterFile:
         _check_tokens_differ(self)
         _check_tenants(self.tenants)
         _check_namespaces(self)
+        ZonePrices(cross_zone_price=self.cross_zone_price)
 
     @classmethod
     def local(
@@ -124,7 +128,7 @@ class ClusterFile:
         """Return the 32-byte SHA3-256 of everything that members must agree on.
 
         It includes a hash of the key secret. It excludes the two tokens, which are checked
-        separately, and the order of members, tenants and namespaces.
+        separately, the price, and the order of members, tenants and namespaces.
         """
         tenants = sorted(self.tenants, key=lambda tenant: tenant.name)
         namespaces = sorted(self.namespaces, key=lambda spec: (spec.tenant, spec.name))
@@ -159,6 +163,7 @@ class ClusterFile:
             secrets.admin_token,
             _read_rows(Tenant, "tenants", document.tenants),
             _read_namespaces(document, min(limits.REPLICAS_DEFAULT, len(cluster_map.zones))),
+            document.cluster.cross_zone_price,
         )
 
     def render(self) -> str:
@@ -170,6 +175,8 @@ class ClusterFile:
         }
         slots = [asdict(run) for run in self.map.slots.runs()]
         cluster = {"name": self.map.cluster, "epoch": self.map.epoch, "slots": slots}
+        if self.cross_zone_price:  # releases up to 0.2.0 reject the key
+            cluster["cross_zone_price"] = self.cross_zone_price
         # tomli-w would write short rows as an inline array, to which an operator cannot append.
         return "\n".join(
             [

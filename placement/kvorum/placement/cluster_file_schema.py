@@ -45,6 +45,7 @@ class _Cluster(msgspec.Struct):
     name: str
     epoch: int
     slots: tuple[_SlotRun, ...] | None = None
+    cross_zone_price: float = 0.0
 
 
 class _Secrets(msgspec.Struct):

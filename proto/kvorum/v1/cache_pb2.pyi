@@ -905,8 +905,11 @@ class TouchRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     lease_ms: _builtins.int
     """How long to lease them, in milliseconds; at most 60,000; 0 for none."""
+    copy: _builtins.bool
+    """With local placement, the node first copies the blocks that it lacks from other zones."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -926,10 +929,11 @@ class TouchRequest(_message.Message):
         namespace: _common_pb2.NamespaceRef | None = ...,
         blocks: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
         lease_ms: _builtins.int = ...,
+        copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "lease_ms", b"lease_ms", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "copy", b"copy", "lease_ms", b"lease_ms", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

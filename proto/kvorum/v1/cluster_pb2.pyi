@@ -426,6 +426,7 @@ class GetNodeStatusResponse(_message.Message):
     LOOP_DELAY_S_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_S_FIELD_NUMBER: _builtins.int
     ACTIVITY_FIELD_NUMBER: _builtins.int
+    PRICES_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -492,6 +493,10 @@ class GetNodeStatusResponse(_message.Message):
     def activity(self) -> Global___NodeActivity:
         """What the status page shows besides the fields above; only if requested."""
 
+    @_builtins.property
+    def prices(self) -> Global___ZonePrices:
+        """The prices that it applies."""
+
     def __init__(
         self,
         *,
@@ -518,14 +523,49 @@ class GetNodeStatusResponse(_message.Message):
         loop_delay_s: _builtins.float = ...,
         round_trip_s: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         activity: Global___NodeActivity | None = ...,
+        prices: Global___ZonePrices | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetNodeStatusResponse: _TypeAlias = GetNodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class ZonePrices(_message.Message):
+    """What moving and computing KV cost, in any one currency."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CROSS_ZONE_PRICE_FIELD_NUMBER: _builtins.int
+    GPU_PRICE_FIELD_NUMBER: _builtins.int
+    PREFILL_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    COPY_SHARE_FIELD_NUMBER: _builtins.int
+    cross_zone_price: _builtins.float
+    """Price of 1e9 bytes between zones; 0 if they are free."""
+    gpu_price: _builtins.float
+    """Price of one GPU for an hour."""
+    prefill_bytes_per_s: _builtins.float
+    """Bytes of KV that one GPU computes per second."""
+    copy_share: _builtins.float
+    """Share of the saved GPU cost that copies in other zones may spend."""
+    def __init__(
+        self,
+        *,
+        cross_zone_price: _builtins.float = ...,
+        gpu_price: _builtins.float = ...,
+        prefill_bytes_per_s: _builtins.float = ...,
+        copy_share: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_share", b"copy_share", "cross_zone_price", b"cross_zone_price", "gpu_price", b"gpu_price", "prefill_bytes_per_s", b"prefill_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ZonePrices: _TypeAlias = ZonePrices  # noqa: Y015
 
 @_typing.final
 class NodeActivity(_message.Message):

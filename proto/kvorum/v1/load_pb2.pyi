@@ -62,6 +62,7 @@ class GetLoadResponse(_message.Message):
     STRONG_UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
     DISK_FILL_FIELD_NUMBER: _builtins.int
     REUSE_FIELD_NUMBER: _builtins.int
+    CROSS_ZONE_PRICE_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """Shard that it serves; 0 for an edge node."""
     uptime_s: _builtins.float
@@ -80,6 +81,8 @@ class GetLoadResponse(_message.Message):
     """Strong-tier blocks of its shard that are in too few zones."""
     disk_fill: _builtins.float
     """Share of the strong tier's disk quota in use."""
+    cross_zone_price: _builtins.float
+    """Price of 1e9 bytes between zones; 0 if none is set."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node. A new incarnation means that the counters were reset."""
@@ -114,10 +117,11 @@ class GetLoadResponse(_message.Message):
         strong_under_replicated: _builtins.int = ...,
         disk_fill: _builtins.float = ...,
         reuse: Global___ReuseSample | None = ...,
+        cross_zone_price: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "counters", b"counters", "reuse", b"reuse"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "counters", b"counters", "disk_fill", b"disk_fill", "durations", b"durations", "in_progress", b"in_progress", "missing_copies", b"missing_copies", "not_ready", b"not_ready", "replication_lag_s", b"replication_lag_s", "reuse", b"reuse", "shard", b"shard", "strong_under_replicated", b"strong_under_replicated", "uptime_s", b"uptime_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "counters", b"counters", "cross_zone_price", b"cross_zone_price", "disk_fill", b"disk_fill", "durations", b"durations", "in_progress", b"in_progress", "missing_copies", b"missing_copies", "not_ready", b"not_ready", "replication_lag_s", b"replication_lag_s", "reuse", b"reuse", "shard", b"shard", "strong_under_replicated", b"strong_under_replicated", "uptime_s", b"uptime_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -178,7 +182,7 @@ class LoadCounters(_message.Message):
     peer_bytes: _builtins.int
     """Payload sent to other nodes by replication, repair and migration, before compression."""
     cross_zone_bytes: _builtins.int
-    """Payload that crossed zones for replication and strong reads, after compression."""
+    """Bytes that it exchanged with callers in other zones."""
     recoded_bytes: _builtins.int
     """Bytes that the warm tier compressed."""
     saved_bytes: _builtins.int

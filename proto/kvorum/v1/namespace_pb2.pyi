@@ -176,6 +176,9 @@ class NamespacePolicy(_message.Message):
     CODEC_FIELD_NUMBER: _builtins.int
     ADAPTIVE_TTL_FIELD_NUMBER: _builtins.int
     LOCALITY_FIELD_NUMBER: _builtins.int
+    LOCAL_FIELD_NUMBER: _builtins.int
+    PREFER_LATENCY_FIELD_NUMBER: _builtins.int
+    AUTO_LOCALITY_FIELD_NUMBER: _builtins.int
     tier: _common_pb2.Tier.ValueType
     """TIER_UNSPECIFIED means EVENTUAL. It cannot be changed."""
     replicas: _builtins.int
@@ -194,6 +197,16 @@ class NamespacePolicy(_message.Message):
     """
     locality: Global___Locality.ValueType
     """WRITER needs one replica and the eventual tier."""
+    local: _builtins.bool
+    """With WRITER, selects local placement: each zone keeps its own copies, and reads other zones
+    only if `Namespace.zone_only` is false. Releases up to 0.2.0 ignore it.
+    """
+    prefer_latency: _builtins.bool
+    """With local placement, hits in other zones are fetched even if recomputing is cheaper."""
+    auto_locality: _builtins.bool
+    """Selects local placement instead of `locality` if the cluster has a cross-zone price, and the
+    tier and the replicas allow it. Never set in a response.
+    """
     def __init__(
         self,
         *,
@@ -205,10 +218,13 @@ class NamespacePolicy(_message.Message):
         codec: Global___CodecPolicy.ValueType = ...,
         adaptive_ttl: _builtins.bool = ...,
         locality: Global___Locality.ValueType = ...,
+        local: _builtins.bool = ...,
+        prefer_latency: _builtins.bool = ...,
+        auto_locality: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "codec", b"codec", "idle_ttl_ms", b"idle_ttl_ms", "locality", b"locality", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "auto_locality", b"auto_locality", "codec", b"codec", "idle_ttl_ms", b"idle_ttl_ms", "local", b"local", "locality", b"locality", "prefer_latency", b"prefer_latency", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -228,6 +244,7 @@ class Namespace(_message.Message):
     KEY_SALT_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     FINGERPRINT_DIGEST_FIELD_NUMBER: _builtins.int
+    ZONE_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name within the tenant: 1 to 128 of `a-z 0-9 . _ -`."""
     revision: _builtins.int
@@ -242,6 +259,8 @@ class Namespace(_message.Message):
     """
     fingerprint_digest: _builtins.bytes
     """The value for `NamespaceRef.fingerprint_digest`, 64 bytes. Set by the server."""
+    zone_only: _builtins.bool
+    """Whether a client should use only the nodes of its own zone. Set by the server."""
     @_builtins.property
     def fingerprint(self) -> Global___Fingerprint:
         """The model that produces its blocks."""
@@ -261,10 +280,11 @@ class Namespace(_message.Message):
         key_salt: _builtins.bytes = ...,
         created: _builtins.int = ...,
         fingerprint_digest: _builtins.bytes = ...,
+        zone_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant", "zone_only", b"zone_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -142,6 +142,86 @@ class RefillResponse(_message.Message):
 Global___RefillResponse: _TypeAlias = RefillResponse  # noqa: Y015
 
 @_typing.final
+class HoldRequest(_message.Message):
+    """Offers blocks of a draining member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Tenant of the namespace."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def caller(self) -> _common_pb2.Answerer:
+        """The calling node."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keys of the blocks; at most 1,024."""
+
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The size of each block in bytes."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        caller: _common_pb2.Answerer | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context", "keys", b"keys", "namespace", b"namespace", "sizes", b"sizes", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldRequest: _TypeAlias = HoldRequest  # noqa: Y015
+
+@_typing.final
+class HoldResponse(_message.Message):
+    """What the node does with the offered blocks. It has no room for those that it does not list."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRESENT_KEYS_FIELD_NUMBER: _builtins.int
+    WANTED_KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def present_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keys of the blocks that it has already."""
+
+    @_builtins.property
+    def wanted_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keys of the blocks that the caller should send."""
+
+    def __init__(
+        self,
+        *,
+        present_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        wanted_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["present_keys", b"present_keys", "wanted_keys", b"wanted_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldResponse: _TypeAlias = HoldResponse  # noqa: Y015
+
+@_typing.final
 class RejoinRequest(_message.Message):
     """Requests the caller's readmission."""
 

@@ -46,6 +46,11 @@ class NodeHealthServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_node__health__pb2.RefillRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_node__health__pb2.RefillResponse.FromString,
                 _registered_method=True)
+        self.Hold = channel.unary_unary(
+                '/kvorum.v1.NodeHealthService/Hold',
+                request_serializer=kvorum_dot_v1_dot_node__health__pb2.HoldRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_node__health__pb2.HoldResponse.FromString,
+                _registered_method=True)
         self.Rejoin = channel.unary_unary(
                 '/kvorum.v1.NodeHealthService/Rejoin',
                 request_serializer=kvorum_dot_v1_dot_node__health__pb2.RejoinRequest.SerializeToString,
@@ -73,6 +78,14 @@ class NodeHealthServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Hold(self, request, context):
+        """Holds blocks of the calling member's zone, which has no other copy of them, until that member
+        has restarted. The caller then replicates the wanted ones. Needs the peer token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Rejoin(self, request, context):
         """Readmits the calling member, which lost its disk, to a group if that is safe. Must be sent to
         the group's leader. Needs the peer token.
@@ -93,6 +106,11 @@ def add_NodeHealthServiceServicer_to_server(servicer, server):
                     servicer.Refill,
                     request_deserializer=kvorum_dot_v1_dot_node__health__pb2.RefillRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_node__health__pb2.RefillResponse.SerializeToString,
+            ),
+            'Hold': grpc.unary_unary_rpc_method_handler(
+                    servicer.Hold,
+                    request_deserializer=kvorum_dot_v1_dot_node__health__pb2.HoldRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_node__health__pb2.HoldResponse.SerializeToString,
             ),
             'Rejoin': grpc.unary_unary_rpc_method_handler(
                     servicer.Rejoin,
@@ -156,6 +174,33 @@ class NodeHealthService(object):
             '/kvorum.v1.NodeHealthService/Refill',
             kvorum_dot_v1_dot_node__health__pb2.RefillRequest.SerializeToString,
             kvorum_dot_v1_dot_node__health__pb2.RefillResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Hold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.NodeHealthService/Hold',
+            kvorum_dot_v1_dot_node__health__pb2.HoldRequest.SerializeToString,
+            kvorum_dot_v1_dot_node__health__pb2.HoldResponse.FromString,
             options,
             channel_credentials,
             insecure,

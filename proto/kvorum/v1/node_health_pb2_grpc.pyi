@@ -41,6 +41,10 @@ class NodeHealthServiceStub:
     """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
     within a second; the caller repeats it until the refill is done. Needs the peer token.
     """
+    Hold: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]
+    """Holds blocks of the calling member's zone, which has no other copy of them, until that member
+    has restarted. The caller then replicates the wanted ones. Needs the peer token.
+    """
     Rejoin: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.RejoinRequest, _node_health_pb2.RejoinResponse]
     """Readmits the calling member, which lost its disk, to a group if that is safe. Must be sent to
     the group's leader. Needs the peer token.
@@ -58,6 +62,10 @@ class NodeHealthServiceAsyncStub(NodeHealthServiceStub):
     Refill: _aio.UnaryUnaryMultiCallable[_node_health_pb2.RefillRequest, _node_health_pb2.RefillResponse]  # type: ignore[assignment]
     """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
     within a second; the caller repeats it until the refill is done. Needs the peer token.
+    """
+    Hold: _aio.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]  # type: ignore[assignment]
+    """Holds blocks of the calling member's zone, which has no other copy of them, until that member
+    has restarted. The caller then replicates the wanted ones. Needs the peer token.
     """
     Rejoin: _aio.UnaryUnaryMultiCallable[_node_health_pb2.RejoinRequest, _node_health_pb2.RejoinResponse]  # type: ignore[assignment]
     """Readmits the calling member, which lost its disk, to a group if that is safe. Must be sent to
@@ -85,6 +93,16 @@ class NodeHealthServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_node_health_pb2.RefillResponse, _abc.Awaitable[_node_health_pb2.RefillResponse]]:
         """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
         within a second; the caller repeats it until the refill is done. Needs the peer token.
+        """
+
+    @_abc_1.abstractmethod
+    def Hold(
+        self,
+        request: _node_health_pb2.HoldRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_health_pb2.HoldResponse, _abc.Awaitable[_node_health_pb2.HoldResponse]]:
+        """Holds blocks of the calling member's zone, which has no other copy of them, until that member
+        has restarted. The caller then replicates the wanted ones. Needs the peer token.
         """
 
     @_abc_1.abstractmethod

@@ -1,6 +1,7 @@
 """The cost model on curves whose answers are known."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -58,3 +59,10 @@ def test_bad_settings(settings):
     with pytest.raises(InvalidArgumentError) as caught:
         CostSettings(**settings)
     assert caught.value.field == next(iter(settings))
+
+
+def test_transfer_cost_is_the_same_at_every_size():
+    free = model({1: 0.5, 2: 0.4, 3: 0.35})
+    priced = replace(free, transfer_per_hour=100.0)
+    assert priced.estimate(2).cost_per_hour == pytest.approx(free.estimate(2).cost_per_hour + 100)
+    assert priced.marginal(2) > 10 * free.marginal(2)

@@ -73,7 +73,7 @@ SIGNALS: Final = (
         "Used share of the strong tier's disk quota on the fullest node.",
         "scale-in guard",
     ),
-    Signal("cross_zone_rate", "bytes/s", "Payload of replication and strong reads between zones."),
+    Signal("cross_zone_rate", "bytes/s", "All traffic between zones."),
     Signal("codec_gain", "ratio", "Share of the bytes that the warm tier's compression saved."),
     Signal("forecast", "shards", "Demand that the forecast predicts.", "scaling, and warming"),
     Signal(

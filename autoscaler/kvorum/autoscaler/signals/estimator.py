@@ -17,6 +17,7 @@ from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.core.histogram import Histogram
+from kvorum.core.zone_prices import GB
 from kvorum.placement import Member
 from kvorum.v1.load_pb2 import GetLoadResponse
 
@@ -41,6 +42,7 @@ class Reading:
         curve: the miss-ratio curve.
         arena_bytes: mean arena size of a node; 0 if no node responded.
         requests_per_s: data requests of clients, refused ones included.
+        transfer_per_hour: the cost of the traffic between zones.
     """
 
     signals: Mapping[str, float | None] = field(default_factory=lambda: dict.fromkeys(_NAMES))
@@ -49,6 +51,7 @@ class Reading:
     curve: MissRatioCurve | None = None
     arena_bytes: int = 0
     requests_per_s: float | None = None
+    transfer_per_hour: float = 0.0
 
 
 class SignalEstimator:
@@ -94,6 +97,7 @@ class SignalEstimator:
             signals |= _traffic(nodes.values(), edges)
             signals["shard_balance"] = _balance(measured, nodes)
             signals["qps_surge"] = self._surge(now_s, requests_per_s)
+        price = _largest(report.cross_zone_price for report in reports)
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         return Reading(
             signals=signals,
@@ -102,6 +106,7 @@ class SignalEstimator:
             curve=reuse.curve(zones),
             arena_bytes=arena_bytes,
             requests_per_s=requests_per_s,
+            transfer_per_hour=(signals["cross_zone_rate"] or 0.0) * 3_600 / GB * (price or 0.0),
         )
 
     def _shards_needed(
@@ -195,7 +200,7 @@ def _traffic(nodes: Collection[Interval], edges: Collection[Interval]) -> Signal
         "error_rate": both.errors,
         "eviction_rate": core.evicted_bytes,
         "evicted_miss_share": _ratio(core.evicted_misses, core.missed_blocks),
-        "cross_zone_rate": core.cross_zone_bytes,
+        "cross_zone_rate": both.cross_zone_bytes,
         "codec_gain": _ratio(core.saved_bytes, core.recoded_bytes),
     }
 

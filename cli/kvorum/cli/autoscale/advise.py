@@ -91,6 +91,7 @@ async def _measure(
         demand=reading.demand,
         shard_bytes=reading.arena_bytes * zones,
         zones=zones,
+        transfer_per_hour=reading.transfer_per_hour,
     )
     return model, sum(slots > 0 for slots in cluster.map.slots.counts().values())
 

@@ -89,7 +89,7 @@ def command(  # noqa: PLR0913  # one per flag
     are reported and skipped. No cluster is needed.
     """
     prices = PriceList(parse_price(list_price, "--list-price"))
-    with _open(log) as file:
+    with open_log(log) as file:
         report = analyze(file, block_tokens=block_tokens, prices=prices, tokenizer=tokenizer)
     value = {
         "requests": report.requests,
@@ -117,7 +117,7 @@ def command(  # noqa: PLR0913  # one per flag
 
 
 @contextmanager
-def _open(name: str) -> Iterator[BinaryIO]:
+def open_log(name: str) -> Iterator[BinaryIO]:
     """Open the log. A pipe is copied to a temporary file, because the log is read twice."""
     if name == "-" and sys.stdin.isatty():
         raise click.UsageError("Missing argument 'LOG'.", click.get_current_context())

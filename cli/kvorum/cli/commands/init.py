@@ -19,6 +19,7 @@ from kvorum.cli.commands.security.certs import hosts_option, lifetime_option, op
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.options import read_cluster_file
 from kvorum.cli.output import common_options, format_count, print_result
+from kvorum.cli.parameters import GB_PRICE
 from kvorum.core import limits
 from kvorum.core.errors import shown
 from kvorum.core.keys import SECRET_BYTES
@@ -27,6 +28,11 @@ from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
+_UNPRICED: Final = """\
+No cross-zone price is set, so every block is copied to another zone. Where a cloud charges for
+that, it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`.
+
+"""
 
 
 @click.command("init")
@@ -81,6 +87,12 @@ _NODES_SHOWN_MAX: Final = 9
     metavar="FILE",
     help="Keep the key_secret of this cluster file, so that its backups can be restored.",
 )
+@click.option(
+    "--cross-zone-price",
+    type=GB_PRICE,
+    default=0.0,
+    help="Price of 1 GB between zones, such as 0.02. KV then stays in the zone that computed it.",
+)
 @hosts_option
 @lifetime_option
 @common_options
@@ -92,6 +104,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     tenants: tuple[str, ...],
     hosts: tuple[str, ...],
     old_file: Path | None,
+    cross_zone_price: float,
     lifetime_s: float,
     as_json: bool,
     **grid: Any,  # noqa: ANN401  # the arguments of `_grid`
@@ -113,6 +126,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         _new_token(),
         _new_token(),
         tuple(Tenant(one, hashlib.sha256(tokens[one].encode()).hexdigest()) for one in tokens),
+        cross_zone_price=cross_zone_price,
     )
     _create_empty(directory)
     try:
@@ -122,7 +136,8 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         raise
     result = _result(directory, cluster)
-    print_result(as_json, result, _instructions(result))
+    is_unpriced = len(cluster.map.zones) > 1 and not cross_zone_price
+    print_result(as_json, result, _UNPRICED * is_unpriced + _instructions(result))
 
 
 def _new_token() -> str:

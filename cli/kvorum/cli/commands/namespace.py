@@ -6,7 +6,7 @@ import functools
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -20,9 +20,11 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
-from kvorum.client import AsyncAdmin, NamespaceInfo
+from kvorum.client import AsyncAdmin, Locality, NamespaceInfo
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.limits import REPLICAS_MAX
+
+_RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
 
 
 def tenant_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -52,9 +54,20 @@ def list_all(*, tenant: str, connection: Connection, as_json: bool) -> None:
     found = run_admin(connection, lambda admin: admin.namespaces(tenant=tenant))
     table = Table(
         "Namespaces",
-        ("namespace", "tier", "model", "dtype", "replicas", "ttl", "quota", "codec", "revision"),
+        (
+            "namespace",
+            "tier",
+            "model",
+            "dtype",
+            "replicas",
+            "ttl",
+            "quota",
+            "codec",
+            "revision",
+            "locality",
+        ),
         [_row(one) for one in found],
-        ("namespace", "tier", "model", "dtype", "codec"),
+        ("namespace", "tier", "model", "dtype", "codec", "locality"),
     )
     text = table.plain() if found else "there are no namespaces"
     print_result(as_json, {"namespaces": [_value(one) for one in found]}, text)
@@ -103,8 +116,14 @@ def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> No
 )
 @click.option(
     "--locality",
-    type=click.Choice(("spread", "writer")),
-    help="Spread copies over zones, or keep the only copy in its writer's zone.",
+    type=click.Choice([one.value for one in Locality]),
+    help="Which zones hold a block; see docs/design/zones.md.",
+)
+@click.option(
+    "--prefer-latency/--prefer-cost",
+    "prefer_latency",
+    default=None,
+    help="With local placement, fetch hits from other zones even if recomputing is cheaper.",
 )
 @connection_options
 @tenant_options
@@ -124,7 +143,11 @@ def update(
 
     async def work(admin: AsyncAdmin) -> NamespaceInfo:
         before = await admin.namespace(name, tenant=tenant)
-        policy = replace(before.policy, **given)
+        locality, implied = given.get("locality", before.policy.locality), dict[str, Any]()
+        # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
+        if not {locality, before.policy.locality} <= _RELEASED:
+            implied["replicas"] = int(locality == Locality.WRITER)
+        policy = replace(before.policy, **(implied | given))
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     after = run_admin(connection, work)
@@ -201,4 +224,5 @@ def _row(one: NamespaceInfo) -> tuple[str, ...]:
         format_size(policy.quota_bytes) if policy.quota_bytes else "none",
         _codec(one),
         str(one.revision),
+        str(policy.locality),
     )

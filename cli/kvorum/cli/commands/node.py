@@ -37,11 +37,17 @@ def config_options(function: FunctionT, hidden: tuple[str, ...]) -> FunctionT:
         function = click.option(
             flag_of(setting.name),
             setting.name,
-            metavar="SIZE" if setting.name in SIZES else _METAVARS[str(setting.type)],
+            metavar=_metavar(setting),
             help=_help(setting, described[setting.name]),
             hidden=setting.name.startswith(hidden),
         )(function)
     return function
+
+
+def _metavar(setting: Field[Any]) -> str:
+    if setting.name.endswith("_price"):
+        return "PRICE"
+    return "SIZE" if setting.name in SIZES else _METAVARS[str(setting.type)]
 
 
 def flag_of(name: str) -> str:

@@ -32,6 +32,8 @@ from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.edges import EdgeInfo
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.node_latency import NodeLatency, node_latencies
+from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -108,6 +110,28 @@ def report(
         "groups": _groups(ordered),
         "namespaces": _namespaces(nodes, gib_price),
         "total": _sums(nodes),
+        "cost": _cost(nodes, gib_price),
+    }
+
+
+def cluster_prices(nodes: Iterable[NodeStatus]) -> ZonePrices | None:
+    """Return the prices of the first node that reports any."""
+    return next((node.prices for node in nodes if node.prices is not None), None)
+
+
+def _cost(nodes: Sequence[NodeStatus], gib_price: float | None) -> dict[str, Any] | None:
+    """Compare the GPU time saved with the traffic between zones, since the nodes started."""
+    if (prices := cluster_prices(nodes)) is None:
+        return None
+    crossed = sum(cross_zone_bytes(node.counters) for node in nodes)
+    restored = sum(restored_bytes(node.counters) for node in nodes)
+    byte_price = prices.cross_zone_price / GB if gib_price is None else gib_price / _GIB
+    return {
+        "restored_bytes": restored,
+        "saved_gpu_s": restored / prices.prefill_bytes_per_s,
+        "saved": restored / GB * prices.recompute_price,
+        "cross_zone_bytes": crossed,
+        "cross_zone_cost": crossed * byte_price if byte_price else None,
     }
 
 
@@ -325,8 +349,24 @@ def tables(report: dict[str, Any]) -> list[Table]:
     )
     problems = Table("Problems", ("trouble",), [(text,) for text in report["problems"]], _LEFT)
     edges = edge_table(report["edges"], report["offloaded"])
-    found = (problems, nodes, edges, zones, shards, groups, namespaces)
+    cost = Table(
+        "Cost since the nodes started",
+        ("restored", "GPU time saved", "worth", "between zones", "transfer cost"),
+        [_cost_row(report["cost"])] if report["cost"] else [],
+    )
+    found = (problems, nodes, edges, zones, shards, groups, namespaces, cost)
     return [table for table in found if table.rows]
+
+
+def _cost_row(cost: dict[str, Any]) -> tuple[str, ...]:
+    transfer = cost["cross_zone_cost"]
+    return (
+        format_size(cost["restored_bytes"]),
+        format_uptime(cost["saved_gpu_s"]),
+        f"{cost['saved']:,.2f}",
+        format_size(cost["cross_zone_bytes"]),
+        "no price" if transfer is None else f"{transfer:,.2f}",
+    )
 
 
 def _sum_cells(sums: dict[str, Any]) -> tuple[str, ...]:
@@ -445,7 +485,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     envvar="KVORUM_GIB_PRICE",
     show_envvar=True,
     metavar="PRICE",
-    help="Price of one GiB of cross-zone traffic, to show the cost of replication.",
+    help="Price of one GiB of cross-zone traffic, to use instead of the cluster's.",
 )
 @connection_options
 @fallback_admin_options

@@ -22,7 +22,7 @@ from kvorum.client.cluster.metadata import (
     parse_map,
     replica_count,
 )
-from kvorum.client.policy import NamespacePolicy
+from kvorum.client.policy import Locality, NamespacePolicy
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.errors import (
@@ -239,6 +239,7 @@ class Bootstrap:
         self._rpc = rpc
         self._timeout_s = timeout_s
         self._warned_of_zone = False
+        self._placement_problem = ""
 
     def _check_zone(self, cluster_map: ClusterMap) -> None:
         zone = self._target.zone
@@ -246,6 +247,17 @@ class Bootstrap:
             self._warned_of_zone = True
             zones = ",".join(cluster_map.zones)
             _LOG.warning("unknown zone, so no replica is preferred: zone=%s zones=%s", zone, zones)
+
+    def _check_placement(self, namespace: namespace_pb2.Namespace, cluster_map: ClusterMap) -> None:
+        """Warn if bytes will cross zones that the operator or the caller wants to keep in one."""
+        problem = ""
+        if namespace.zone_only and self._target.zone not in cluster_map.zones:
+            problem = "the client has none of the cluster's zones"
+        elif self._target.policy.locality is Locality.LOCAL and not namespace.policy.local:
+            problem = "the namespace has another locality; see `kvorum namespace update`"
+        if problem not in ("", self._placement_problem):
+            _LOG.warning("blocks cross zones: namespace=%s: %s", namespace.name, problem)
+        self._placement_problem = problem
 
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
@@ -260,6 +272,7 @@ class Bootstrap:
         if namespace.fingerprint.adapter == fingerprint.alias().adapter:
             fingerprint = fingerprint.alias()
         check_namespace(namespace, fingerprint)
+        self._check_placement(namespace, cluster_map)
         return ClusterMetadata(
             map=cluster_map,
             map_digest=map_digest,
@@ -271,6 +284,8 @@ class Bootstrap:
             replicas=replica_count(namespace.policy, cluster_map.zones),
             codec=codec_policy_of(namespace.policy.codec, "policy.codec"),
             strong=is_strong(namespace.policy),
+            local=namespace.policy.local,
+            zone_only=namespace.zone_only and self._target.zone in cluster_map.zones,
         )
 
     async def _open_namespace(

@@ -107,6 +107,8 @@ class ClusterMetadata:
         zone: the client's zone, if it has one.
         salt: the tenant's key salt.
         replicas: number of zones that hold each block.
+        local: whether the namespace has local placement.
+        zone_only: whether the client looks up and stores only in its own zone.
         hot: slots read so often that every zone caches their blocks.
         edges: the edge nodes by name; none on the strong tier.
         offload: the slots that they serve; None if there are none.
@@ -125,6 +127,8 @@ class ClusterMetadata:
     replicas: int
     codec: CodecPolicy = CodecPolicy.RAW
     strong: bool = False
+    local: bool = False
+    zone_only: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)
     offload: EdgeMap | None = field(default=None, compare=False)
@@ -150,6 +154,11 @@ class ClusterMetadata:
         """The members and the edge nodes."""
         return (*self.map.members, *self.edges.values())
 
+    @property
+    def copies_on_read(self) -> bool:
+        """Whether a hit in another zone is copied into the client's zone, and read there."""
+        return self.local and not self.zone_only and self.zone in self.map.zones
+
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
         """Return the block keys of a prompt, using the key cache."""
         if isinstance(tokens, OpaqueKeys | KnownKeys):
@@ -173,6 +182,8 @@ class ClusterMetadata:
             replicas = self.map.replicas(slot, self.replicas)
             own = tuple(member for member in replicas if member.zone == self.zone)
             others = [member for member in replicas if member.zone != self.zone]
+            if own and self.zone_only:
+                others.clear()
             found = self._nearest[slot] = own + _permutation(others, slot // len(self.map.zones))
         return found
 
@@ -186,10 +197,14 @@ class ClusterMetadata:
 
     def holders_of(self, slot: int) -> tuple[Member, ...]:
         """Return every node that may hold a slot's blocks, including hot copies."""
+        if self.local:
+            return self.map.nearest(self.map.replicas(slot, self.replicas), self.zone)
         return self.replicas_of(slot) + (self.fallback_nodes(slot) if slot in self.hot else ())
 
     def fallback_nodes(self, slot: int) -> tuple[Member, ...]:
         """Return the shard's other nodes, which accept a slot while its replicas are down."""
+        if self.local:
+            return ()
         members = self.map.nearest(self.map.shard_members(self.map.shard_of(slot)), self.zone)
         return tuple(member for member in members if member not in self.replicas_of(slot))
 
@@ -209,9 +224,9 @@ class ClusterMetadata:
         """Return the nodes to store a slot at, in order.
 
         Nearest first, except for multi-part blocks: ranks in different zones must pick the same
-        node.
+        node. Local placement requires them to be in one zone.
         """
-        if self.fingerprint.parts > 1:
+        if self.fingerprint.parts > 1 and not (self.local and self.zone in self.map.zones):
             return self.map.replicas(slot, self.replicas)
         return self.replicas_of(slot)
 

@@ -512,7 +512,8 @@ class MetadataRefresher:
                 await self._install(self.meta)
 
     def _with_edges(self, meta: ClusterMetadata) -> ClusterMetadata:
-        listed = () if meta.strong else self._bootstrap.discovery.validated_edges(self._offload)
+        uses_edges = not (meta.strong or meta.local)
+        listed = self._bootstrap.discovery.validated_edges(self._offload) if uses_edges else ()
         edges = {edge.name: edge for edge in listed if not meta.map.has_member(edge.name)}
         share = self._offload.share
         offload = EdgeMap(share, tuple(edges.values())) if edges and share > 0 else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import fields
 from typing import Final
 
 from kvorum.client.cluster.hangs import hung_error, ignores_ping
@@ -18,6 +19,7 @@ from kvorum.client.topology import (
 )
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import KvorumError
+from kvorum.core.zone_prices import ZonePrices
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 
@@ -78,7 +80,12 @@ async def _status(
         http_url=response.http_url,
         loop_delay_s=response.loop_delay_s,
         round_trip_s=dict(response.round_trip_s),
+        prices=_prices(response.prices) if response.HasField("prices") else None,
     )
+
+
+def _prices(message: cluster_pb2.ZonePrices) -> ZonePrices:
+    return ZonePrices(**{one.name: getattr(message, one.name) for one in fields(ZonePrices)})
 
 
 async def _request_unless_hung(

@@ -242,6 +242,9 @@ class AsyncDriver:
             meta = await self._refresher.get(max(call.deadline - time.monotonic(), 0.0))
         except KvorumError as error:
             return previous or FetchOutcome(0, miss_reason_of(error), {})
+        if meta.copies_on_read:
+            halfway = (time.monotonic() + call.deadline) / 2
+            call.hit = await self._block_ops.copy_to_zone(meta, call.hit, halfway)
         outcome, attempt = await self._fetch_from(meta, call, previous), 0
         while needs_refresh(meta, outcome.reason, outcome.errors):
             if (new := await self._refresh_for_retry(meta, call.deadline, attempt)) is None:

@@ -12,16 +12,17 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from operator import attrgetter
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
 from kvorum.client.cluster.metadata import ClusterMetadata, Prompt
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency
-from kvorum.client.results import BlockStat
+from kvorum.client.results import BlockStat, Hit
 from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
 from kvorum.core import limits
@@ -32,6 +33,9 @@ from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 
 T = TypeVar("T")
+
+_LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
+_MISSES: Final = attrgetter("misses")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
 """Builds (method, request) from a node's stubs and the common request fields."""
@@ -127,6 +131,38 @@ class BlockOps:
         )
         return sum(any(not miss for _, miss in result.responses) for result in block_results)
 
+    async def copy_to_zone(self, meta: ClusterMetadata, hit: Hit, deadline: float) -> Hit:
+        """Copy a hit into the client's zone; return it with that zone's nodes as first holders.
+
+        Blocks that are not copied in time keep their holders.
+        """
+        results: dict[tuple[int, Member], int | KvorumError] = {}
+        by_node: defaultdict[Member, list[int]] = defaultdict(list)
+        for position, block in enumerate(hit.blocks):
+            own = meta.replicas_of(block.slot)[0]
+            # Without a group, no lookup has confirmed the block's nodes.
+            if own.zone == meta.zone and not (block.group and own.name in block.nodes):
+                by_node[own].append(position)
+
+        def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
+            return link.cache.Touch, cache_pb2.TouchRequest(**common, copy=True, lease_ms=_LEASE_MS)
+
+        async with asyncio.TaskGroup() as group:
+            for member, positions in by_node.items():
+                if not self._rpc.health.of(member.name).breaker.healthy:
+                    continue
+                for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
+                    batch = positions[start : start + limits.BATCH_ITEMS_MAX]
+                    names = [BlockId(*hit.blocks[position][:3]) for position in batch]
+                    call = partial(self._call_node, meta, member, names, build, _MISSES, deadline)
+                    group.create_task(_collect(call, member, batch, results))
+        blocks = list(hit.blocks)
+        for (position, member), miss in results.items():
+            if miss == common_pb2.MISS_REASON_UNSPECIFIED:
+                nodes = tuple(dict.fromkeys((member.name, *blocks[position].nodes)))
+                blocks[position] = blocks[position]._replace(nodes=nodes)
+        return replace(hit, blocks=tuple(blocks))
+
     async def pin(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float, *, pinned: bool
     ) -> int:
@@ -183,7 +219,7 @@ class BlockOps:
                 meta, blocks, build, items_of, deadline, writes=writes
             )
         by_node: defaultdict[Member, list[int]] = defaultdict(list)
-        members_of = meta.holders_of if hot_copies else meta.replicas_of
+        members_of = meta.holders_of if hot_copies or meta.local else meta.replicas_of
         replicas = [members_of(block.slot) for block in blocks]
         for position, members in enumerate(replicas):
             for member in members:

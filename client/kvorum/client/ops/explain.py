@@ -56,8 +56,8 @@ class Explanation:
 
     Attributes:
         blocks_found: length of the cached prefix.
-        cause: a `MissReason` name, or RESTARTED, FORGOTTEN, MISPLACED or TOO_SHORT; None for a
-            full hit.
+        cause: a `MissReason` name, or RESTARTED, FORGOTTEN, MISPLACED, OTHER_ZONE or TOO_SHORT;
+            None for a full hit.
         is_certain: False if no record of the block exists, so that it may also never have been
             stored.
         slot: of the first missing block.
@@ -84,7 +84,10 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
     stats, driver = await client.stat(tokens, extras=extras), client.use()
     meta, deadline = await driver.begin()
     size, total = meta.fingerprint.block_tokens, len(stats)
-    found = next((stat.index for stat in stats if stat.reason is not None), total)
+    missing = (
+        s for s in stats if s.reason is not None or (meta.zone_only and meta.zone not in s.zones)
+    )
+    found = next((stat.index for stat in missing), total)
     if found == total:
         cause = None if stats else "TOO_SHORT"
         return Explanation(block_tokens=size, blocks_total=total, blocks_found=found, cause=cause)
@@ -102,6 +105,8 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
         for member, reason in zip(members, reasons, strict=True)
     )
     cause, is_certain = diagnose(replicas, strong=meta.strong)
+    if meta.zone_only and stats[found].reason is None:
+        cause = "OTHER_ZONE"
     return Explanation(
         block_tokens=size,
         blocks_total=total,
@@ -110,7 +115,7 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
         is_certain=is_certain,
         slot=block.slot,
         shard=shard,
-        later_blocks=sum(stat.reason is None for stat in stats[found:]),
+        later_blocks=sum(stat.reason is None for stat in stats[found + 1 :]),
         replicas=replicas,
     )
 

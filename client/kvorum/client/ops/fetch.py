@@ -380,6 +380,8 @@ def should_spread(
         return False
     if first.zone == meta.zone or meta.replicas == 1 or call.independent or call.layers:
         return False
+    if meta.local:  # the other zones rarely have the blocks
+        return False
     pool = bulk.pool(first)
     return pool is not None and not pool.is_mapped and first.name not in meta.edges
 

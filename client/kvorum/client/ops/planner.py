@@ -250,6 +250,9 @@ class RequestPlanner:
                 edges = [meta.edges[name] for name in block.nodes if name in meta.edges]
                 nearest = meta.map.nearest(holders, meta.zone)
                 nodes = (*edges, *nearest, *meta.replicas_of(block.slot))
+                # With local placement, a hedge must not move the blocks across zones again.
+                if meta.local and nearest and nearest[0].zone == meta.zone:
+                    nodes = nodes[:1] if self.health.of(nodes[0].name).breaker.healthy else nodes
                 orders[block.nodes, block.slot] = self.rank(nodes, tried)
         return [orders[block.nodes, block.slot] for block in blocks]
 

@@ -247,7 +247,10 @@ class SyncDriver:
         for block in hit.blocks:
             if block.nodes is not nodes and block.nodes != nodes:
                 return None
-        return self._planner.healthy_holder(meta, nodes)
+        member = self._planner.healthy_holder(meta, nodes)
+        if meta.local and member is not None and member.zone != meta.zone and meta.copies_on_read:
+            return None
+        return member
 
     def store(self, call: StoreCall) -> list[StoredBlock] | None:
         """Store blocks; None to continue on the event loop."""

@@ -38,6 +38,7 @@ from kvorum.v1 import (
 from kvorum.v1.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
+from kvorum.v1.zone_traffic import ZONE_HEADER
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.cluster.health import HealthTracker
@@ -221,7 +222,8 @@ class RpcClient:
         """Use the token in a file for later calls, and return whether it is a new one."""
         previous = self.metadata
         with contextlib.suppress(OSError, KvorumError):  # the file is being replaced
-            self.metadata = tuple(call_metadata(path))
+            zone = [entry for entry in previous if entry[0] == ZONE_HEADER]
+            self.metadata = (*call_metadata(path), *zone)
         return self.metadata != previous
 
     def link(self, member: Member) -> NodeStubs:

@@ -127,6 +127,21 @@ def parse_number(text: str, field: str) -> float:
     )
 
 
+def parse_unit_price(text: str, field: str, unit: str = "GB") -> float:
+    """Parse a price such as "0.02" or "$0.02/GB"; raises `InvalidArgumentError` otherwise."""
+    number = rf"{_NUMBER}(e-?[0-9]{{1,2}})?"
+    match = re.fullmatch(
+        rf"[$€£¥]?\s*{number}\s*(?:(?:/|per)\s*(?:{unit}))?", text.strip(), re.IGNORECASE
+    )
+    if match is None:
+        raise InvalidArgumentError(
+            f"invalid price {shown(text)}",
+            field=field,
+            hint=f"use a number such as 0.02, which is per {unit.partition('|')[0]}",
+        )
+    return float(match[1] + (match[2] or ""))
+
+
 def parse_boolean(text: str, field: str) -> bool:
     """Parse true, on, yes or 1, or their opposites; raises `InvalidArgumentError` otherwise."""
     value = _BOOLEANS.get(text.strip().lower())

@@ -43,6 +43,7 @@ from kvorum.node.bulk.scheduler import Request, RequestScheduler
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CALLS_FIELD
+from kvorum.v1.zone_traffic import counter_names
 
 _POLL_S_MIN: Final = 0.005
 _POLL_S_MAX: Final = 0.1
@@ -107,6 +108,7 @@ class Connection:
         self._channel = channel
         self._on_close = on_close
         self._inbox = Inbox()
+        self._received_bytes = 0
         pins = context.pins if channel.zero_copy else None
         self._outbox = Outbox(channel, context.end_read, context.counters, pins)
         calls = None if relay is None else ConnectionCalls(context, relay, self._push)
@@ -127,6 +129,14 @@ class Connection:
         self._closed = self._is_open = self._is_slow = self._is_puller = False
         self._watch = SocketWatcher(self._loop, self._fd, self._readable, self._writable)
         self._watch.read(on=True)
+
+    def zone_bytes(self) -> dict[str, int]:
+        """Return the bytes exchanged so far by counter name; none for a caller in this zone."""
+        session = self._handler.session
+        if session is None or not session.zone:
+            return {}
+        sent, received = counter_names(session.zone)
+        return {sent: self._outbox.sent_bytes, received: self._received_bytes}
 
     # Receiving
 
@@ -226,6 +236,7 @@ class Connection:
             raise ConnectionResetError("peer closed the connection")
         self._progress_s = self._time()
         self._context.counters.bytes_in += count
+        self._received_bytes += count
         if self._receiver is not None:
             self._payload(self._receiver, count)
         elif self._close_at_s is None:

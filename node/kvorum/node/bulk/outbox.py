@@ -183,6 +183,11 @@ class Outbox:
         self.frames.append(frame)
         self.waiting_bytes += len(frame.head)
 
+    @property
+    def sent_bytes(self) -> int:
+        """Bytes that the socket has accepted so far."""
+        return self._sent
+
     def send_now(self, head: bytes) -> None:
         """Send a frame without payload, immediately if the queue is empty; may raise `OSError`."""
         if not self.frames:

@@ -12,6 +12,7 @@ import shutil
 import socket
 import struct
 import tempfile
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -176,6 +177,7 @@ class BulkServer:
         self._directory_lock: int | None = None
         self._path: str = ""
         self._connections: set[Connection] = set()
+        self._closed_zone_bytes: Counter[str] = Counter()
         self._sweep: asyncio.TimerHandle | None = None
 
     async def start(self) -> Endpoints:
@@ -315,6 +317,13 @@ class BulkServer:
             }
         )
 
+    def zone_bytes(self) -> Counter[str]:
+        """Return the bytes exchanged with callers in other zones, by counter name."""
+        total = self._closed_zone_bytes.copy()
+        for connection in self._connections:
+            total.update(connection.zone_bytes())
+        return total
+
     def durations(self) -> dict[str, Histogram]:
         """Return the durations of data requests by operation. A COMMIT counts as a put."""
         timed = {} if self._context is None else self._context.durations
@@ -436,6 +445,7 @@ class BulkServer:
 
     def _closed(self, connection: Connection) -> None:
         self._connections.discard(connection)
+        self._closed_zone_bytes.update(connection.zone_bytes())
         if self._context is not None:
             self._context.counters.connections -= 1
 

@@ -16,10 +16,14 @@ SESSIONS_MAX: Final = 16_384
 
 @dataclass(slots=True)
 class Session:
-    """A session, checked on every request; closing it sets `expires_ms` to 0."""
+    """A session, checked on every request; closing it sets `expires_ms` to 0.
+
+    `zone` is the caller's zone as `caller_zone` names it.
+    """
 
     tenant: str
     expires_ms: int
+    zone: str = ""
 
     @property
     def is_peer(self) -> bool:
@@ -50,7 +54,7 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, digest: bytes, tenant: str, expires_ms: int) -> None:
+    def open(self, digest: bytes, tenant: str, expires_ms: int, zone: str = "") -> None:
         """Open or renew the session with token hash `digest` until Unix time `expires_ms`.
 
         Raises:
@@ -60,7 +64,7 @@ class Sessions:
         session = self._sessions.get(digest)
         if session is None:
             self._ensure_space(tenant)
-            self._sessions[digest] = Session(tenant, expires_ms)
+            self._sessions[digest] = Session(tenant, expires_ms, zone)
             self._of_tenant[tenant] += 1
         elif session.tenant != tenant:
             raise UnauthenticatedError("session belongs to another tenant", field="session")

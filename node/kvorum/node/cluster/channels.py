@@ -22,6 +22,7 @@ from kvorum.v1 import common_pb2, status
 from kvorum.v1.channels import ReopeningChannel, channel_credentials, open_channel
 from kvorum.v1.proxy import proxy_option
 from kvorum.v1.tls_files import TlsFiles
+from kvorum.v1.zone_traffic import ZONE_HEADER
 
 _HEAD_BYTES_MAX: Final = 64 << 10
 
@@ -51,15 +52,17 @@ class PeerChannels:
     """Opens channels that follow a peer's address, and closes them all at shutdown.
 
     Attributes:
-        metadata: the peer token, to send with every RPC. Updated in place when it is rotated.
+        metadata: the peer token, then this node's zone, for every RPC. It is updated in place.
         credentials: returns the current TLS credentials; None without TLS.
         compressor: shared by all replication streams.
         addresses: where each peer is dialed, by name.
         traffic: payload bytes that this node's calls to peers sent and received, by transport.
     """
 
-    def __init__(self, config: NodeConfig, peer_token: str, tls: TlsFiles | None = None) -> None:
-        self.metadata = list(credentials(peer_token))
+    def __init__(
+        self, config: NodeConfig, peer_token: str, tls: TlsFiles | None = None, zone: str = ""
+    ) -> None:
+        self.metadata = [*credentials(peer_token), *([(ZONE_HEADER, zone)] if zone else ())]
         self.credentials = None if tls is None else lambda: channel_credentials(tls.current())
         self._tls = tls
         self.compressor = Compressor(config.pipe_compression)

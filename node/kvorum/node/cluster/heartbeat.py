@@ -164,6 +164,7 @@ class Heartbeats:
             caller=self._lifecycle.answerer(),
             draining=self._lifecycle.draining,
             address=self._lifecycle.identity.member.address,
+            has_local_placement=True,
         )
         loop = asyncio.get_running_loop()
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds

@@ -114,6 +114,7 @@ class _Member:
     incarnation: int = 0
     draining: bool = False
     is_legacy: bool | None = None
+    has_local_placement: bool = False
 
 
 class Membership:
@@ -159,8 +160,9 @@ class Membership:
         for member in self._members.values():
             member.last_response_ms = self._clock.now_ms()
 
-    def record_address(self, name: str, address: str) -> None:
-        """Record the address in a member's heartbeat. Release 0.1.0 sends none."""
+    def record_address(self, name: str, address: str, *, has_local_placement: bool = False) -> None:
+        """Record what a member's heartbeat says of it. Release 0.1.0 sends no address."""
+        self._member(name).has_local_placement = has_local_placement
         self._member(name).is_legacy = not address
         self._moved.pop(name, None)
         if address:
@@ -184,6 +186,14 @@ class Membership:
     def legacy(self) -> list[str]:
         """Return the members that were last seen running release 0.1.0."""
         return [name for name, member in self._members.items() if member.is_legacy]
+
+    def without_local_placement(self, *, or_unknown: bool) -> list[str]:
+        """Return the members that run release 0.2.0 or earlier, or whose release is unknown."""
+        return [
+            name
+            for name, member in self._members.items()
+            if not member.has_local_placement and (or_unknown or member.is_legacy is not None)
+        ]
 
     def is_upgraded(self, name: str) -> bool:
         """Return whether a member was last seen running a release after 0.1.0."""

@@ -70,7 +70,7 @@ class PeerTokenReloader:
             if not self._authenticator.is_peer_token(token):
                 return "the new one is not registered; run `kvorum token rotate peer`"
             self._authenticator.own_peer_token = token
-            self._channels.metadata[:] = credentials(token)
+            self._channels.metadata[:1] = credentials(token)
             _LOG.info("peer token reloaded")
         if self._authenticator.is_own_token_revoked:
             return "it has expired; put the current one in this node's file"

@@ -223,7 +223,7 @@ class DataProcess:
             WritePayloads: self._write_payloads,
             Delete: self._delete,
             OpenSession: lambda request: sessions.open(
-                request.digest, request.tenant, request.expires_ms
+                request.digest, request.tenant, request.expires_ms, request.zone
             ),
             SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
@@ -422,6 +422,7 @@ class DataProcess:
         if self._bulk is not None:
             held = self._bulk.status().items()
             counts |= {f"bulk_{name}": count for name, count in held if isinstance(count, int)}
+            counts |= self._bulk.zone_bytes()
         counts |= {f"warm_{name}": count for name, count in self._warm_tier.status().items()}
         if self._tiers is not None:
             counts |= {f"cold_{name}": count for name, count in self._tiers.status().items()}

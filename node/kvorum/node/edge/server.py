@@ -96,10 +96,10 @@ class EdgeNode:
             driver,
             Authorizer(identity, authenticator),
             Lifecycle(identity, clock),
-            Admission(config),
+            Admission(config, own.zone, state.map.zones),
         )
         tls = self._certificates.files if self._certificates else None
-        self._channels = channels = PeerChannels(config, cluster.peer_token, tls)
+        self._channels = channels = PeerChannels(config, cluster.peer_token, tls, own.zone)
         self._mirror = Mirror(own, state.map, identity.map_digest, driver, channels)
         driver.on_effect = self._mirror.offer
         self._control = ControlLink(self._node, self._mirror, channels)
@@ -199,7 +199,7 @@ class EdgeNode:
         interceptor = CallInterceptor(node.admission, config.call_s_max, lambda: view.revision > 0)
         server = listening_server(interceptor, config.listen or own.address, self._certificates)
         reads = CacheReads(node, view.policies)
-        bulk = BulkService(node, split_address(own.address)[0], child.endpoints)
+        bulk = BulkService(node, split_address(own.address)[0], child.endpoints, node.admission)
         self._control.on_tokens_changed.append(bulk.limit_sessions)
         get: grpc.RpcMethodHandler[Any, Any] = grpc.unary_stream_rpc_method_handler(
             reads.Get, cache_pb2.GetRequest.FromString, frames.encode

@@ -20,6 +20,7 @@ from kvorum.node.service.cluster import resident_bytes
 from kvorum.node.service.interceptor import Context
 from kvorum.v1 import cluster_pb2, load_pb2
 from kvorum.v1.exposition import Metric, families
+from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 
 _VERSION: Final = version("kvorum")
 
@@ -54,6 +55,20 @@ EDGE_METRICS: Final = (
         "dropped_blocks_total",
         "Blocks dropped because a lease ended, a node restarted or a slot moved.",
         "edge_dropped_blocks",
+    ),
+    Metric[cluster_pb2.GetNodeStatusResponse](
+        "kvorum_edge_zone_traffic_bytes_total",
+        "counter",
+        "As `kvorum_zone_traffic_bytes_total`, for the edge's clients.",
+        ("caller_zone", "direction"),
+        lambda status: traffic_of(status.counters),
+    ),
+    Metric[cluster_pb2.GetNodeStatusResponse](
+        "kvorum_edge_restored_bytes_total",
+        "counter",
+        "Bytes that clients read.",
+        (),
+        lambda status: restored_bytes(status.counters),
     ),
 )
 
@@ -139,7 +154,7 @@ class EdgeStatus:
             lookup_misses=engine.lookup_misses,
             misses={miss.name: count for miss, count in engine.misses.items()},
             counters={
-                **engine.counters,
+                **self._node.admission.with_traffic(engine.counters),
                 **self._mirror.counters,
                 "edge_followed_nodes": self._mirror.followed,
                 "edge_lease_ms": round(self._mirror.lease_s * 1000),

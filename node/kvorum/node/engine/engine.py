@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     SetHotSlots,
     Snapshot,
 )
+from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
@@ -251,6 +252,7 @@ class Engine:
             events.FindMissing: anti_entropy.compare,
             events.ListBlocks: anti_entropy.page,
             events.ListPrefixes: anti_entropy.prefixes,
+            ListMostUsed: anti_entropy.most_used,
             events.CheckClaims: anti_entropy.check,
             events.ListTombstones: migration.list_tombstones,
             events.ListOccupiedSlots: migration.occupied_slots,

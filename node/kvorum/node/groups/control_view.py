@@ -21,7 +21,12 @@ from kvorum.consensus.machines.control.machine import (
     SLOTS,
 )
 from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
-from kvorum.consensus.machines.control.namespaces import NamespacePolicy, fingerprint_of
+from kvorum.consensus.machines.control.namespaces import (
+    LOCAL,
+    PREFERS_LATENCY,
+    NamespacePolicy,
+    fingerprint_of,
+)
 from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.driver import AsyncDriver
@@ -311,28 +316,35 @@ def record_of(entry: NamespaceEntry) -> NamespaceRecord:
     writes rejected. Both creation and invalidation advance the revision, so `created + generation`
     is unique for a name.
     """
-    policy = entry.policy
     return NamespaceRecord(
         NamespaceId(entry.tenant, entry.name),
         fingerprint_of(entry.fingerprint),
-        Policy(
-            replicas=policy.replicas,
-            ttl_ms=policy.ttl_ms,
-            idle_ttl_ms=policy.idle_ttl_ms,
-            quota_bytes=policy.quota_bytes,
-            codec=policy.codec,
-            adaptive_ttl=bool(policy.adaptive_ttl),
-            tier=policy.tier,
-            at_writer=bool(policy.at_writer),
-        ),
+        engine_policy(entry.policy),
         entry.revision,
         bool(entry.deleted),
         entry.created + entry.generation - 1,
     )
 
 
+def engine_policy(policy: NamespacePolicy) -> Policy:
+    """Convert the control group's form of a policy to the engine's."""
+    return Policy(
+        replicas=policy.replicas,
+        ttl_ms=policy.ttl_ms,
+        idle_ttl_ms=policy.idle_ttl_ms,
+        quota_bytes=policy.quota_bytes,
+        codec=policy.codec,
+        adaptive_ttl=bool(policy.adaptive_ttl),
+        tier=policy.tier,
+        at_writer=bool(policy.at_writer),
+        local=policy.at_writer >= LOCAL,
+        prefer_latency=policy.at_writer == PREFERS_LATENCY,
+    )
+
+
 def entry_policy(policy: Policy) -> NamespacePolicy:
     """Convert an engine policy to the control group's form."""
+    local = PREFERS_LATENCY if policy.prefer_latency else LOCAL
     return NamespacePolicy(
         replicas=policy.replicas,
         ttl_ms=policy.ttl_ms,
@@ -341,5 +353,5 @@ def entry_policy(policy: Policy) -> NamespacePolicy:
         codec=policy.codec,
         adaptive_ttl=int(policy.adaptive_ttl),
         tier=policy.tier,
-        at_writer=int(policy.at_writer),
+        at_writer=local if policy.local else int(policy.at_writer),
     )

@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
+from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
@@ -122,6 +123,7 @@ class OpenSession(Event[None]):
     digest: bytes
     tenant: str
     expires_ms: int
+    zone: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +220,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetStatus,
     GetTimings,
     GetOneSided,
+    ListMostUsed,
     TakeSnapshot,
     PullReplicas,
     WritePayloads,

@@ -17,6 +17,7 @@ from kvorum.node.engine.events import Miss
 from kvorum.node.metrics.requests import CallStats, DataTimings
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.exposition import Metric, Series
+from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 
 _Kind: TypeAlias = Literal["counter", "gauge"]
 
@@ -457,8 +458,8 @@ _REPLICATION: Final = (
     _per_peer("sent_bytes_total", "Payload sent, after compression.", lambda one: one.wire_bytes),
     _metric(
         "cross_zone_bytes_total",
-        "Payload that crossed zones: sent by eventual-tier replication, or received for a "
-        "strong_read.",
+        "Two kinds of the traffic between zones: payload sent by eventual-tier replication, and "
+        "received for a strong_read. `kvorum_zone_traffic_bytes_total` has all of it.",
         "kind",
         _cross_zone_bytes,
     ),
@@ -487,6 +488,48 @@ _REPLICATION: Final = (
     ),
 )
 
+_COST: Final = (
+    _metric(
+        "zone_traffic_bytes_total",
+        "Bytes sent to and received from the clients, members and edges that called this node from "
+        "another zone. A sum over the nodes has each byte once. Callers that state no zone are "
+        "`(unknown)`, and those outside the cluster's zones `(other)`.",
+        "caller_zone direction",
+        lambda now: traffic_of(now.status.counters),
+    ),
+    _metric(
+        "restored_bytes_total",
+        "Bytes that clients read.",
+        "",
+        lambda now: restored_bytes(now.status.counters),
+    ),
+    _counter(
+        "zone_copy_bytes_total",
+        "Pinned and much-used blocks that local placement copied between zones.",
+        "zone_copy_bytes",
+    ),
+    _counter(
+        "zone_copy_refused_pins_total",
+        "Times that a pinned block did not fit in the budget for such copies.",
+        "zone_copy_refused_pins",
+    ),
+    _metric(
+        "cross_zone_price_per_gigabyte",
+        "The price of traffic between zones; 0 if none is set.",
+        "",
+        lambda now: now.status.prices.cross_zone_price,
+    ),
+    _metric(
+        "gpu_price_per_hour", "The price of a GPU.", "", lambda now: now.status.prices.gpu_price
+    ),
+    _metric(
+        "gpu_kv_bytes_per_second",
+        "The KV that one GPU is taken to compute.",
+        "",
+        lambda now: now.status.prices.prefill_bytes_per_s,
+    ),
+)
+
 _RAFT: Final = (
     _per_group("is_leader", "1 if this replica leads.", lambda one: one.role == "leader"),
     _per_group("has_leader", "1 if it knows a leader.", lambda one: bool(one.leader)),
@@ -505,6 +548,7 @@ SECTIONS: Final[Mapping[str, Sequence[Metric[Snapshot]]]] = {
     "RESP port": _RESP,
     "Cache": _CACHE,
     "Replication and migration": _REPLICATION,
+    "Cost": _COST,
     "Consensus": _RAFT,
 }
 METRICS: Final = tuple(metric for section in SECTIONS.values() for metric in section)

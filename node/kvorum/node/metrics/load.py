@@ -12,6 +12,7 @@ from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.service.interceptor import Admission
 from kvorum.v1 import load_pb2
+from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 
 class LoadMeter:
@@ -35,14 +36,15 @@ class LoadMeter:
             return sum(status.counters.get(name, 0) for name in names)
 
         # Clients' bulk calls are in `calls`, and those of members are no client load.
-        sent = total("bulk_bytes_out", "bulk_shared_bytes_out") - total("bulk_call_bytes_out")
+        traffic = admission.with_traffic(status.counters)
         received = total("bulk_bytes_in", "bulk_shared_bytes_in") - total("bulk_call_bytes_in")
         bulk_errors = (name for name in status.counters if name.startswith("bulk_errors_"))
         limits = (admission.calls, admission.gets, admission.puts)
         counters = load_pb2.LoadCounters(
             bulk_cpu_s=total("bulk_cpu_us") / 1e6,
             control_cpu_s=time.process_time() - self._startup_cpu_s,
-            sent_bytes=sent + calls.sent_bytes,
+            sent_bytes=restored_bytes(traffic),
+            cross_zone_bytes=cross_zone_bytes(traffic),
             received_bytes=received + calls.received_bytes,
             grpc_bytes=calls.sent_bytes + calls.received_bytes,
             grpc_requests=sum(grpc.counts),

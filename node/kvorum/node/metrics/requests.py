@@ -49,6 +49,7 @@ class CallStats:
         errors: of all calls, by error code.
         sent_bytes: responses to data requests.
         received_bytes: data requests.
+        zone_bytes: the messages of all calls from other zones, by the name of their counter.
         strong_hits: blocks that strong-tier lookups found.
         strong_hit_blocks: their total, including deleted namespaces.
         strong_misses: blocks that they did not find.
@@ -66,6 +67,7 @@ class CallStats:
     strong_hit_blocks: int = 0
     strong_misses: Counter[NamespaceId] = field(default_factory=Counter)
     strong_miss_reasons: Counter[Miss] = field(default_factory=Counter)
+    zone_bytes: Counter[str] = field(default_factory=Counter)
     strong_hit_tokens: int = 0
     strong_missed_tokens: int = 0
     resp: RespStats = field(default_factory=RespStats)

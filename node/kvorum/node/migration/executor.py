@@ -87,6 +87,10 @@ class MigrationStreams:
             return
         if isinstance(effect, ReplicateTombstone):
             targets = self._served_slots.map.shard_members(shard)
+        elif (
+            in_zone := self.zone_targets(shard, self._context.driver.record(effect.namespace))
+        ) is not None:
+            targets = in_zone
         else:
             homes = self._served_slots.map.homes(shard, effect.slot, effect.replicas)
             others = self.targets(shard, effect.slot, effect.replicas)
@@ -108,6 +112,18 @@ class MigrationStreams:
         members = self._served_slots.map.shard_members(shard)
         down = [member.name for member in members if not self.is_up(member)]
         return self._served_slots.map.homes(shard, slot, replicas, down)
+
+    def zone_targets(self, shard: int, record: NamespaceRecord | None) -> tuple[Member, ...] | None:
+        """Return this zone's member of `shard` if blocks stay in their zone; None to use `targets`.
+
+        If that member is down, local blocks have no target: no other zone would read them.
+        """
+        if record is None or not record.policy.at_writer:
+            return None
+        zone = self._context.lifecycle.identity.member.zone
+        members = self._served_slots.map.shard_members(shard)
+        found = tuple(one for one in members if one.zone == zone and self.is_up(one))
+        return found if found or record.policy.local else None
 
     def is_up(self, member: Member) -> bool:
         """Return whether a member is not known to be down."""
@@ -286,6 +302,8 @@ class Backfill:
                 self._served_slots.map.shard_members(request.shard)
             )  # placement repeats with this period
             takes = [member in targets(request.shard, first, replicas) for first in range(zones)]
+            if (in_zone := self._streams.zone_targets(request.shard, record)) is not None:
+                takes = [member in in_zone] * zones
             slots = [slot for slot in request.slots if takes[slot % zones]]
             async for found in comparer.missing(record.id, slots, releasing=request.releasing):
                 for block in await self._not_deleted(record, found):

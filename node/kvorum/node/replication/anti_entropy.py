@@ -25,6 +25,7 @@ from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.zone_copies import ALL_SLOTS, ZoneCopies
 from kvorum.node.runtime import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ _ABSENCE_CHECK_S: Final = 0.5
 class AntiEntropy:
     """Runs repair, audit and handoff rounds against the other members of the shard."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # `zone_copies` is keyword-only
         self,
         config: NodeConfig,
         served_slots: ServedSlots,
@@ -45,7 +46,10 @@ class AntiEntropy:
         driver: AsyncDriver,
         channels: PeerChannels,
         lifecycle: Lifecycle,
+        *,
+        zone_copies: ZoneCopies,
     ) -> None:
+        self._zone_copies = zone_copies
         self._interval_s = config.repair_s
         self._throttle = BackfillThrottle(config, config.repair_max) if config.repair_max else None
         self._served_slots = served_slots
@@ -58,9 +62,10 @@ class AntiEntropy:
             (stream, ReplicaComparer(stream.peer, channels, driver, lifecycle))
             for stream in replicator.streams.values()
         ]
-        # Hot slots get a second auditor, so that they do not wait for a full pass.
+        # Hot slots get a second auditor, so that they do not wait for a full pass. The third is for
+        # local placement.
         self._auditors = {
-            stream.peer.name: (DeleteAuditor(comparer, driver), DeleteAuditor(comparer, driver))
+            stream.peer.name: tuple(DeleteAuditor(comparer, driver) for _ in range(3))
             for stream, comparer in self._peers
         }
         self._repaired = dict.fromkeys(replicator.streams, 0)
@@ -107,6 +112,7 @@ class AntiEntropy:
                 try:
                     await self._repair(stream, comparer, throttle)
                     await self._audit(stream, throttle)
+                    await self._share_local(stream, comparer, throttle)
                 except KvorumError as error:
                     _LOG.info("anti-entropy round failed: peer=%s: %s", stream.peer.name, error)
             if not self._absences.names and not self._lifecycle.draining:
@@ -152,7 +158,7 @@ class AntiEntropy:
     async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""
         records = [record for record in self._driver.records() if is_spread(record)]
-        shared, hot = self._auditors[stream.peer.name]
+        shared, hot, _ = self._auditors[stream.peer.name]
         for auditor in (hot, shared):
             auditor.retain([record.id for record in records])
             for record in records:
@@ -162,6 +168,19 @@ class AntiEntropy:
                 async for block in auditor.audit_pages(record.id, slots):
                     if self._served_slots.serves(block.slot):
                         await throttle.offer(stream, block)
+
+    async def _share_local(
+        self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
+    ) -> None:
+        """For local placement, apply a peer's deletes and offer it copies."""
+        records = [one for one in self._driver.records() if one.policy.local and not one.deleted]
+        *_, auditor = self._auditors[stream.peer.name]
+        auditor.retain([record.id for record in records])
+        for record in records:
+            if stream.connected and not stream.is_draining:
+                async for _ in auditor.audit_pages(record.id, ALL_SLOTS):
+                    pass  # each zone keeps the group that it computed
+                await self._zone_copies.offer(record, stream, comparer, throttle)
 
     def _owns(self, slot: int) -> bool:
         """Whether this shard owns a slot.

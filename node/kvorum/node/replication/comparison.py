@@ -136,12 +136,13 @@ class ReplicaComparer:
             if fresh := tuple(block for block in found if block.key not in pinned):
                 pinned.update(block.key for block in fresh)
                 yield fresh
-        async for found in self._compare(namespace, slots, releasing=releasing):
+        async for found in self.compare(namespace, slots, releasing=releasing):
             yield tuple(block for block in found if block.key not in pinned)
 
-    async def _compare(
+    async def compare(
         self, namespace: NamespaceId, slots: Collection[int], *, releasing: bool
     ) -> AsyncIterator[tuple[Replicate, ...]]:
+        """Like `missing`, without the pins."""
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
             return

@@ -15,18 +15,20 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord, Replicate
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import is_spread
 from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
+from kvorum.node.replication.holding import HeldBlocks, HoldRequester
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
@@ -44,7 +46,6 @@ PASSES_MAX: Final = 3
 
 _RESPONSE_WAIT_S: Final = 0.5
 _RETRY_S: Final = 0.1
-_POLL_S: Final = 0.02
 
 
 @dataclass(slots=True)
@@ -83,6 +84,8 @@ class Backfill:
             name: ReplicaComparer(stream.peer, channels, driver, lifecycle)
             for name, stream in self._streams.items()
         }
+        self.held = HeldBlocks(driver)
+        self._hold_requester = HoldRequester(self._streams, driver, channels, lifecycle)
         self._refills: dict[str, Transfer] = {}
         self._requested = {name: asyncio.Event() for name in self._streams}
 
@@ -118,6 +121,7 @@ class Backfill:
                 for _ in range(PASSES_MAX):
                     if not await self._send(stream, self._is_home(stream.peer), transfer):
                         break
+                await self._return_held(stream, transfer)
             except KvorumError as error:
                 _LOG.debug("refill interrupted: peer=%s: %s", name, error)
                 # The peer's next request starts over, so a peer that is gone costs nothing.
@@ -125,6 +129,21 @@ class Backfill:
             else:
                 transfer.done.set()
                 _LOG.info("refill sent: peer=%s blocks=%d", name, transfer.sent)
+
+    async def _return_held(self, stream: ReplicationStream, transfer: Transfer) -> None:
+        """Send a peer the blocks held for it, and the pinned ones of local namespaces."""
+        name = stream.peer.name
+        for record in self._driver.records():
+            if record.policy.at_writer and not record.deleted:
+                blocks = await self.held.blocks_of(name, record.id)
+                slots = ALL_SLOTS if record.policy.local else ()
+                async for pinned in self._comparers[name].pins.send(
+                    record.id, slots, periodic=False
+                ):
+                    blocks += pinned
+                await self._queue(stream, {one.key: one for one in blocks}.values(), transfer)
+        await stream.wait_acknowledged()
+        await self.held.release(name)
 
     def _is_home(self, peer: Member) -> Callable[[NamespaceRecord, int], bool]:
         served = self._served_slots
@@ -149,6 +168,7 @@ class Backfill:
                 for name in names:
                     wanted = self._is_first(self._streams[name].peer, away)
                     lost += await self._send(self._streams[name], wanted, transfers[name])
+                await self._hold_requester.offer_all(names)
                 return lost
         except (KvorumError, TimeoutError) as error:
             _LOG.warning("blocks may have no copy on a peer: %s", str(error) or "drain timed out")
@@ -177,7 +197,6 @@ class Backfill:
         Raises:
             KvorumError: the comparison failed or the stream is broken.
         """
-        assert self._throttle is not None  # noqa: S101  # checked by the callers
         queue, name, shard = stream.queue, stream.peer.name, stream.peer.shard
         await _wait_connected(stream)
         lost = queue.overflowed + queue.refused
@@ -186,16 +205,19 @@ class Backfill:
             # Migration fills incoming slots.
             slots = [slot for slot in slots if self._served_slots.map.shard_of(slot) == shard]
             async for found in self._comparers[name].missing(record.id, slots, releasing=True):
-                transfer.unsent = len(found)
-                for block in found:
-                    _require_connected(stream)
-                    await self._throttle.offer(stream, block)
-                    transfer.sent, transfer.unsent = transfer.sent + 1, transfer.unsent - 1
-        last = queue.last
-        while len(queue) and queue.acknowledged < last:
-            _require_connected(stream)
-            await asyncio.sleep(_POLL_S)
+                await self._queue(stream, found, transfer)
+        await stream.wait_acknowledged()
         return queue.overflowed + queue.refused - lost
+
+    async def _queue(
+        self, stream: ReplicationStream, blocks: Collection[Replicate], transfer: Transfer
+    ) -> None:
+        assert self._throttle is not None  # noqa: S101  # checked by the callers
+        transfer.unsent = len(blocks)
+        for block in blocks:
+            stream.require_connected()
+            await self._throttle.offer(stream, block)
+            transfer.sent, transfer.unsent = transfer.sent + 1, transfer.unsent - 1
 
 
 def _homes(
@@ -218,12 +240,7 @@ async def _wait_connected(stream: ReplicationStream) -> None:
             while not stream.connected:
                 stream.reconnect_now()
                 await asyncio.sleep(_RETRY_S)
-    _require_connected(stream)
-
-
-def _require_connected(stream: ReplicationStream) -> None:
-    if not stream.connected:
-        raise UnavailableError(f"no replication stream to {stream.peer.name}", field="pipe")
+    stream.require_connected()
 
 
 class Refill:

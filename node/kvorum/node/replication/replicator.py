@@ -88,6 +88,7 @@ class Refetcher:
         self._limiter = RateLimiter(bytes_per_s)
         self._waiting: dict[tuple[NamespaceId, bytes], Refetch] = {}
         self._in_flight: frozenset[bytes] = frozenset()
+        self._copying: set[bytes] = set()
         self._wake = asyncio.Event()
         self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
             member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
@@ -103,6 +104,21 @@ class Refetcher:
             return
         self._waiting[lost.namespace, lost.key] = lost
         self._wake.set()
+
+    async def fetch_now(self, wanted: Sequence[Refetch]) -> None:
+        """Fetch blocks of one namespace without the queue or the rate limit.
+
+        Blocks that another call is fetching are awaited, so that they are sent once.
+        """
+        keys = {one.key for one in wanted}
+        new = keys - self._copying
+        self._copying |= new
+        try:
+            await self._fetch([one for one in wanted if one.key in new])
+        finally:
+            self._copying -= new
+        while not self._copying.isdisjoint(keys):  # noqa: ASYNC110  # `_wait_for` polls too
+            await asyncio.sleep(_POLL_S)
 
     async def run(self) -> None:
         """Process the queue until cancelled."""
@@ -242,6 +258,7 @@ class Replicator:
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)
         self.hot = membership.hot
         self._refetcher = Refetcher(peers, channels, driver, lifecycle, membership)
+        self.fetch_now = self._refetcher.fetch_now
         self._hot_refetcher = Refetcher(
             peers, channels, driver, lifecycle, membership, max(config.spread_max, 1)
         )
@@ -311,6 +328,7 @@ class Replicator:
                 held.append(key)
                 replicas, size = record.policy.replicas, info.size_bytes
                 stream.offer(Replicate(namespace_id, key, slot, replicas, 0, size, overwrite=False))
+        stream.flush()
         return held
 
     def counters(self) -> dict[str, int]:

@@ -385,6 +385,19 @@ class ReplicationStream:
         """Send the queued entries without waiting for more."""
         self._batch_ready.set()
 
+    async def wait_acknowledged(self) -> None:
+        """Wait for the entries queued so far; raises `UnavailableError` if the stream is broken."""
+        last = self.queue.last
+        self.flush()
+        while len(self.queue) and self.queue.acknowledged < last:
+            self.require_connected()
+            await asyncio.sleep(_POLL_S)
+
+    def require_connected(self) -> None:
+        """Raise `UnavailableError` unless the peer has responded on the current connection."""
+        if not self.connected:
+            raise UnavailableError(f"no replication stream to {self.peer.name}", field="pipe")
+
     async def run(self) -> None:
         """Replicate, reconnecting as needed, until cancelled."""
         backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)

@@ -17,7 +17,7 @@ from kvorum.node.data.settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.service.context import ReadContext
-from kvorum.node.service.interceptor import Context
+from kvorum.node.service.interceptor import Admission, Context
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 
@@ -59,13 +59,17 @@ class _Session(NamedTuple):
     tenant: str
     bearer: str
     expires_ms: int
+    zone: str
 
 
 class BulkService(bulk_pb2_grpc.BulkServiceServicer):
     """Handlers of `BulkService`. `host` is the address at which callers reach this node."""
 
-    def __init__(self, node: ReadContext, host: str, endpoints: Endpoints) -> None:
+    def __init__(
+        self, node: ReadContext, host: str, endpoints: Endpoints, admission: Admission
+    ) -> None:
         self._node = node
+        self._caller_zone = admission.caller_zone
         self._sessions: dict[bytes, _Session] = {}  # by digest, least recently renewed first
         self._endpoints = _endpoints(host, endpoints)
         self._boot_id = _boot_id()
@@ -81,7 +85,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         if self._endpoints:
             bearer = presented_digest(context.invocation_metadata())
             response.session, response.session_ttl_ms = await self._session(
-                request.session, tenant, bearer
+                request.session, tenant, bearer, self._caller_zone(context.invocation_metadata())
             )
             response.endpoints.extend(self._endpoints)
             if request.one_sided_transport:
@@ -115,13 +119,17 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             del self._sessions[next(iter(self._sessions))]
         self._sessions[digest] = session
         try:
-            await self._node.driver.tell(OpenSession(digest, session.tenant, session.expires_ms))
+            await self._node.driver.tell(
+                OpenSession(digest, session.tenant, session.expires_ms, session.zone)
+            )
         except OverloadedError:
             self._sessions.pop(digest, None)
             if session.expires_ms > self._node.driver.clock.now_ms():
                 raise
 
-    async def _session(self, presented: bytes, tenant: str, bearer: str) -> tuple[bytes, int]:
+    async def _session(
+        self, presented: bytes, tenant: str, bearer: str, zone: str
+    ) -> tuple[bytes, int]:
         """Renew the `presented` session if it is valid, else open one; return it and its TTL."""
         now_ms = self._node.driver.clock.now_ms()
         if presented and len(presented) != SESSION_BYTES:
@@ -139,7 +147,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         expires_ms = now_ms + SESSION_MS
         if tenant != PEER:  # a member can only make calls, and each of them carries its token
             expires_ms = authenticator.expires_ms(bearer, tenant, expires_ms)
-        await self._open(_digest(token), _Session(tenant, bearer, expires_ms))
+        await self._open(_digest(token), _Session(tenant, bearer, expires_ms, zone))
         return token, max(expires_ms - now_ms, 1)
 
 

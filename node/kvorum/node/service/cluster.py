@@ -6,7 +6,7 @@ import asyncio
 import os
 import resource
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -170,7 +170,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             lookup_hits=status.lookup_hits,
             lookup_misses=status.lookup_misses,
             misses={miss.name: count for miss, count in status.misses.items()},
-            counters=dict(status.counters)
+            counters=self._node.admission.with_traffic(status.counters)
             | {name: getattr(status, name) for name in _GAUGES}
             | self._edge_counters(peers, counters.get("refill_unsent_blocks", 0))
             | counters,
@@ -178,6 +178,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             namespaces=[_namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
             http_url=lifecycle.http_url,
+            prices=cluster_pb2.ZonePrices(**asdict(self._node.prices.current)),
             groups=[_group_status(group.status()) for group in self._node.groups.all()],
         )
         self._monitor.describe(response, tenant)

@@ -13,6 +13,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
+from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.service.interceptor import Admission, Context
 from kvorum.node.service.proto_conversion import check_namespace
@@ -136,6 +137,7 @@ class ServiceContext:
     admission: Admission
     groups: Groups
     control: ControlClient
+    prices: ClusterPrices
 
     def owns(self, slot: int) -> bool:
         """Whether this node's shard owns a slot in the current cluster map."""

@@ -17,7 +17,8 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -41,6 +42,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.driver import not_synced
 from kvorum.node.metrics.requests import CallStats
 from kvorum.v1 import status
+from kvorum.v1.zone_traffic import caller_zone, counter_names
 
 RETRY_AFTER_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
@@ -118,14 +120,22 @@ class ConcurrencyLimit:
 class Admission:
     """A node's concurrency limits and call counts.
 
-    Gets and puts count against `calls` and their own limit.
+    Gets and puts count against `calls` and their own limit. `zone` is the node's own, and `zones`
+    those of the cluster.
     """
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, zone: str = "", zones: Collection[str] = ()) -> None:
         self.stats = CallStats()
+        self.caller_zone = partial(caller_zone, own=zone, zones=frozenset(zones))
         self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
         self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
         self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
+
+    def with_traffic(self, counters: Mapping[str, int]) -> dict[str, int]:
+        """Return the data process's counters, with the bytes of gRPC calls added."""
+        total = Counter(counters)
+        total.update(self.stats.zone_bytes, grpc_sent_bytes=self.stats.sent_bytes)
+        return dict(total)
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,25 +160,29 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._admission = admission
         self._call_s_max = call_s_max
         self._is_synced = is_synced
-        self._wrapped: dict[str, Handler] = {}
+        self._wrapped: dict[tuple[str, str], Handler] = {}
 
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Handler | None:
-        """Return the method's wrapped handler, which is cached."""
+        """Return the method's wrapped handler, which is cached for each zone of callers."""
         method = handler_call_details.method
-        guarded = self._wrapped.get(method)
+        zone = self._admission.caller_zone(handler_call_details.invocation_metadata)
+        guarded = self._wrapped.get((method, zone))
         if guarded is None:
             handler = await continuation(handler_call_details)
             if handler is None or not method.startswith(_PREFIX):
                 return handler
-            guarded = self._wrapped[method] = self.wrap(handler, method, _abort)
+            guarded = self._wrapped[method, zone] = self.wrap(handler, method, _abort, zone)
         return guarded
 
-    def wrap(self, handler: Handler, method: str, abort: _Abort) -> Handler:
-        """Return a method's handler with admission and a deadline; `abort` ends a failed call."""
+    def wrap(self, handler: Handler, method: str, abort: _Abort, zone: str = "") -> Handler:
+        """Return a method's handler with admission and a deadline; `abort` ends a failed call.
+
+        With a `zone`, its messages count as traffic with that zone.
+        """
         serve = behavior_of(handler)
         limits, operation = self._limits(method), _operation(method)
         fail = partial(self._fail, abort)
@@ -202,24 +216,32 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         read = _strict if handler.request_streaming else _lenient
         parse: _Read = handler.request_deserializer or bytes
         serialize: _Write | None = handler.response_serializer
-        if operation:
-            parse, serialize = self._counted(parse, serialize or bytes)
+        if operation or zone:
+            parse, serialize = self._counted(
+                parse, serialize or bytes, zone, is_data=bool(operation)
+            )
         wrapped: Handler = build(
             guarded, request_deserializer=read(parse), response_serializer=serialize
         )
         return wrapped
 
-    def _counted(self, parse: _Read, serialize: _Write) -> tuple[_Read, _Write]:
-        """Wrap the codecs of a data request so that they count its bytes."""
-        stats = self._admission.stats
+    def _counted(
+        self, parse: _Read, serialize: _Write, zone: str, *, is_data: bool
+    ) -> tuple[_Read, _Write]:
+        """Wrap a method's codecs so that they count the bytes of data requests and of zones."""
+        stats, (sent, received) = self._admission.stats, counter_names(zone)
 
         def counted_parse(data: bytes) -> object:
-            stats.received_bytes += len(data)
+            stats.received_bytes += len(data) * is_data
+            if zone:
+                stats.zone_bytes[received] += len(data)
             return parse(data)
 
         def counted_serialize(message: object) -> bytes:
             data = serialize(message)
-            stats.sent_bytes += len(data)
+            stats.sent_bytes += len(data) * is_data
+            if zone:
+                stats.zone_bytes[sent] += len(data)
             return data
 
         return counted_parse, counted_serialize

@@ -24,6 +24,7 @@ class LoadService(load_pb2_grpc.LoadServiceServicer):
     ) -> None:
         self._authorizer = node.authorizer
         self._meter = LoadMeter(node.driver, node.admission, node.lifecycle)
+        self._prices = node.prices
         self._health = health
         self._replicator = replicator
         self._counters = counters
@@ -40,10 +41,9 @@ class LoadService(load_pb2_grpc.LoadServiceServicer):
         report.missing_copies = self._health.missing_copies()
         report.strong_under_replicated = count("strong_under_replicated", 0)
         report.disk_fill = count("strong_payload_bytes", 0) / count("strong_payload_bytes_max", 1)
+        report.cross_zone_price = self._prices.current.cross_zone_price
         totals = report.counters
         totals.peer_bytes = sum(peer.payload_bytes for peer in peers) + count("moved_bytes", 0)
         totals.sent_bytes += count("edge_fill_bytes", 0)
-        totals.cross_zone_bytes = sum(peer.wire_bytes for peer in peers)
-        totals.cross_zone_bytes += count("strong_remote_bytes", 0)
         totals.strong_payloads = count("strong_payloads", 0) + count("strong_payloads_collected", 0)
         return report

@@ -167,8 +167,8 @@ class LastWriterValues:
         """Return the block key for a name. Its slot matches `core.keys.named_slot`."""
         if record.policy.at_writer:
             raise InvalidArgumentError(
-                f"namespace {record.id.name!r} has locality 'writer', which does not support "
-                "named values",
+                f"namespace {record.id.name!r} has locality 'writer' or 'local', which does not "
+                "support named values",
                 field="ref.namespace",
                 hint="use a namespace with locality 'spread'",
             )

@@ -7,6 +7,8 @@ have applied them, so the caller can continue on any node.
 from __future__ import annotations
 
 import asyncio
+import logging
+from dataclasses import replace
 from typing import Final
 
 from kvorum.consensus.machines import Kind, Outcome, Result
@@ -30,6 +32,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import tenant_salt
 from kvorum.core.limits import NAMESPACES_MAX
 from kvorum.core.validation import check_name, check_range
+from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.service.context import ServiceContext
@@ -37,14 +40,18 @@ from kvorum.node.service.interceptor import Context, remaining_s
 from kvorum.node.service.proto_conversion import fingerprint_of, namespace_message, policy_of
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
+_LOG: Final = logging.getLogger(__name__)
+
+_HEARTBEAT_POLL_S: Final = 0.05
 _QUOTA_MAX: Final = 2**63 - 1
 
 
 class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     """Handlers of `NamespaceService`."""
 
-    def __init__(self, node: ServiceContext) -> None:
+    def __init__(self, node: ServiceContext, membership: Membership) -> None:
         self._node = node
+        self._membership = membership
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
@@ -56,6 +63,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
         fingerprint = fingerprint_of(wanted.fingerprint)
         policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
+        policy = await self._placed(policy, wanted.policy)
         codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         known = self._node.driver.record(identity)
@@ -115,6 +123,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = self._named(request, context, request.tenant)
         known = self._node.driver.namespace(identity)
         policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
+        policy = await self._placed(policy, request.policy)
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
@@ -183,6 +192,28 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             quotas=[namespace_pb2.Quota(tenant=name, quota_bytes=size) for name, size in quotas]
         )
 
+    async def _placed(self, policy: Policy, message: namespace_pb2.NamespacePolicy) -> Policy:
+        """Resolve an automatic locality, and check that all members can decode a local one."""
+        node, members = self._node, self._membership
+        is_priced = node.prices.current.cross_zone_price and len(node.map_store.map.zones) > 1
+        fits = policy.tier == common_pb2.TIER_EVENTUAL and message.replicas <= 1
+        if not policy.local and not (message.auto_locality and is_priced and fits):
+            return policy
+        # An existing local namespace shows that the members without a heartbeat are upgraded.
+        or_unknown = not any(record.policy.local for record in node.driver.records())
+        old = members.without_local_placement
+        while any(map(members.awaits_release, old(or_unknown=or_unknown))):  # noqa: ASYNC110  # ends by a member's timeout
+            await asyncio.sleep(_HEARTBEAT_POLL_S)
+        if names := old(or_unknown=or_unknown):
+            problem = f"local placement needs a running release after 0.2.0 on {', '.join(names)}"
+            if policy.local:
+                raise UnavailableError(problem, field="policy.locality")
+            _LOG.warning("namespace is spread over the zones: %s", problem)
+            return policy
+        return replace(
+            policy, replicas=1, at_writer=True, local=True, prefer_latency=message.prefer_latency
+        )
+
     def _named(
         self,
         request: namespace_pb2.GetNamespaceRequest
@@ -240,10 +271,11 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
                 )
 
     def _message(self, record: NamespaceRecord, context: Context) -> namespace_pb2.Namespace:
-        if self._is_operator(context):
-            return namespace_message(record)
         salt = tenant_salt(self._node.cluster.key_secret, record.id.tenant)
-        return namespace_message(record, salt)
+        message = namespace_message(record, b"" if self._is_operator(context) else salt)
+        reads_across = record.policy.prefer_latency or self._node.prices.current.is_fetch_cheaper
+        message.zone_only = record.policy.local and not reads_across
+        return message
 
 
 def _numbers(result: Result) -> tuple[int, int, int]:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
+from kvorum.core.validation import check_range
 from kvorum.node.cluster.membership import Membership
+from kvorum.node.engine.events import NamespaceId
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context, remaining_s
@@ -49,6 +52,18 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
         return node_health_pb2.RefillResponse(
             done=transfer.done.is_set(), sent_blocks=transfer.sent
         )
+
+    async def Hold(
+        self, request: node_health_pb2.HoldRequest, context: Context
+    ) -> node_health_pb2.HoldResponse:
+        """Hold blocks for a peer that is about to restart."""
+        self._node.authorizer.peer(request.context, context)
+        name = self._current_peer(request.caller)
+        check_range(len(request.keys), 0, limits.BATCH_ITEMS_MAX, "keys")
+        check_range(len(request.sizes), len(request.keys), len(request.keys), "sizes")
+        namespace = NamespaceId(request.tenant, request.namespace)
+        sizes = dict(zip(request.keys, request.sizes, strict=True))
+        return await self._monitor.backfill.held.hold(name, namespace, sizes)
 
     async def Rejoin(
         self, request: node_health_pb2.RejoinRequest, context: Context

@@ -376,6 +376,8 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
         adaptive_ttl=message.adaptive_ttl,
         tier=message.tier or common_pb2.TIER_EVENTUAL,
         at_writer=at_writer,
+        local=at_writer and message.local,
+        prefer_latency=at_writer and message.local and message.prefer_latency,
     )
 
 
@@ -397,6 +399,8 @@ def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespa
             locality=(
                 namespace_pb2.LOCALITY_WRITER if policy.at_writer else namespace_pb2.LOCALITY_SPREAD
             ),
+            local=policy.local,
+            prefer_latency=policy.prefer_latency,
         ),
         revision=record.revision,
         created=record.created,

@@ -502,7 +502,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._node.authorizer.peer(request.context, context)
         name = self._peer(request.caller)
         self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
-        self._membership.record_address(name, request.address)
+        self._membership.record_address(
+            name, request.address, has_local_placement=request.has_local_placement
+        )
         return replication_pb2.HelloResponse(
             answerer=self._node.lifecycle.answerer(),
             draining=self._node.lifecycle.draining,

@@ -27,6 +27,7 @@ from kvorum.node.metrics.monitor import Monitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.autoscaler import AutoscalerService
@@ -156,6 +157,7 @@ class ServerDependencies:
     keys: KeyStore
     usage: UsageRecorder
     channels: PeerChannels
+    zone_copies: ZoneCopies
 
 
 def make_server(
@@ -214,7 +216,7 @@ def _add_services(
     strong = StrongService(node, lambda: deps.strong.store, lambda: deps.strong.tier.context.peers)
     passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
-    cache = CacheService(node, config.part_bytes_max, blocks)
+    cache = CacheService(node, config.part_bytes_max, blocks, deps.zone_copies)
     forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
     child.driver.on_handover = forwarded.start
     with_payload = (
@@ -230,7 +232,9 @@ def _add_services(
     membership_pb2_grpc.add_MembershipServiceServicer_to_server(
         MembershipService(node, deps.membership, tls=config.tls), server
     )
-    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(NamespaceService(node), server)
+    namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(
+        NamespaceService(node, deps.membership), server
+    )
     edges = EdgeService(node, deps.edges, tls=config.tls)
     frames.serve_fill_frames(server, edges.Fill)
     edge_pb2_grpc.add_EdgeServiceServicer_to_server(edges, server)
@@ -244,6 +248,7 @@ def _add_services(
             **deps.strong.counters(),
             **deps.replicator.counters(),
             **deps.anti_entropy.counters(),
+            **deps.zone_copies.counters(),
             **deps.migration.streams.counters(),
             **deps.migration.throttle.counters(),
             **deps.health.counters(),

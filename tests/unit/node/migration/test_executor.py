@@ -51,7 +51,7 @@ class Node:
         ground = SimpleNamespace(
             standing=standing,
             membership=SimpleNamespace(state=self.state),
-            driver=None,
+            driver=SimpleNamespace(record=lambda _: None),
             lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
             config=SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=100),
         )
@@ -124,7 +124,9 @@ async def test_it_comes_to_an_end_though_nothing_stays_there(
     monkeypatch.setattr(executor, "WORK_S", 0.0)
     node, full = Node(), Full()
     node.away = {"b0", "c0"}  # who is away is not asked about deletes
-    record = SimpleNamespace(deleted=False, policy=SimpleNamespace(tier=1, replicas=3), id=SPACE)
+    record = SimpleNamespace(
+        deleted=False, policy=SimpleNamespace(at_writer=False, tier=1, replicas=3), id=SPACE
+    )
     node.bringing._driver = cast("Any", SimpleNamespace(records=lambda: (record,)))
     for name in node.links:
         node.links[name] = cast("Any", full)
@@ -147,7 +149,9 @@ async def test_blocks_wait_for_the_adaptive_rate_but_never_longer_than_a_call(mo
 
     monkeypatch.setattr(executor.asyncio, "sleep", sleep)
     node.away, node.share = {"b0", "c0"}, 1e-12
-    record = SimpleNamespace(deleted=False, policy=SimpleNamespace(tier=1, replicas=3), id=SPACE)
+    record = SimpleNamespace(
+        deleted=False, policy=SimpleNamespace(at_writer=False, tier=1, replicas=3), id=SPACE
+    )
     node.bringing._driver = SimpleNamespace(records=lambda: (record,))
     node.links["a1"] = node.bringing._comparers["a1"] = full
     request = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True)

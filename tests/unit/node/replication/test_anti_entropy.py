@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -43,7 +44,7 @@ async def repairing(
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
     stream.offer = offered.put_nowait
     record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
-    made = AntiEntropy(
+    made = partial(AntiEntropy, zone_copies=None)(
         cast(
             "Any",
             SimpleNamespace(

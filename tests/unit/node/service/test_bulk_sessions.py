@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
+from kvorum.node import NodeConfig
 from kvorum.node.clock import Clock
 from kvorum.node.data.settings import Endpoints
 from kvorum.node.ipc.messages import OpenSession
 from kvorum.node.service import bulk_sessions
 from kvorum.node.service.bulk_sessions import SESSION_MS, BulkService
+from kvorum.node.service.interceptor import Admission
 from kvorum.v1 import bulk_pb2, common_pb2
 from tests.unit.node.stand import Time
 
@@ -39,7 +41,7 @@ class Rig:
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             driver=SimpleNamespace(clock=Clock(self.time), tell=tell),
         )
-        self._service = BulkService(node, "10.0.0.1", endpoints)
+        self._service = BulkService(node, "10.0.0.1", endpoints, Admission(NodeConfig(name="a")))
 
     async def hello(self, session: bytes = b"") -> bulk_pb2.BulkServiceHelloResponse:
         context: Any = SimpleNamespace(invocation_metadata=tuple)
@@ -54,7 +56,7 @@ async def test_a_new_session_is_known_to_the_data_process_by_its_digest_alone() 
     assert first.session != second.session
     now_ms = rig.time.ns // 1_000_000
     assert rig.told == [
-        OpenSession(hashlib.sha256(one.session).digest(), "red", now_ms + SESSION_MS)
+        OpenSession(hashlib.sha256(one.session).digest(), "red", now_ms + SESSION_MS, "(unknown)")
         for one in (first, second)
     ]
     assert first.session_ttl_ms == SESSION_MS

@@ -57,6 +57,10 @@ _CAUSES: Final = {
         "A node has the block, but a replica that should hold it did not yet.",
         "Repair copies it shortly; try again.",
     ),
+    "OTHER_ZONE": (
+        "Only another zone has the block, and fetching it costs more than recomputing it.",
+        "Route a session to one zone, pin the prompt, or set the namespace to prefer latency.",
+    ),
     "CHECKSUM": ("The block failed its checksum and was dropped.", "Check the node's hardware."),
     "STALE_EPOCH": ("The block's slot is moving to another shard.", "Try again."),
     "FINGERPRINT": ("The namespace was just recreated with another fingerprint.", ""),

@@ -14,6 +14,7 @@ from kvorum import native
 from kvorum.client import environment
 from kvorum.client.admin import AsyncAdmin
 from kvorum.client.metrics import ClientMetrics
+from kvorum.client.policy import NamespacePolicy
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
 from kvorum.core.errors import (
@@ -22,11 +23,18 @@ from kvorum.core.errors import (
     shown,
 )
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.parsing.values import parse_addresses, parse_boolean, parse_host, parse_size
+from kvorum.core.parsing.values import (
+    parse_addresses,
+    parse_boolean,
+    parse_duration,
+    parse_host,
+    parse_size,
+)
 from kvorum.core.validation import check_name
 
 _LOG: Final = logging.getLogger(__name__)
 
+_ALIASES: Final = {"endpoint": "endpoints", "placement": "locality", "ttl": "ttl_s"}
 _MEMORY_BYTES_MIN: Final = 1 << 20
 _RANGES: Final = {"metrics_port": (1, 65_535), "transfer_threads": (1, 64)}
 
@@ -40,6 +48,10 @@ class ConnectorSettings:
             the zone, token and certificates from the other client variables.
         zone: the worker's zone, whose nodes are preferred.
         namespace: name of the namespace; None derives one from the model's fingerprint.
+        locality: see `NamespacePolicy`, like the next three. They apply if the namespace is new.
+        prefer_latency: see `NamespacePolicy`.
+        replicas: see `NamespacePolicy`.
+        ttl_s: see `NamespacePolicy`.
         token_file: file with the tenant's token. There is no option for the token itself, because
             engines log their configuration.
         tls_ca: file with the CA certificates that signed the nodes' certificates; turns on TLS.
@@ -61,6 +73,10 @@ class ConnectorSettings:
     endpoints: tuple[str, ...] | None = None
     zone: str | None = None
     namespace: str | None = None
+    locality: str = "auto"
+    prefer_latency: bool = False
+    replicas: int = 0
+    ttl_s: float = 0.0
     token_file: Path | None = None
     tls_ca: Path | None = None
     tls_cert: Path | None = None
@@ -85,6 +101,15 @@ class ConnectorSettings:
                     f"{name} is {value}", field=name, limit=f"{low} to {high}"
                 )
         self._client_settings()
+        self._policy()
+
+    def _policy(self) -> NamespacePolicy:
+        return NamespacePolicy(
+            locality=self.locality,
+            prefer_latency=self.prefer_latency,
+            replicas=self.replicas or int(self.locality == "writer"),
+            ttl_s=self.ttl_s,
+        )
 
     def _client_settings(self) -> ClientSettings:
         return ClientSettings(
@@ -104,7 +129,7 @@ class ConnectorSettings:
         """
         values: dict[str, Any] = {}
         for key, value in (options or {}).items():
-            name = "endpoints" if key == "endpoint" else str(key).replace("-", "_")
+            name = _ALIASES.get(key, str(key).replace("-", "_"))
             if name not in _PARSERS:
                 raise InvalidArgumentError(
                     f"unknown Kvorum option {shown(key)}",
@@ -138,6 +163,7 @@ class ConnectorSettings:
                 zone=zone,
                 token=token,
                 tls=tls,
+                policy=self._policy(),
                 part=part,
                 writer=writer,
                 settings=self._client_settings(),
@@ -262,6 +288,10 @@ _PARSERS: Final[Mapping[str, Callable[[str, str], object]]] = {
     "endpoints": parse_addresses,
     "zone": check_name,
     "namespace": check_name,
+    "locality": _parse_choice,
+    "prefer_latency": parse_boolean,
+    "replicas": _parse_integer,
+    "ttl_s": parse_duration,
     "token_file": _parse_path,
     "tls_ca": _parse_path,
     "tls_cert": _parse_path,

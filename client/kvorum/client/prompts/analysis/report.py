@@ -92,8 +92,11 @@ def analyze(
     block_tokens: int = limits.BLOCK_TOKENS_DEFAULT,
     prices: PriceList | None = None,
     tokenizer: str | None = None,
+    percents: Sequence[int] = PERCENTS,
 ) -> Report:
     """Analyse the log in a seekable file. Without a `tokenizer`, token counts are estimates.
+
+    `percents`, from 0 to 100, are the keys of `Reuse.cache_tokens`.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the log has no request.
@@ -128,7 +131,9 @@ def analyze(
     reordered, causes = _reorder(
         _again(file, models.total()), layouts, encoder, current, block_tokens
     )
-    reuse = (_reuse(one, block_tokens, prices or PriceList()) for one in (current, reordered))
+    reuse = (
+        _reuse(one, block_tokens, prices or PriceList(), percents) for one in (current, reordered)
+    )
     return Report(
         models.total(),
         tokens,
@@ -207,11 +212,11 @@ def _charge(cause: Cause, tokens: int) -> None:
     cause.lost_tokens += tokens
 
 
-def _reuse(replay: Replay, block_tokens: int, prices: PriceList) -> Reuse:
+def _reuse(replay: Replay, block_tokens: int, prices: PriceList, percents: Sequence[int]) -> Reuse:
     hits: Sequence[int] = [blocks * block_tokens for blocks in replay.hits if blocks]
-    wanted = [-(-sum(replay.hits) * percent // 100) for percent in PERCENTS]
+    wanted = [-(-sum(replay.hits) * percent // 100) for percent in percents]
     sizes = (np.searchsorted(replay.hits_by_size, wanted) * block_tokens).tolist()
     with decimal.localcontext(EXACT):
         cost = sum(count * prices.cached_cost(tokens) for tokens, count in Counter(hits).items())
         saved = prices.list_cost(sum(hits)) - cost
-    return Reuse(sum(hits), len(hits), dict(zip(PERCENTS, sizes, strict=True)), saved)
+    return Reuse(sum(hits), len(hits), dict(zip(percents, sizes, strict=True)), saved)

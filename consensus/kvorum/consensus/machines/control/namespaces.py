@@ -19,6 +19,9 @@ FINGERPRINT_BYTES_MAX: Final = 16 << 10
 TOMBSTONES_MAX: Final = 4 * limits.NAMESPACES_MAX
 NUMBERS_MAX: Final = 2**32 - 2
 GENERATIONS_MAX: Final = 2**32 - 2
+LOCAL: Final = 2
+PREFERS_LATENCY: Final = 3
+"""Values of `NamespacePolicy.at_writer` that releases up to 0.2.0 reject."""
 
 _POLICY: Final = struct.Struct("<BQQQBBBB")
 _MAGIC: Final = b"kvorum.fingerprint.v1\0"
@@ -36,7 +39,8 @@ class NamespacePolicy(NamedTuple):
         codec: a `CodecPolicy` number.
         adaptive_ttl: 1 if a predictor chooses a lifetime between the two TTLs.
         tier: 1 for eventual, 2 for strong.
-        at_writer: 1 if a block's only copy stays in its writer's zone.
+        at_writer: 1 if a block's only copy stays in its writer's zone, 2 for local placement, and
+            3 for local placement that prefers latency.
     """
 
     replicas: int
@@ -58,10 +62,10 @@ class NamespacePolicy(NamedTuple):
         policy = cls._make(_POLICY.unpack(reader.raw(_POLICY.size)))
         adaptive = policy.adaptive_ttl <= (0 < policy.idle_ttl_ms <= policy.ttl_ms)
         in_range = 1 <= policy.replicas <= limits.REPLICAS_MAX and 1 <= policy.tier <= _TIERS_MAX
-        locality_valid = policy.at_writer <= (policy.replicas == policy.tier == 1)
+        locality_valid = not policy.at_writer or policy.replicas == policy.tier == 1
         if not in_range or not policy.codec or not adaptive or policy.adaptive_ttl > 1:
             raise MalformedError(f"invalid policy {policy}")
-        if not locality_valid or policy.at_writer > 1:
+        if not locality_valid or policy.at_writer > PREFERS_LATENCY:
             raise MalformedError(f"invalid policy {policy}")
         return policy
 

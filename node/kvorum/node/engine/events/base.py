@@ -46,7 +46,9 @@ class Policy:
 
     `codec` is the `CodecPolicy` number for clients. `adaptive_ttl` predicts each block's idle TTL
     between `idle_ttl_ms` and `ttl_ms`. `tier` is 1 for eventual and 2 for strong consistency; the
-    engine holds no strong blocks. `at_writer` keeps a block's only copy in the writer's zone.
+    engine holds no strong blocks. `at_writer` keeps a store in the writer's zone. With it,
+    `local` lets other zones have their own copies, and `prefer_latency` lets clients read across
+    zones at any price.
     """
 
     replicas: int
@@ -57,6 +59,8 @@ class Policy:
     adaptive_ttl: bool = False
     tier: int = 1
     at_writer: bool = False
+    local: bool = False
+    prefer_latency: bool = False
 
 
 @dataclass(frozen=True, slots=True)

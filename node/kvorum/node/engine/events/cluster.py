@@ -36,6 +36,8 @@ PINS_MAX: Final = 512
 """Marks per `ListPins` and `MergePins`."""
 DROPPED_MAX: Final = 512
 """Blocks dropped per `DropSlots`."""
+USES_MIN: Final = 32
+"""Lookups from which a block counts as much used."""
 HOT_MAX: Final = 32
 """Hot slots reported; at most 20 slots can each have the 5 % of reads that makes a slot hot."""
 
@@ -202,6 +204,13 @@ class ListPrefixes(Event["tuple[Replicate, ...]"]):
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ListMostUsed(Event["tuple[Replicate, ...]"]):
+    """Return up to `CLAIMS_MAX` blocks with at least `USES_MIN` lookups, the most used first."""
+
+    namespace: NamespaceId
 
 
 @dataclass(frozen=True, slots=True)

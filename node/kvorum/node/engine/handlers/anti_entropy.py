@@ -34,6 +34,7 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
+from kvorum.node.engine.events.cluster import USES_MIN, ListMostUsed
 from kvorum.node.engine.handlers.validation import check_range
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
@@ -196,6 +197,16 @@ class AntiEntropyHandler:
                 row = table.parent_row[row]
         rows = sorted(found, key=table.index.__getitem__)
         return tuple(self._effect(namespace, row) for row in rows)
+
+    def most_used(self, event: ListMostUsed) -> tuple[Replicate, ...]:
+        """Return the blocks with the most lookups; of equal ones, those nearer a prompt's start."""
+        namespace, table = self._namespaces.get(event.namespace), self._rows
+        rows = np.flatnonzero(table.all_hits >= USES_MIN)
+        rows = rows[
+            (table.all_ns_id[rows] == namespace.number) & (table.all_flags[rows] & LIVE > 0)
+        ]
+        order = np.lexsort((table.all_index[rows], -table.all_hits[rows].astype(np.int64)))
+        return tuple(self._effect(namespace, row) for row in rows[order[:CLAIMS_MAX]].tolist())
 
     def check(self, event: CheckClaims) -> ClaimResults:
         """Compare a peer's claims with local blocks and tombstones."""

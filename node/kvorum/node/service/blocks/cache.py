@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import compress
 from struct import pack
 from typing import Final, TypeAlias, TypeVar
 
@@ -31,12 +32,13 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
+from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.service import proto_conversion
 from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
 from kvorum.node.service.context import ReadContext, ServiceContext
-from kvorum.node.service.interceptor import Context
+from kvorum.node.service.interceptor import Context, remaining_s
 from kvorum.node.service.proto_conversion import block_stat, block_state, miss_value, put_result
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
@@ -52,6 +54,8 @@ _OnBlocks: TypeAlias = (
 )
 
 _ELSEWHERE: Final = BlockView(Miss.STALE_EPOCH)
+_COPY_SHARE: Final = 0.8
+"""The part of a call's time that copies from other zones may take."""
 _ABSENT: Final[Miss | None] = Miss.STALE_EPOCH
 
 
@@ -181,8 +185,15 @@ class CacheReads:
 class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ignore[misc]  # frames
     """Handlers of `CacheService`. Strong-tier namespaces are delegated to `strong`."""
 
-    def __init__(self, node: ServiceContext, part_bytes_max: int, strong: StrongBlocks) -> None:
+    def __init__(
+        self,
+        node: ServiceContext,
+        part_bytes_max: int,
+        strong: StrongBlocks,
+        zone_copies: ZoneCopies,
+    ) -> None:
         super().__init__(node, node.groups.view.policies)
+        self._zone_copies = zone_copies
         self._strong = strong
         self._admission = node.admission
         self._part_bytes_max = part_bytes_max
@@ -298,6 +309,8 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
                 answerer=self._strong.answerer(),
                 misses=await self._strong_misses(request, record, context),
             )
+        if request.copy:
+            await self._copy_absent(namespace, request.blocks, to_pin=False)
         leased_until_ms: int | None = None
 
         async def touch(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:
@@ -357,6 +370,8 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         digest = request.namespace.fingerprint_digest
         if (record := self._strong_record(namespace)) is not None:
             return await self._strong_misses(request, record, context)
+        if pinned:
+            await self._copy_absent(namespace, request.blocks, to_pin=True)
         slot_of = {block.key: block.slot for block in request.blocks}
 
         async def pin(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:
@@ -367,6 +382,15 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
             return misses
 
         return [miss_value(miss) for miss in await self._query_owned(request.blocks, pin, _ABSENT)]
+
+    async def _copy_absent(
+        self, namespace: NamespaceId, blocks: Sequence[common_pb2.BlockRef], *, to_pin: bool
+    ) -> None:
+        """With local placement, copy blocks from other zones, leaving time for the response."""
+        record = self._driver.record(namespace)
+        if record is not None and record.policy.local and not record.deleted:
+            slots = {block.key: block.slot for block in compress(blocks, self._owned(blocks))}
+            await self._zone_copies.fetch(record, slots, _COPY_SHARE * remaining_s(), to_pin=to_pin)
 
     def _strong_record(self, namespace: NamespaceId) -> NamespaceRecord | None:
         """Return a namespace's record if it is live and on the strong tier."""

@@ -1,0 +1,34 @@
+"""The sizes of `kvorum plan` against what vLLM allocates."""
+
+import math
+
+import pytest
+from vllm.v1.kv_cache_interface import MambaSpec, SlidingWindowSpec
+
+from kvorum.cli.plan.model import describe, read_config
+from tests.engines.vllm.engine import start
+from tests.engines.vllm.models import FAMILIES, save_family
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.mark.parametrize("kind", FAMILIES)
+def test_sizes_equal_those_of_vllm(cluster, tmp_path, kind):
+    directory, found = save_family(tmp_path, kind), {"full": 0, "window": 0, "state": 0}
+    with start(directory, cluster, **FAMILIES[kind].arguments | {"dtype": "bfloat16"}) as engine:
+        state_dtype = engine.core.vllm_config.cache_config.mamba_ssm_cache_dtype
+        for group in engine.core.scheduler.kv_cache_config.kv_cache_groups:
+            spec, layers = group.kv_cache_spec, len(group.layer_names)
+            if isinstance(spec, MambaSpec):
+                tensors = zip(spec.shapes, spec.dtypes, strict=True)
+                found["state"] += layers * sum(math.prod(s) * d.itemsize for s, d in tensors)
+            else:
+                name = "window" if isinstance(spec, SlidingWindowSpec) else "full"
+                found[name] += layers * spec.page_size_bytes // spec.block_size
+    config = read_config(str(directory))
+    if state_dtype == "float32" and kind != "nemotron_h":  # vLLM chooses that on some CPUs
+        config["mamba_ssm_dtype"] = state_dtype
+    model = describe(config)
+    assert (model.token_bytes, model.window_token_bytes, model.recurrent_bytes) == (
+        *found.values(),
+    )

@@ -1,0 +1,22 @@
+"""`kvorum plan` against the chart."""
+
+import json
+
+import pytest
+
+from deploy.helm.generate import CHART
+from kvorum.cli.main import run
+from tests.helm.support import NEEDS_HELM, ZONES, environment, render
+
+pytestmark = NEEDS_HELM
+
+
+@pytest.mark.parametrize("memory", ["640Mi", "1Gi", "8Gi", "64Gi", "1Ti"])
+def test_planned_values_give_the_planned_arena_and_price(memory, capsys):
+    model = CHART.parents[2] / "examples/models/llama-3-70b.json"
+    assert run(["plan", str(model), "--node-memory", memory, "--node-rate=1TB", "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    option = plan["placements"][0]
+    variables = environment(render(plan["helm_values"])[f"StatefulSet/kv-kvorum-{ZONES[0]}"])
+    assert int(variables["KVORUM_NODE_MEMORY"]) * 3 * option["shards"] == option["arena_bytes"]
+    assert variables["KVORUM_NODE_CROSS_ZONE_PRICE"] == "0.02"

@@ -1,0 +1,78 @@
+"""KV sizes and weights from model configurations."""
+
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.errors import UsageError
+from kvorum.cli.plan.model import describe, read_config
+
+EXAMPLES = Path(__file__).parents[4] / "examples/models"
+SMALL = {"hidden_size": 64, "num_hidden_layers": 12, "num_attention_heads": 4}
+LAYER_BYTES = 2 * 64 * 2
+
+
+def example(name, **options):
+    return describe(read_config(str(EXAMPLES / f"{name}.json")), **options)
+
+
+@pytest.mark.parametrize(
+    ("name", "kib", "billions", "active"),
+    [
+        ("llama-3-8b", 128, 8.0, 7.0),
+        ("llama-3-70b", 320, 70.6, 68.5),
+        ("deepseek-v3", 68.625, 671 / 2, 35.6),
+        ("qwen3-next-80b", 24, 80, 3.0),
+    ],
+)
+def test_published_models(name, kib, billions, active):
+    model = example(name)
+    assert model.token_bytes == kib * 1024
+    assert model.weight_bytes == pytest.approx(2e9 * billions, rel=0.02)
+    assert model.active_parameters == pytest.approx(1e9 * active, rel=0.05)
+
+
+def test_ranks_copy_kv_heads_but_not_latent_kv():
+    assert example("llama-3-70b", ranks=8).token_bytes == 320 << 10
+    assert example("llama-3-70b", ranks=16, element_bytes=1).token_bytes == 320 << 10
+    assert example("deepseek-v3", ranks=16).token_bytes == 70_272
+
+
+@pytest.mark.parametrize(
+    ("config", "full", "window"),
+    [
+        ({"sliding_window": None}, 12, 0),
+        ({"sliding_window": 8}, 0, 12),
+        ({"sliding_window": 8, "use_sliding_window": False}, 12, 0),
+        ({"sliding_window": 8, "use_sliding_window": True, "max_window_layers": 9}, 9, 3),
+        ({"sliding_window": 8, "model_type": "gemma2"}, 6, 6),
+        ({"sliding_window": 8, "layer_types": ["sliding_attention", "full_attention"]}, 1, 1),
+        ({"attention_chunk_size": 8}, 3, 9),
+    ],
+)
+def test_sliding_windows(config, full, window):
+    model = describe({"model_type": "multimodal", "text_config": SMALL | config})
+    assert model.token_bytes == full * LAYER_BYTES
+    assert model.state_bytes(100) == 8 * window * LAYER_BYTES
+    assert model.state_bytes(5) == 5 * window * LAYER_BYTES
+
+
+def test_recurrent_state():
+    assert example("qwen3-next-80b").state_bytes(1) == 36 * 2 * (32 * 128 * 128 + 3 * 8_192)
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({"hidden_size": None}, "no hidden_size"),
+        ({"num_hidden_layers": "many"}, "not a whole number"),
+        ({"num_key_value_heads": [2, 4]}, "not a whole number"),
+        ({"layer_types": ["full_attention", "future"]}, "future"),
+        ({"layer_types": 3}, "not supported"),
+        ({"mamba_d_state": 16}, "which layers"),
+        ({"compress_ratios": [4]}, "compress_ratios"),
+    ],
+)
+def test_unknown_shapes_are_refused(config, message):
+    with pytest.raises(UsageError, match=message):
+        describe(SMALL | config)
