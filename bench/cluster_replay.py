@@ -23,9 +23,9 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 ReplyT = TypeVar("ReplyT")
 
 ZONES = ("a", "b", "c")
-_NAMESPACE = events.NamespaceId("bench", "trace")
-_BLOCK_BYTES = 4096
-_ROOT = bytes(limits.KEY_BYTES)
+NAMESPACE = events.NamespaceId("bench", "trace")
+BLOCK_BYTES = 4096
+ROOT = bytes(limits.KEY_BYTES)
 
 
 class ClusterScore(NamedTuple):
@@ -45,17 +45,17 @@ class Cluster:
             for shard in range(shards)
         )
         self._map = ClusterMap("bench", 1, members, SlotMap.even(shards))
-        arena_bytes = max(capacity * limits.REPLICAS_DEFAULT // len(members), 1) * _BLOCK_BYTES
+        arena_bytes = max(capacity * limits.REPLICAS_DEFAULT // len(members), 1) * BLOCK_BYTES
         settings = EngineSettings(capacity_bytes=arena_bytes, eviction=policy)
         self._engines = {member.name: Engine(settings) for member in members}
-        fingerprint = replace(FINGERPRINT, block_tokens=block_tokens)
+        fingerprint = self._fingerprint = replace(FINGERPRINT, block_tokens=block_tokens)
         self._digest = fingerprint.digest()
         self._segment_blocks = blocks_per_segment(block_tokens)
         self._homes: dict[int, list[str]] = {}
         self._evicted: list[tuple[str, events.SegmentEvicted]] = []
         self._now_ms = 1
         policy_record = events.Policy(limits.REPLICAS_DEFAULT)
-        record = events.NamespaceRecord(_NAMESPACE, fingerprint, policy_record, 1)
+        record = events.NamespaceRecord(NAMESPACE, fingerprint, policy_record, 1)
         for node in self._engines:
             self._send(node, events.ApplyNamespace(record))
 
@@ -79,7 +79,7 @@ class Cluster:
         for node in nodes or self._engines:
             for begin in range(0, len(keys), limits.BATCH_ITEMS_MAX):
                 batch = tuple(keys[begin : begin + limits.BATCH_ITEMS_MAX])
-                infos = self._send(node, events.Stat(_NAMESPACE, self._digest, batch))
+                infos = self._send(node, events.Stat(NAMESPACE, self._digest, batch))
                 found.update(key for key, one in zip(batch, infos, strict=True) if not one.miss)
         return found
 
@@ -95,7 +95,7 @@ class Cluster:
             successors = tuple(keys[at + size] for at in own if at + size < count)
             owned = (True,) * len(sent)
             event = events.Lookup(
-                _NAMESPACE, self._digest, sent, owned, 0, mode=mode, successors=successors
+                NAMESPACE, self._digest, sent, owned, 0, mode=mode, successors=successors
             )
             blocks = self._send(node, event).blocks
             present.update(key for key, one in zip(sent, blocks, strict=False) if not one.miss)
@@ -104,11 +104,11 @@ class Cluster:
         return present
 
     def _store(self, keys: Sequence[bytes], first: int) -> None:
-        size, parents = self._segment_blocks, (_ROOT, *keys)
+        size, parents = self._segment_blocks, (ROOT, *keys)
         for begin in range(first - first % size, len(keys), size):
             slot = slot_of(keys[begin])
             items = [
-                events.WriteItem(keys[at], parents[at], at, slot, 0, 1, (_BLOCK_BYTES,), (0,))
+                events.WriteItem(keys[at], parents[at], at, slot, 0, 1, (BLOCK_BYTES,), (0,))
                 for at in range(max(begin, first), min(begin + size, len(keys)))
             ]
             accepted = [self._write(node, items) for node in self._replicas(keys[begin])]
@@ -118,7 +118,7 @@ class Cluster:
 
     def _write(self, node: str, items: list[events.WriteItem]) -> bool:
         condition = events.Condition.IF_ABSENT
-        begin = events.BeginWriteBatch(_NAMESPACE, self._digest, "bench", condition, items)
+        begin = events.BeginWriteBatch(NAMESPACE, self._digest, "bench", condition, items)
         grant, answers = self._send(node, begin)
         if grant:
             granted = [at for at, one in enumerate(answers) if isinstance(one, events.WriteSpan)]
@@ -132,7 +132,7 @@ class Cluster:
             if not self.held([evicted.key], [member.name for member in shard]):
                 for key in evicted.successors:
                     for target in self._replicas(key):
-                        self._send(target, events.Prune(_NAMESPACE, (key,), 0))
+                        self._send(target, events.Prune(NAMESPACE, (key,), 0))
 
     def _replicas(self, key: bytes) -> list[str]:
         slot = slot_of(key)
