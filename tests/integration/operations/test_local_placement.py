@@ -179,6 +179,7 @@ def test_new_namespaces_of_model_kv_follow_the_price(cluster, kvorum):
 def test_a_namespace_is_switched_live(cluster, kvorum):
     with clients(cluster, NamespacePolicy()) as (a, _, _):
         update = (cluster, "namespace", "update", a.namespace, "--locality")
+        assert run([*update[1:-1], "--prefer-latency", "--endpoint", cluster.endpoints[0]]) == 2
         assert kvorum(*update, "local")["policy"]["replicas"] == 1
         with Client(cluster.endpoints, namespace=a.namespace, fingerprint=OPAQUE, zone="c") as c:
             c.connect(20)
@@ -222,6 +223,7 @@ def test_rolling_restart_keeps_prompts_and_a_killed_zone_keeps_pins():
         assert hits(b, 0)
         assert hits(c, 0)
         assert not a.lookup(prompt(0), budget_s=1)
+        assert a.run(explain(a.core, prompt(0), None)).cause == "NODE_DOWN"
         cluster.restart("kvorum-a-0")
         eventually(lambda: hits(a, 0), "the pinned prefix is back")
         assert all(stat.pinned for stat in a.stat(prompt(0)))

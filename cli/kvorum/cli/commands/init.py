@@ -28,11 +28,9 @@ from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
-_UNPRICED: Final = """\
+_UNPRICED: Final = """
 No cross-zone price is set, so every block is copied to another zone. Where a cloud charges for
-that, it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`.
-
-"""
+that, it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`."""
 
 
 @click.command("init")
@@ -136,8 +134,9 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         raise
     result = _result(directory, cluster)
-    is_unpriced = len(cluster.map.zones) > 1 and not cross_zone_price
-    print_result(as_json, result, _UNPRICED * is_unpriced + _instructions(result))
+    print_result(as_json, result, _instructions(result))
+    if len(cluster.map.zones) > 1 and not cross_zone_price and not as_json:
+        click.echo(_UNPRICED, err=True)
 
 
 def _new_token() -> str:

@@ -147,6 +147,12 @@ def update(
         # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
         if not {locality, before.policy.locality} <= _RELEASED:
             implied["replicas"] = int(locality == Locality.WRITER)
+        if given.get("prefer_latency") and locality in _RELEASED:
+            raise UsageError(
+                f"--prefer-latency needs local placement, but the locality is {locality}",
+                field="--prefer-latency",
+                hint="add --locality local",
+            )
         policy = replace(before.policy, **(implied | given))
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
@@ -224,5 +230,5 @@ def _row(one: NamespaceInfo) -> tuple[str, ...]:
         format_size(policy.quota_bytes) if policy.quota_bytes else "none",
         _codec(one),
         str(one.revision),
-        str(policy.locality),
+        f"{policy.locality}{', prefers latency' * policy.prefer_latency}",
     )

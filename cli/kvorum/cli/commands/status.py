@@ -350,8 +350,14 @@ def tables(report: dict[str, Any]) -> list[Table]:
     problems = Table("Problems", ("trouble",), [(text,) for text in report["problems"]], _LEFT)
     edges = edge_table(report["edges"], report["offloaded"])
     cost = Table(
-        "Cost since the nodes started",
-        ("restored", "GPU time saved", "worth", "between zones", "transfer cost"),
+        "Cost",
+        (
+            "restored since each node started",
+            "GPU time saved",
+            "worth",
+            "between zones",
+            "transfer cost",
+        ),
         [_cost_row(report["cost"])] if report["cost"] else [],
     )
     found = (problems, nodes, edges, zones, shards, groups, namespaces, cost)

@@ -71,7 +71,10 @@ _FLAGS: Final = {
         1 << 60,
         "The engines' own prefix cache; by default one engine's free GPU memory.",
     ),
-    "link_rate": _Flag(RATE, "100Gbit", 1, 1e15, "Rate at which one engine fetches."),
+    "link_rate": _Flag(RATE, "100Gbit", 1e6, 1e12, "Rate at which one engine fetches."),
+    "break_even": _Flag(
+        bool, True, 0, 1, "The connectors' option: skip fetches that are slower than prefill."
+    ),
     "requests_per_s": _Flag(NUMBER, "10", 1e-6, 1e9, "Requests per second of all engines."),
     "prompt_tokens": _Flag(int, 8_192, 1, limits.PROMPT_TOKENS_MAX, "Mean length of a prompt."),
     "reuse": _Flag(NUMBER, "70%", 0, 1, "Share of prompt tokens that an earlier request had."),
@@ -83,9 +86,9 @@ _FLAGS: Final = {
     "node_memory": _Flag(SIZE, "64Gi", 640 << 20, 1 << 50, "Memory limit of a cache pod."),
     "node_rate": _Flag(
         RATE,
-        SignalSettings().rated_bytes_per_s,
-        1,
-        1e15,
+        report.spelled("node_rate", SignalSettings().rated_bytes_per_s),
+        1e6,
+        1e12,
         "Rated traffic of a cache pod; see `kvorum bench`.",
     ),
     "node_price": _Flag(
@@ -99,7 +102,6 @@ _FLAGS: Final = {
         HOUR_PRICE, CostSettings().storage_per_gib_hour, 0, 1e9, "Of 1 GiB of memory for an hour."
     ),
 }
-_FROM_LOG: Final = ("prompt_tokens", "reuse", "reuse_after")
 
 
 def _assumptions(function: FunctionT) -> FunctionT:
@@ -154,18 +156,19 @@ def command(
     else:
         curve, skipped = _read_log(log, tokenizer, flags)
     workload = _workload(_sized_model(config, flags), curve, flags)
-    result = report.summarize(workload) | {"assumptions": flags, "bad_line_count": skipped}
-    print_result(as_json, result, report.describe(result))
     if plot:
         report.draw(workload, plot)
+    flags.update(log=log, tokenizer=tokenizer)
+    result = report.summarize(workload) | {"assumptions": flags, "bad_line_count": skipped}
+    print_result(as_json, result, report.describe(result))
 
 
 def _check(flags: Mapping[str, Any]) -> None:
     for name, flag in _FLAGS.items():
         if (value := flags[name]) is not None and not flag.low <= value <= flag.high:
             option = report.flag_of(name)
-            limit = f"{flag.low:g} to {flag.high:g}"
-            raise UsageError(f"{option} is {value}", field=option, limit=limit)
+            given, low, high = (report.spelled(name, one) for one in (value, flag.low, flag.high))
+            raise UsageError(f"{option} is {given}", field=option, limit=f"{low} to {high}")
     if flags["kv_bits"] not in (8, 16, 32):
         raise UsageError(f"--kv-bits is {flags['kv_bits']}", field="--kv-bits", limit="8, 16 or 32")
 
@@ -173,7 +176,7 @@ def _check(flags: Mapping[str, Any]) -> None:
 def _read_log(log: str, tokenizer: str | None, flags: dict[str, Any]) -> tuple[ReuseCurve, int]:
     """Set the assumptions that a log replaces; return its curve and its number of bad lines."""
     source = click.get_current_context().get_parameter_source
-    for name in _FROM_LOG:
+    for name in report.FROM_LOG:
         if source(name) is not click.core.ParameterSource.DEFAULT:
             option = report.flag_of(name)
             raise UsageError(f"--log and {option} are mutually exclusive", field=option)
@@ -193,6 +196,13 @@ def _sized_model(config: Mapping[str, Any], flags: dict[str, Any]) -> Model:
     while weight_bytes > _WEIGHTS_SHARE_MAX * gpus * gpu.memory_gb * 1e9:
         gpus *= 2
     gpus, tokens = flags["gpus"] or gpus, flags["prompt_tokens"]
+    if weight_bytes > gpus * gpu.memory_gb * 1e9 and flags["prefill_rate"] is None:
+        raise UsageError(
+            f"the weights take about {weight_bytes / 1e9:.0f} GB, but the GPUs have "
+            f"{gpus * gpu.memory_gb} GB",
+            field="--gpus",
+            hint="give more GPUs, or a measured --prefill-rate",
+        )
     model = describe(config, flags["kv_bits"] // 8, gpus)
     flops = gpus * gpu.tflops * 1e12 * flags["gpu_utilization"]
     derived = {
@@ -218,6 +228,7 @@ def _workload(model: Model, curve: ReuseCurve, flags: Mapping[str, Any]) -> Work
         gpus=flags["gpus"],
         prefill_s=prefill_s,
         link_bytes_per_s=flags["link_rate"],
+        break_even=flags["break_even"],
         requests_per_s=flags["requests_per_s"],
         prompt_tokens=tokens,
         curve=curve,

@@ -78,6 +78,7 @@ class Workload:
 
     Attributes:
         prefill_s: time for one engine to compute a prompt of `prompt_tokens`.
+        break_even: the connectors' option, with which they skip fetches that are slower than that.
         engine_cache_bytes: size of the engine's own prefix cache.
         same_zone: share of the reuse that happens in the zone that computed the prefix.
         node_limit_bytes: a cache pod's memory limit, all of which is paid for.
@@ -87,6 +88,7 @@ class Workload:
     gpus: int
     prefill_s: float
     link_bytes_per_s: float
+    break_even: bool
     requests_per_s: float
     prompt_tokens: float
     curve: ReuseCurve
@@ -101,6 +103,11 @@ class Workload:
     def prompt_bytes(self) -> float:
         """KV of a whole prompt."""
         return self._bytes(1.0, 1.0)
+
+    @property
+    def is_link_slow(self) -> bool:
+        """Whether a prompt takes longer to fetch than to compute."""
+        return self.prompt_bytes / self.link_bytes_per_s > self.prefill_s
 
     @property
     def engine_hit_ratio(self) -> float:
@@ -141,7 +148,7 @@ class Workload:
     def _option(self, placement: str, shards: int, cached: float, nodes_per_hour: float) -> Option:
         prices, own, is_local = self.prices, self.engine_hit_ratio, placement == "local"
         reach = self.same_zone if is_local and not prices.is_fetch_cheaper else 1.0
-        hit = max(cached - own, 0.0) * reach
+        hit = 0.0 if self.break_even and self.is_link_slow else max(cached - own, 0.0) * reach
         fetched = self._bytes(hit, hit / (self.curve.hit_ratios[-1] or 1))
         restored = self.requests_per_s * fetched
         stored = self.requests_per_s * self._bytes(1 - own - hit, 1.0)

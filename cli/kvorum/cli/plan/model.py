@@ -157,8 +157,15 @@ def describe(document: Mapping[str, Any], element_bytes: int = 2, ranks: int = 1
         window_layers=kinds[_WINDOW],
         attention_flops=attention_flops,
         active_parameters=mixers + active,
-        weight_bytes=weights * (1 if "quantization_config" in config.values else 2),
+        weight_bytes=weights * _weight_bits(config) // 8,
     )
+
+
+def _weight_bits(config: _Config) -> int:
+    quantization = config.values.get("quantization_config")
+    if not isinstance(quantization, dict):
+        return 16
+    return 4 if quantization.get("bits") == 4 or "fp4" in str(quantization).lower() else 8
 
 
 def _layer_kinds(config: _Config) -> Counter[str]:
@@ -242,7 +249,7 @@ def _feed_forward(config: _Config, kinds: Counter[str]) -> tuple[int, int]:
     """Return the feed-forward weights that a token uses, and all of them. This is an estimate."""
     count, values = config.count, config.values
     hidden, layers = count("hidden_size", "n_embd", "d_model"), kinds[_OTHER] or kinds.total()
-    is_gated = "intermediate_size" in values and not kinds[_OTHER]
+    is_gated = not (kinds[_OTHER] or "n_embd" in values or "ffn_dim" in values)
     per_unit = hidden * (3 if is_gated else 2)
     dense = count("intermediate_size", "n_inner", "ffn_dim", default=4 * hidden)
     experts = count("n_routed_experts", "num_local_experts", "num_experts", default=0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
@@ -13,6 +15,8 @@ from kvorum.cli.plan.estimate import PLACEMENTS, Option, Workload, best, carries
 from kvorum.cli.plots import open_figure
 from kvorum.core.zone_prices import GB
 
+FROM_LOG: Final = ("prompt_tokens", "reuse", "reuse_after")
+"""The assumptions that a log replaces."""
 _CHART_SHARDS_MAX: Final = 32
 _WIDTH: Final = 100
 
@@ -53,8 +57,15 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], str]]] = {
     **dict.fromkeys(("kv_bytes_per_token", "engine_cache", "node_memory"), _size),
     **dict.fromkeys(("link_rate", "node_rate"), _rate),
     "prefill_rate": "{:.0f}".format,
+    "break_even": json.dumps,
+    **dict.fromkeys(("log", "tokenizer"), shlex.quote),
     "reuse_after": "{:g}s".format,
 }
+
+
+def spelled(name: str, value: object) -> str:
+    """Return an assumption's value as its flag takes it."""
+    return _SPELLINGS.get(name, str)(value)
 
 
 def flag_of(name: str) -> str:
@@ -89,30 +100,32 @@ def summarize(workload: Workload) -> dict[str, Any]:
         "placements": [asdict(option) for option in options],
         "placement": chosen.placement,
         "pays": chosen.net > 0 and carries(chosen),
-        "verdict": _verdict(workload, chosen, is_link_slow=workload.link_bytes_per_s < break_even),
+        "verdict": _verdict(workload, chosen),
         "helm_values": values,
     }
 
 
-def _verdict(workload: Workload, chosen: Option, *, is_link_slow: bool) -> str:
+def _verdict(workload: Workload, chosen: Option) -> str:
     size = f"{chosen.placement} placement and {format_count(chosen.shards, 'shard')}"
-    without_s = (1 - workload.engine_hit_ratio) * workload.prefill_s
+    if workload.is_link_slow and workload.break_even:
+        return (
+            "Kvorum does not pay: the link is below the break-even rate, so connectors skip every "
+            "fetch. With --break-even=false they save GPU time, but delay the first token."
+        )
     if not carries(chosen):
         return f"One cluster cannot carry this traffic: its load is {chosen.load:.0%} with {size}."
     if chosen.net > 0:
         verdict = f"Kvorum pays: it saves {chosen.net:,.0f} per month, with {size}."
     else:
-        cause = "transfer" if chosen.transfer_cost > chosen.node_cost else "the cache nodes"
+        cause = "the cache nodes; other values of --node-memory and --node-rate may lower it"
         verdict = (
-            f"Kvorum does not pay: at best it loses {-chosen.net:,.0f} per month, with {size}. "
-            f"The largest cost is {cause}."
+            f"Kvorum does not pay: it loses {-chosen.net:,.0f} per month, with {size}. The largest "
+            f"cost is {'transfer' if chosen.transfer_cost > chosen.node_cost else cause}."
         )
-    if is_link_slow:
-        return (
-            f"{verdict} The link is below the break-even rate, so a hit delays the first token. "
-            "Connectors skip such fetches, and save nothing, unless break_even is false."
-        )
-    return f"{verdict} The mean TTFT falls by {1 - chosen.ttft_s / (without_s or 1):.0%}."
+    without_s = (1 - workload.engine_hit_ratio) * workload.prefill_s
+    if not (change := round(chosen.ttft_s / without_s - 1, 2) if without_s else 0):
+        return verdict
+    return f"{verdict} The mean TTFT {'rises' if change > 0 else 'falls'} by {abs(change):.0%}."
 
 
 def describe(result: Mapping[str, Any]) -> str:
@@ -124,9 +137,9 @@ def describe(result: Mapping[str, Any]) -> str:
         for key, (label, spell) in _ROWS.items()
     ]
     flags = [
-        f"{flag_of(name)}={_SPELLINGS.get(name, str)(value)}"
+        f"{flag_of(name)}={spelled(name, value)}"
         for name, value in sorted(given.items())
-        if value is not None
+        if value is not None and not (given["log"] and name in FROM_LOG)
     ]
     skipped = [f"Bad lines of the log, skipped: {result['bad_line_count']:,}"]
     lines = [
@@ -167,6 +180,7 @@ def describe(result: Mapping[str, Any]) -> str:
             initial_indent="  ",
             subsequent_indent="  ",
             break_on_hyphens=False,
+            break_long_words=False,
         ),
     ]
     return "\n".join(lines)
@@ -184,11 +198,11 @@ def _yaml(values: Mapping[str, Any], indent: str) -> Iterator[str]:
 def draw(workload: Workload, path: Path) -> None:
     """Plot the net saving and the hit ratio of each placement by size."""
     options = {placement: workload.options(placement) for placement in PLACEMENTS}
-    shards_max = max(8, *(2 * best(found).shards for found in options.values()))
     with open_figure(path, (10, 7)) as figure:
-        # The placements' net savings can differ by orders of magnitude, so each has its own axis.
-        panels = figure.subplots(2, len(options), sharex=True, squeeze=False)
+        # The placements' figures can differ by orders of magnitude, so each has its own axes.
+        panels = figure.subplots(2, len(options), sharex="col", squeeze=False)
         for (money, hits), (placement, found) in zip(panels.T, options.items(), strict=True):
+            shards_max = max(8, 2 * best(found).shards)
             shown = found[:shards_max]
             shards = [one.shards for one in shown]
             money.plot(shards, [one.net for one in shown], "o-", markersize=4)

@@ -24,6 +24,7 @@ from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 
 _REMOVALS: Final = ("evicted_blocks", "expired_blocks", "deleted_blocks", "unnamed_blocks")
+_FAILURES: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT)
 _HISTORY_BLOCKS: Final = 65_536  # the node's `history_blocks_max`
 
 
@@ -106,7 +107,8 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
     )
     cause, is_certain = diagnose(replicas, strong=meta.strong)
     if meta.zone_only and stats[found].reason is None:
-        cause = "OTHER_ZONE"
+        is_down = all(one.reason in _FAILURES for one in replicas if one.is_home)
+        cause = MissReason.NODE_DOWN.name if is_down else "OTHER_ZONE"
     return Explanation(
         block_tokens=size,
         blocks_total=total,
@@ -124,13 +126,12 @@ def diagnose(replicas: Sequence[ReplicaView], *, strong: bool) -> tuple[str, boo
     """Return the cause of a miss, and whether a node has a record of it."""
     if any(one.reason is None for one in replicas):
         return "MISPLACED", True
-    failures = (MissReason.NODE_DOWN, MissReason.TIMEOUT)
-    reasons = {one.reason for one in replicas} - {*failures, MissReason.NEVER_STORED}
+    reasons = {one.reason for one in replicas} - {*_FAILURES, MissReason.NEVER_STORED}
     for reason in REASON_PRIORITY:
         if reason in reasons:
             return reason.name, True
     homes = [one for one in replicas if one.is_home]
-    down = [one for one in homes if one.reason in failures]
+    down = [one for one in homes if one.reason in _FAILURES]
     if len(down) == len(homes):
         return MissReason.NODE_DOWN.name, True
     if strong:  # the log survives restarts, but keeps no record of collected blocks

@@ -119,8 +119,8 @@ def test_the_ca_is_replaced_in_order_even_after_an_interruption(monkeypatch, wri
 
 def test_cross_zone_price_is_written_or_pointed_out(capsys):
     assert kvorum("init c --cross-zone-price $0.02/GB") == 0
-    assert "cross-zone price" not in capsys.readouterr().out
+    assert "cross-zone price" not in capsys.readouterr().err
     assert ClusterFile.parse(Path("c/cluster.toml").read_text()).cross_zone_price == 0.02
     assert kvorum("init d") == 0
-    assert "No cross-zone price" in capsys.readouterr().out
+    assert "No cross-zone price" in capsys.readouterr().err
     assert "cross_zone_price" not in Path("d/cluster.toml").read_text()

@@ -63,8 +63,13 @@ def test_hits_of_the_engines_own_cache_save_nothing(plan):
     assert [option["saving"] for option in found["placements"]] == pytest.approx([0, 0], abs=1e-6)
 
 
-def test_slow_link_is_reported(plan):
-    assert "below the break-even" in plan(*ROUND, "--link-rate", "1Gbit")["verdict"]
+def test_slow_link_saves_nothing_unless_fetches_are_forced(plan):
+    flags = (*ROUND, "--link-rate", "512MiB/s")
+    skipped, forced = plan(*flags), plan(*flags, "--break-even", "false")
+    assert (skipped["pays"], skipped["placements"][1]["saving"]) == (False, 0)
+    assert "below the break-even" in skipped["verdict"]
+    assert forced["pays"]
+    assert "TTFT rises by 40%" in forced["verdict"]
 
 
 def test_log_replaces_the_rates(plan, tmp_path):
@@ -82,7 +87,7 @@ def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys):
     *_, values, _, assumptions = capsys.readouterr().out.split("\n\n")
     assert yaml.safe_load(values.partition("\n")[2]) == expected["helm_values"]
     flags = assumptions.split()[1:]
-    assert len(flags) == len(expected["assumptions"])
+    assert len(flags) == sum(value is not None for value in expected["assumptions"].values())
     assert plan(*flags)["placements"][1]["net"] == pytest.approx(expected["placements"][1]["net"])
 
 
@@ -100,6 +105,8 @@ def test_the_guide_shows_the_current_output(capsys, monkeypatch):
         ["--reuse", "70"],
         ["--reuse", "nan"],
         ["--kv-bits", "12"],
+        ["--link-rate", "200"],
+        ["--node-rate", "nan"],
         ["--node-memory", "100Mi"],
         ["--gpu-price", "2/GB"],
         ["--kv-bytes-per-token", "0"],
@@ -109,6 +116,11 @@ def test_the_guide_shows_the_current_output(capsys, monkeypatch):
 def test_invalid_flags_are_named(flags, capsys):
     assert run(["plan", LLAMA, *flags, "--json"]) == 2
     assert json.loads(capsys.readouterr().out)["error"]["field"] == flags[-2]
+
+
+def test_weights_must_fit_in_the_gpus(capsys):
+    assert run(["plan", LLAMA.replace("8b", "70b"), "--gpus", "1"]) == 2
+    assert "about 141 GB" in capsys.readouterr().err
 
 
 @pytest.mark.slow

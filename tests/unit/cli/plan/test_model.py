@@ -57,6 +57,13 @@ def test_sliding_windows(config, full, window):
     assert model.state_bytes(5) == 5 * window * LAYER_BYTES
 
 
+def test_experts_are_gated_without_an_intermediate_size():
+    config = SMALL | {"num_experts": 8, "moe_intermediate_size": 32}
+    assert describe(config) == describe(config | {"intermediate_size": 1})
+    quantized = describe(config | {"quantization_config": {"quant_method": "mxfp4"}})
+    assert quantized.weight_bytes == describe(config).weight_bytes // 4
+
+
 def test_recurrent_state():
     assert example("qwen3-next-80b").state_bytes(1) == 36 * 2 * (32 * 128 * 128 + 3 * 8_192)
 
