@@ -136,6 +136,19 @@ def test_remote_hit_crosses_once_if_latency_is_preferred(cluster):
         assert zones(a, 1, 16) == {""}
 
 
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_late_response_does_not_send_a_fetch_to_another_zone(cluster, is_copied):
+    with clients(cluster, replace(LOCAL, prefer_latency=True)) as (a, b, _):
+        store(a, 1)
+        assert not is_copied or hits(b, 1)
+        hit, operations = b.lookup(prompt(1)), b.core.operations
+        operations.health.of("kvorum-b-0").breaker.record_timeout()
+        ranked = operations.planner.fetch_candidates(operations.meta, hit.blocks, ())
+        assert not is_copied or ranked == [["kvorum-b-0"]] * 2
+        assert list(map(bytes, b.fetch(hit).blocks)) == payload(1)
+        assert set(b.stats.fetched_bytes_by_zone) == {"b"}
+
+
 @pytest.mark.parametrize("size", [1 << 20, 20 << 20])
 def test_keyed_values_are_copied_on_read(cluster, size):
     options = {"endpoints": cluster.endpoints, "namespace": f"keyed-{size}", "transport": "tcp"}

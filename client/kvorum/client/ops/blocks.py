@@ -138,10 +138,12 @@ class BlockOps:
         """
         results: dict[tuple[int, Member], int | KvorumError] = {}
         by_node: defaultdict[Member, list[int]] = defaultdict(list)
+        near = {member.name for member in meta.map.members if member.zone == meta.zone}
         for position, block in enumerate(hit.blocks):
             own = meta.replicas_of(block.slot)[0]
             # Without a group, no lookup has confirmed the block's nodes.
-            if own.zone == meta.zone and not (block.group and own.name in block.nodes):
+            is_near = block.group and not near.isdisjoint(block.nodes)
+            if own.zone == meta.zone and not is_near:
                 by_node[own].append(position)
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
@@ -149,7 +151,7 @@ class BlockOps:
 
         async with asyncio.TaskGroup() as group:
             for member, positions in by_node.items():
-                if not self._rpc.health.of(member.name).breaker.healthy:
+                if self._rpc.health.of(member.name).hung:
                     continue
                 for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
                     batch = positions[start : start + limits.BATCH_ITEMS_MAX]

@@ -252,7 +252,8 @@ class RequestPlanner:
                 nodes = (*edges, *nearest, *meta.replicas_of(block.slot))
                 # With local placement, a hedge must not move the blocks across zones again.
                 if meta.local and nearest and nearest[0].zone == meta.zone:
-                    nodes = nodes[:1] if self.health.of(nodes[0].name).breaker.healthy else nodes
+                    near = tuple(one for one in nodes if one.zone == meta.zone)
+                    nodes = nodes if self.health.of(near[-1].name).hung else near
                 orders[block.nodes, block.slot] = self.rank(nodes, tried)
         return [orders[block.nodes, block.slot] for block in blocks]
 
