@@ -9,6 +9,7 @@ It runs the real placement, engines, replication and clients, with CPU costs mea
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import sys
 from collections.abc import Sequence
@@ -65,6 +66,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--plot", type=Path, help="write a plot to this .svg or .png file")
     given = parser.parse_args()
+    gc.set_threshold(200_000)  # by default, collections take much of a large cluster's run
     found = simulate([int(size) for size in given.nodes.split(",")], given.zone_nodes, given.seed)
     if given.plot is not None:
         from bench.scale.plots import draw  # noqa: PLC0415  # matplotlib is an extra

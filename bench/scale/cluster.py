@@ -14,10 +14,8 @@ from bench.scale.network import Network
 from bench.scale.nodes import PAYLOAD, SPACE, Node
 from bench.scale.popularity import Population
 from bench.scale.wires import Channels, Pool, SimulatedTransport
-from bench.scale.work import FINGERPRINT, NAMESPACE, NEW
+from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt
 from kvorum.node.clock import Clock
@@ -31,6 +29,7 @@ CORES: Final = 4
 PROMPTS: Final = 40
 """Preloaded prompts per node."""
 _SECRET: Final = bytes(32)
+_HEARTBEAT_S: Final = 1.0
 _PORT: Final = 20_000
 _DIGEST: Final = FINGERPRINT.digest()
 
@@ -44,7 +43,6 @@ class Cluster:
         network: the simulated network.
         rng: the source of randomness.
         population: the preloaded prompts.
-        rates: each slot's share of the reads.
 
     Args:
         shards: nodes per zone.
@@ -67,7 +65,6 @@ class Cluster:
         self.rng = random.Random(seed)
         salt = tenant_salt(_SECRET, SPACE.tenant)
         self.population = Population.draw(shards * ZONES * PROMPTS, salt, skew)
-        self.rates = (1 - NEW) * self.population.slots() + NEW / limits.SLOTS
         ports = range(_PORT, _PORT + shards * ZONES)
         file = ClusterFile.local(ZONES, shards, ports, _SECRET, "p" * 16, "a" * 16)
         self.map, self._file = file.map, file
@@ -114,11 +111,28 @@ class Cluster:
                 assert isinstance(grant, ReplicaGrant), grant
                 driver.tell(CommitReplica(grant.id))
 
-    async def replicate(self) -> None:
-        """Run replication on all nodes until cancelled."""
+    async def run(self) -> None:
+        """Run all nodes until cancelled.
+
+        In place of heartbeats, each node sees its shard and the member that plans mirrors as up,
+        even during an outage, and learns of all hot slots.
+        """
+        nodes, reported = self.nodes.values(), dict[str, frozenset[int]]()
+        planner = min(nodes, key=lambda node: node.member.name)
         async with asyncio.TaskGroup() as group:
-            for node in self.nodes.values():
-                group.create_task(node.run(self.map.shard_members(node.member.shard)))
+            for node in nodes:
+                group.create_task(node.run())
+            while True:
+                for node in nodes:
+                    name, own = node.member.name, node.membership.hot.own
+                    shard = self.map.shard_members(node.member.shard)
+                    for peer in {planner, *(self.nodes[one.address] for one in shard)} - {node}:
+                        node.record_heartbeat(peer)
+                    if reported.get(name, frozenset()) != own:
+                        reported[name] = own
+                        for peer in (one for one in nodes if one is not node):
+                            peer.membership.hot.record_report(name, own)
+                await asyncio.sleep(_HEARTBEAT_S)
 
     @property
     def lag(self) -> int:
@@ -137,16 +151,3 @@ class Cluster:
         )
         client.operations.rpc.pool = cast("Any", Pool(self.wires, zone))
         return client
-
-    def view(self, zone: str) -> ClusterMetadata:
-        """Return the cluster metadata of a client in `zone`."""
-        return ClusterMetadata(
-            map=self.map,
-            map_digest=self._file.digest(),
-            zone=zone,
-            namespace=NAMESPACE,
-            fingerprint=FINGERPRINT,
-            fingerprint_digest=_DIGEST,
-            salt=tenant_salt(_SECRET, SPACE.tenant),
-            replicas=REPLICAS,
-        )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -18,11 +19,13 @@ from bench.scale.nodes import PAYLOAD
 from bench.scale.wires import WORKER
 from bench.scale.work import BLOCKS, NEW, prompt
 from kvorum.client import AsyncClient, ClientSettings
+from kvorum.placement import Member
 
 WORKERS_PER_CLIENT: Final = 16
 """Workers per client, as in one inference server."""
 _OWNER: Final = 1
 """The owner id of new prompts."""
+_COUNT_S: Final = 2
 _POLL_S: Final = 0.001
 
 
@@ -102,6 +105,32 @@ class Workers:
                 group.create_task(self._serve(client))
                 await asyncio.sleep(self._rng.expovariate(prompts_s))
 
+    async def run_counted(self, prompts_s: float, seconds: int) -> float:
+        """Add the reads of `prompts_s` prompts per second to the nodes' counts, without requests.
+
+        Nodes need seconds to react to their counts, which would take hours request by request. Each
+        read goes to a node that a client of its zone would choose. Returns the busiest node's reads
+        in the last interval, as a multiple of the mean.
+        """
+        cluster, rng = self._cluster, np.random.default_rng(self._rng.getrandbits(32))
+        zones, served = cluster.map.zones, Counter[Member]()
+        means = cluster.population.rates * prompts_s * (1 - NEW) * _COUNT_S / len(zones)
+        for _ in range(seconds // _COUNT_S):
+            served.clear()
+            views = (client.operations.meta for client in self.clients)
+            for meta in {view.zone: view for view in views if view}.values():
+                for chain, reads in zip(cluster.population.chains, rng.poisson(means), strict=True):
+                    readers = meta.readers_of(chain.slot(0))
+                    members = meta.sharing_nodes(chain.slot(0)) or readers[:1]
+                    counts = rng.multinomial(reads, [1 / len(members)] * len(members)).tolist()
+                    for member, count in zip(members, counts, strict=True):
+                        for one in (member, *readers):
+                            if cluster.nodes[one.address].count_reads(chain, count):
+                                served[one] += count
+                                break
+            await asyncio.sleep(_COUNT_S)
+        return max(served.values()) * len(cluster.nodes) / served.total()
+
     async def _serve(self, client: AsyncClient) -> None:
         """Look up one prompt, then fetch or store it."""
         loop, stats = asyncio.get_running_loop(), self.stats
@@ -124,8 +153,8 @@ class Workers:
 
 @asynccontextmanager
 async def connected(cluster: Cluster, workers: Workers) -> AsyncIterator[None]:
-    """Run replication and keep the clients connected."""
-    replicating = asyncio.create_task(cluster.replicate())
+    """Run the nodes and keep the clients connected."""
+    replicating = asyncio.create_task(cluster.run())
     for client in workers.clients:
         await client.connect()
     try:

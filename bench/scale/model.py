@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import dataclass
 from typing import Final
-
-import numpy as np
 
 from bench.scale import clock
 from bench.scale.cluster import ZONES, Cluster
@@ -14,7 +13,7 @@ from bench.scale.costs import Costs, Measured
 from bench.scale.load import PromptStats, Workers, connected, wait_replicated
 from bench.scale.machine import Machine
 from bench.scale.network import Network
-from bench.scale.popularity import INTERVAL_READS, SKEW
+from bench.scale.popularity import SKEW
 from kvorum.client import ClientSettings
 from kvorum.core import limits
 from kvorum.placement import SlotMap, plan
@@ -22,11 +21,15 @@ from kvorum.placement import SlotMap, plan
 ADDED: Final = 2
 """Shards added when measuring slot movement."""
 WORKERS_PER_NODE: Final = 2
-WARM_S: Final = 0.01
-"""Unmeasured warm-up in virtual seconds, during which clients learn node latencies."""
-NODE_SECONDS: Final = 2.0
-"""Virtual run time summed over all nodes; a run lasts at least `SECONDS_MIN`."""
-SECONDS_MIN: Final = 0.02
+SPREAD_S: Final = 30
+"""Virtual seconds of counted reads, during which the nodes spread the hot slots."""
+WARM_S: Final = 0.03
+"""Unmeasured virtual seconds of requests, during which the queues fill."""
+NODE_SECONDS: Final = 6.0
+"""Measured virtual time summed over all nodes; it is at least `SECONDS_MIN` for each."""
+SECONDS_MIN: Final = 0.06
+_UTILIZATION: Final = 0.5
+"""The share of a data process's time that two workers use, which sets the rate of counted reads."""
 _SETTINGS: Final = ClientSettings(transport="grpc", report_usage=False)  # not simulated
 CORES: Final = 2
 """Cores of the calibrated machine."""
@@ -49,6 +52,7 @@ class Row:
         p50_ms: median prompt latency.
         p99_ms: 99th percentile of prompt latency.
         jitter_ms: p99 minus p50.
+        drift: throughput of the second half over that of the first; 1 if queues have settled.
         imbalance: reads of the busiest node as a multiple of the mean.
         found: share of known prompts fetched in time.
         moved_fraction: share of slots that move when two shards are added.
@@ -61,6 +65,7 @@ class Row:
     p50_ms: float
     p99_ms: float
     jitter_ms: float
+    drift: float
     imbalance: float
     found: float
     moved_fraction: float
@@ -71,21 +76,6 @@ def moved(shards: int) -> tuple[float, float]:
     """Return the share of slots moved by adding shards, and its ratio to the minimum."""
     moves = len(plan(SlotMap.even(shards), range(shards + ADDED)))
     return moves / limits.SLOTS, moves / (limits.SLOTS * ADDED / (shards + ADDED))
-
-
-def imbalance(cluster: Cluster, seed: int) -> float:
-    """Return the busiest node's reads as a multiple of the mean.
-
-    All zones have the same prompt popularity, and each read goes to the client's preferred replica.
-    """
-    rng = np.random.default_rng(seed)
-    borne = dict.fromkeys((member.name for member in cluster.map.members), 0.0)
-    rates = cluster.rates / ZONES * INTERVAL_READS
-    for zone in cluster.map.zones:
-        view = cluster.view(zone)
-        for slot, reads in enumerate(rng.poisson(rates)):
-            borne[view.replicas_of(slot)[0].name] += reads
-    return float(max(borne.values()) / (sum(borne.values()) / len(borne)))
 
 
 def row(
@@ -104,16 +94,27 @@ def row(
     serving = shards * ZONES
     seconds = max(SECONDS_MIN, node_seconds / serving)
 
-    async def simulate() -> tuple[Cluster, PromptStats]:
+    async def simulate() -> tuple[float, list[PromptStats]]:
         cluster = Cluster(shards, costs, seed, SKEW, Network())
         workers = Workers(cluster, WORKERS_PER_NODE * serving, _SETTINGS)
-        async with connected(cluster, workers):
-            await workers.run_closed_loop(time.monotonic() + WARM_S)
-            workers.stats = PromptStats()
-            await workers.run_closed_loop(time.monotonic() + seconds)
-        return cluster, workers.stats
+        prompts_s = serving * _UTILIZATION / (costs.lookup.node_s + costs.fetch.node_s)
+        halves = [PromptStats(), PromptStats()]
+        async with connected(cluster, workers), asyncio.TaskGroup() as group:
+            imbalance = await workers.run_counted(prompts_s, SPREAD_S)
+            running = group.create_task(
+                workers.run_closed_loop(time.monotonic() + WARM_S + seconds)
+            )
+            await asyncio.sleep(WARM_S)
+            for stats in halves:
+                workers.stats = stats
+                await asyncio.sleep(seconds / 2)
+            await running
+        return imbalance, halves
 
-    cluster, stats = clock.run(simulate(), seed)
+    imbalance, (first, second) = clock.run(simulate(), seed)
+    stats = PromptStats(
+        first.times_s + second.times_s, first.known + second.known, first.found + second.found
+    )
     throughput = len(stats.times_s) / seconds
     each = throughput / serving
     base = each if baseline is None else baseline.throughput / (baseline.nodes // ZONES * ZONES)
@@ -125,7 +126,8 @@ def row(
         p50_ms,
         p99_ms,
         p99_ms - p50_ms,
-        imbalance(cluster, seed + 1),
+        len(second.times_s) / len(first.times_s),
+        imbalance,
         stats.found / stats.known,
         *moved(shards),
     )

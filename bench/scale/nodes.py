@@ -1,36 +1,52 @@
 """A simulated cache node, without OS processes or an arena.
 
-The engine, driver, gRPC services, replicator and membership are the real code. Time is virtual, CPU
-time is charged from measured costs, and all blocks share one small payload.
+The engine, driver, gRPC services, replicator, membership, hot-slot monitor and mirror are the real
+code. Time is virtual, CPU time is charged from measured costs, and all blocks share one small
+payload.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import asyncio
+import inspect
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, cast
+
+import numpy as np
 
 from bench.scale.machine import Machine, Process
 from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.core.errors import KvorumError
+from kvorum.core.keys import Chain
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
+from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import Driver
+from kvorum.node.edge.core_service import EdgeService
+from kvorum.node.edge.events import SetLease
+from kvorum.node.edge.invalidations import InvalidationLog
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
+    Effect,
     Event,
+    Lookup,
     Miss,
     NamespaceId,
     NamespaceRecord,
     Policy,
+    Refetch,
     Snapshot,
 )
+from kvorum.node.engine.events.cluster import USES_MIN
 from kvorum.node.groups.prices import ClusterPrices
+from kvorum.node.hot.mirror import HotMirror
+from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.replicator import Replicator
@@ -76,13 +92,16 @@ class InProcessDriver:
         self.namespace = driver.namespace
         self.record = driver.engine.namespace
         self.records = driver.engine.namespaces
+        self.log = InvalidationLog(driver)
+        self._handlers = self.log.handlers()
         self._driver = driver
 
     async def tell(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply."""
         if isinstance(event, TakeSnapshot):
             return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
-        return self._driver.tell(event)
+        reply = self._handlers.get(type(event), self._driver.tell)(event)
+        return cast("ReplyT", await reply if inspect.isawaitable(reply) else reply)
 
     async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         """Send several events; return the reply or error for each."""
@@ -96,7 +115,8 @@ class InProcessDriver:
 
     def post(self, event: Event[Any]) -> None:
         """Send an event and discard the reply."""
-        self._driver.tell(event)
+        is_lease = isinstance(event, SetLease)
+        self._driver.tell(event.for_engine(self.clock.now_ms()) if is_lease else event)
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Open a read for a peer."""
@@ -116,7 +136,7 @@ class Node:
         control: the process that replicates.
         driver: its engine's driver.
         cache, cluster, namespaces: the client-facing services.
-        replication: the peer-facing service.
+        replication, edges: the peer-facing services.
         replicator: sends blocks to the other members of its shard.
         offered: lookups, fetches and stores received so far.
 
@@ -125,7 +145,7 @@ class Node:
         member: its entry in the cluster map.
         clock: the virtual clock.
         machine: the machine it runs on.
-        channels: connections to the other members of its shard.
+        channels: connections to the other members.
     """
 
     def __init__(
@@ -144,19 +164,27 @@ class Node:
         self.driver.on_effect = lambda _: None  # until replication begins
         self.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, FINGERPRINT, Policy(2), 1)))
         config = NodeConfig(name=member.name)
-        near = InProcessDriver(self.driver)
+        self._near = near = InProcessDriver(self.driver)
+        self._served = ServedSlots(member.shard, file.map, _ignore_slot_map)
         lifecycle = Lifecycle(NodeIdentity(member, INCARNATION, file.digest()), clock)
         self.membership = Membership(
             file.map,
             member.name,
             clock,
             round(config.down_after_s * 1_000),
+            HotSlots(),
+        )
+        self._mirror = HotMirror(
+            lifecycle.identity, self._served, near, channels, config.spread_max
+        )
+        self._monitor = HotSlotMonitor(
+            self.membership, self._served, near, channels, lifecycle, self._mirror
         )
         self.replicator = Replicator(config, file.map, near, channels, lifecycle, self.membership)
         context = ServiceContext(
             file,
-            cast("Any", SimpleNamespace(map=file.map)),
-            ServedSlots(member.shard, file.map, _ignore_slot_map),
+            cast("Any", SimpleNamespace(map=file.map, wait_newer=_never)),
+            self._served,
             near,
             Authorizer(lifecycle.identity, Authenticator(file)),
             lifecycle,
@@ -175,20 +203,51 @@ class Node:
             lambda: 0,
             monitor=cast("Any", None),
         )
+        self.edges = EdgeService(context, cast("Any", None), tls=False)
         self.namespaces = NamespaceService(context, self.membership)
         self.replication = ReplicationService(context, self.membership, self.replicator.resend)
 
-    async def run(self, peers: Iterable[Member]) -> None:
-        """Run replication until cancelled.
+    async def run(self) -> None:
+        """Run replication and the spreading of hot slots until cancelled."""
+        self.driver.on_effect = self._route_effect
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.replicator.run())
+            group.create_task(self._monitor.run())
 
-        Peers are marked alive once. No simulation lasts the three seconds after which a silent peer
-        counts as down.
+    def record_heartbeat(self, peer: Node) -> None:
+        """Record that a peer is up."""
+        name = peer.member.name
+        self.membership.record_response(name, INCARNATION, draining=False)
+        self.membership.record_address(name, peer.member.address, has_local_placement=True)
+
+    def count_reads(self, chain: Chain, count: int) -> bool:
+        """Count lookups and fetches of a prompt without running them; False if it is missing.
+
+        Up to two lookups that miss do run, which is what requests a copy.
         """
-        for peer in peers:
-            if peer != self.member:
-                self.membership.record_response(peer.name, INCARNATION, draining=False)
-        self.driver.on_effect = self.replicator.offer
-        await self.replicator.run()
+        state, keys, slot = self.driver.engine._state, chain.keys, chain.slot(0)  # noqa: SLF001
+        rows = state.namespaces.get(SPACE).rows
+        if keys[-1] not in rows:
+            owned = (self._served.serves(slot),) * len(keys)
+            for _ in range(min(count, 2)):
+                self.driver.tell(Lookup(SPACE, FINGERPRINT.digest(), keys, owned, 0))
+            return False
+        state.slot_reads.add_many(np.full(count * len(keys), slot, np.uint16))
+        for row in map(rows.__getitem__, keys):
+            state.rows.hits[row] = min(state.rows.hits[row] + count, USES_MIN)
+            state.rows.used_ms[row] = self.driver.clock.now_ms()
+        return True
+
+    def _route_effect(self, effect: Effect) -> None:
+        self._near.log.apply_effect(effect)
+        if isinstance(effect, Refetch) and effect.slot in self._served.mirrored:
+            self._mirror.offer(effect)
+        else:
+            self.replicator.offer(effect)
+
+
+async def _never(_: int) -> None:
+    await asyncio.Event().wait()
 
 
 async def _ignore_slot_map(_: SlotMap) -> None: ...

@@ -9,15 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from bench.scale.work import FINGERPRINT, prompt
-from kvorum.core import limits
 from kvorum.core.keys import Chain, chain
 
 Floats: TypeAlias = NDArray[np.float64]
 
 SKEW: Final = 0.9
 """Zipf exponent. With 20,000 prompts, the most popular one gets about 5 % of the reads."""
-INTERVAL_READS: Final = 5_000_000
-"""Reads from which the imbalance is sampled, equivalent to a few minutes of traffic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +35,3 @@ class Population:
         rates = np.arange(1, count + 1.0) ** -skew
         chains = tuple(chain(FINGERPRINT, salt, prompt(number)) for number in range(count))
         return cls(chains, rates / rates.sum())
-
-    def slots(self) -> Floats:
-        """Return each slot's share of the reads."""
-        at = [keys.slot(0) for keys in self.chains]
-        return np.bincount(at, self.rates, limits.SLOTS).astype(np.float64)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any, Final
@@ -22,7 +22,6 @@ from bench.scale.network import (
     Network,
     Queue,
     Stream,
-    failure,
     servicer_context,
     with_deadline,
     with_grpc_errors,
@@ -38,6 +37,7 @@ from kvorum.v1.frames import Frame, decoder, encode
 WORKER: Final[ContextVar[Process]] = ContextVar("WORKER")
 """The process that is charged for the current client call."""
 
+_WATCH_S: Final = 3_600.0
 _GOT: Final = decoder(cache_pb2.GetResponse)
 _PUT: Final = decoder(cache_pb2.PutRequest)
 _REPLICATED: Final = decoder(replication_pb2.ReplicateRequest)
@@ -92,12 +92,17 @@ class SimulatedTransport:
         await self.network.wait_reachable(node.member.zone)
 
     async def plain(
-        self, node: Node, zone: str, method: Callable[[Any, Any], Any], request: Any
+        self,
+        node: Node,
+        zone: str,
+        method: Callable[[Any, Any], Any],
+        request: Any,
+        metadata: Any = (),
     ) -> Any:
         """Run a unary call with negligible CPU cost."""
         await self.network.delay(zone, node.member.zone)
         await self.network.wait_reachable(node.member.zone)
-        answer = await with_grpc_errors(method(request, servicer_context()))
+        answer = await with_grpc_errors(method(request, servicer_context(metadata=metadata)))
         await self.network.delay(node.member.zone, zone)
         return answer
 
@@ -174,18 +179,27 @@ class Pool:
 
             return call
 
+        def watch(request: Any, **_: Any) -> _ReadCall:
+            async def run(put: Callable[[Any], None]) -> None:
+                async def write(message: Any) -> None:
+                    put(message)
+
+                await node.cluster.WatchTopology(request, servicer_context(write))
+
+            return _ReadCall(run, _WATCH_S)
+
         return SimpleNamespace(
             cache=SimpleNamespace(Lookup=lookup),
             cluster=SimpleNamespace(
                 GetTopology=plain(node.cluster.GetTopology),
-                WatchTopology=lambda *_, **__: _UnimplementedWatch(),
+                WatchTopology=watch,
             ),
             namespaces=SimpleNamespace(
                 GetNamespace=plain(node.namespaces.GetNamespace),
                 CreateNamespace=plain(node.namespaces.CreateNamespace),
             ),
             get=lambda: (
-                lambda request, *, timeout, **_: _GetCall(
+                lambda request, *, timeout, **_: _ReadCall(
                     lambda put: wires.get(node, zone, request, put), timeout
                 )
             ),
@@ -206,8 +220,8 @@ class Pool:
         """Do nothing; simulated links need no cleanup."""
 
 
-class _GetCall:
-    """The client side of a `Get` stream."""
+class _ReadCall:
+    """The client side of a call with a stream of responses."""
 
     def __init__(self, get: Callable[[Callable[[Any], None]], Any], timeout_s: float) -> None:
         self._end = asyncio.get_running_loop().time() + timeout_s
@@ -231,20 +245,13 @@ class _GetCall:
             raise found
         return found
 
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        while (message := await self.read()) is not grpc.aio.EOF:
+            yield message
+
     def cancel(self) -> None:
         """Cancel the call."""
         self._task.cancel()
-
-
-class _UnimplementedWatch:
-    """A `WatchTopology` call that fails; the simulated topology never changes."""
-
-    async def read(self) -> Any:
-        """Raise UNIMPLEMENTED, as an older node does."""
-        raise failure(grpc.StatusCode.UNIMPLEMENTED, "WatchTopology is not simulated")
-
-    def cancel(self) -> None:
-        """Do nothing."""
 
 
 class Channels:
@@ -261,10 +268,35 @@ class Channels:
         """Return None: the bulk plane is not simulated."""
 
     def open(self, member: Member) -> Any:
-        """Return a channel that supports only `Replicate`; the simulation needs no repair."""
+        """Return a channel to a member. Calls other than `Replicate` cost no CPU time."""
+        wires = self._wires
+
+        def unary(path: str, **_: Any) -> Any:
+            async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
+                node, zone = wires.nodes[member.address], wires.nodes[self._source].member.zone
+                service = node.edges if "EdgeService" in path else node.replication
+                method = getattr(service, path.rpartition("/")[2])
+                return await with_deadline(
+                    timeout, wires.plain(node, zone, method, request, metadata)
+                )
+
+            return call
+
+        def fill(request: Any, *, timeout: float, metadata: Any) -> _ReadCall:
+            async def run(put: Callable[[Any], None]) -> None:
+                async def write(frame: Frame[Any]) -> None:
+                    put(_REPLICATED(encode(frame)))
+
+                node = wires.nodes[member.address]
+                await node.data.work(wires.costs.fetch.node_s * len(request.blocks.blocks) / BLOCKS)
+                await node.edges.Fill(request, servicer_context(write, metadata))
+
+            return _ReadCall(run, timeout)
+
         return SimpleNamespace(
-            unary_unary=lambda *_, **__: None,
+            unary_unary=unary,
+            unary_stream=lambda *_, **__: fill,
             stream_stream=lambda *_, **__: (
-                lambda metadata: self._wires.replicate(self._source, member.address, metadata)
+                lambda metadata: wires.replicate(self._source, member.address, metadata)
             ),
         )

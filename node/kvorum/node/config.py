@@ -202,8 +202,8 @@ class NodeConfig:
         repair_max: bytes per second for anti-entropy repair; 0 disables repair.
         heal_after_s: time without a heartbeat response after which other members of the shard hold
             a member's copies until it returns; 0 disables this, as does disabling repair.
-        spread_max: bytes per second for fetching extra local copies of blocks in hot slots from
-            other zones; 0 disables extra copies.
+        spread_max: bytes per second for fetching extra copies of blocks in hot slots from
+            other zones, and as much again from other shards; 0 disables extra copies.
         scrub_max: bytes per second for background checksum verification, with at most one pass per
             half hour; 0 disables scrubbing.
         drain_s: time at shutdown for giving peers copies of the blocks that only this node holds.

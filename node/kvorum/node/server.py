@@ -16,7 +16,8 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
-from kvorum.node.cluster.membership import HotSlotMonitor, HotSlots, Membership
+from kvorum.node.cluster.hot_slots import HotSlots
+from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.peer_token import PeerTokenReloader
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.cluster.reconfiguration import Reconfigurer
@@ -34,6 +35,7 @@ from kvorum.node.engine.events import (
     Effect,
     NamespaceId,
     NamespaceRecord,
+    Refetch,
     SegmentEvicted,
 )
 from kvorum.node.groups import Groups
@@ -45,6 +47,8 @@ from kvorum.node.groups.tuning import apply_tuning
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
+from kvorum.node.hot.mirror import HotMirror
+from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.http import AccessPolicy, HttpServer, Route
 from kvorum.node.http.status_page import StatusPage
 from kvorum.node.ipc.client import RemoteDriver
@@ -211,6 +215,13 @@ class Node:
     def _create_workers(
         self, skew_estimator: ClockSkewEstimator, read_peer_token: Callable[[], str] | None
     ) -> dict[str, Worker]:
+        self._mirror = HotMirror(
+            self._lifecycle.identity,
+            self._served_slots,
+            self._driver,
+            self._channels,
+            self._config.spread_max,
+        )
         self._edges = EdgeRegistry(self._groups, self._control)
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
@@ -222,7 +233,14 @@ class Node:
             "replicator": self._replicator,
             "pruner": self._pruner,
             "anti-entropy": self._anti_entropy,
-            "hot slots": HotSlotMonitor(self._membership, self._served_slots, self._driver),
+            "hot slots": HotSlotMonitor(
+                self._membership,
+                self._served_slots,
+                self._driver,
+                self._channels,
+                self._lifecycle,
+                self._mirror,
+            ),
             "lag reporter": LagReporter(
                 self._lifecycle, lambda at: self._driver.tell(SetBehind(at))
             ),
@@ -337,7 +355,10 @@ class Node:
         await self._replicator.flush(STOP_GRACE_S)
 
     def _route_effect(self, effect: Effect) -> None:
-        """Route an engine effect to the pruner, the replicator and any migration targets."""
+        """Route an engine effect to the mirror, pruner, replicator and migration targets."""
+        if isinstance(effect, Refetch) and effect.slot in self._served_slots.mirrored:
+            self._mirror.offer(effect)
+            return
         # A remote store can bring an evicted segment back, so its successors stay useful.
         if isinstance(effect, SegmentEvicted) and not self._config.cold_store:
             self._pruner.offer(effect)
@@ -380,6 +401,7 @@ class Node:
             self._usage,
             self._channels,
             self._zone_copies,
+            self._mirror,
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

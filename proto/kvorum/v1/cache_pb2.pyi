@@ -330,7 +330,7 @@ class BlockState(_message.Message):
     miss: _common_pb2.MissReason.ValueType
     """The miss reason; MISS_REASON_UNSPECIFIED if the block is present."""
     shard: _builtins.int
-    """Shard that owns the block's slot."""
+    """Shard that owns the block's slot. A member of another shard may have a copy of a hot block."""
     size_bytes: _builtins.int
     """Bytes of all parts together."""
     parts: _builtins.int

@@ -192,6 +192,7 @@ class WatchTopologyResponse(_message.Message):
     TOPOLOGY_FIELD_NUMBER: _builtins.int
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
     OFFLOAD_FIELD_NUMBER: _builtins.int
+    MIRRORS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def topology(self) -> Global___GetTopologyResponse:
         """The newest map; absent if the caller has it."""
@@ -206,20 +207,57 @@ class WatchTopologyResponse(_message.Message):
     def offload(self) -> Global___Offload:
         """The current edge nodes and their share; every change is sent at once."""
 
+    @_builtins.property
+    def mirrors(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotMirrors]:
+        """The hot slots that other shards also serve."""
+
     def __init__(
         self,
         *,
         topology: Global___GetTopologyResponse | None = ...,
         hot_slots: _abc.Iterable[_builtins.int] | None = ...,
         offload: Global___Offload | None = ...,
+        mirrors: _abc.Iterable[Global___SlotMirrors] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["offload", b"offload", "topology", b"topology"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hot_slots", b"hot_slots", "offload", b"offload", "topology", b"topology"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hot_slots", b"hot_slots", "mirrors", b"mirrors", "offload", b"offload", "topology", b"topology"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchTopologyResponse: _TypeAlias = WatchTopologyResponse  # noqa: Y015
+
+@_typing.final
+class SlotMirrors(_message.Message):
+    """The members of one zone that share the reads of a hot slot, on the eventual tier."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    """The slot."""
+    zone: _builtins.str
+    """Zone of the members."""
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their shards, the slot's owner first. The entry is void once another shard owns the slot."""
+
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        zone: _builtins.str = ...,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shards", b"shards", "slot", b"slot", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotMirrors: _TypeAlias = SlotMirrors  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):

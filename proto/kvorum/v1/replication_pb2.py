@@ -22,10 +22,11 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from kvorum.v1 import cluster_pb2 as kvorum_dot_v1_dot_cluster__pb2
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\xa5\x01\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x1b\n\x13has_local_placement\x18\x06 \x01(\x08J\x04\x08\x04\x10\x05\"\xea\x01\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\r\x12\x41\n\rmoved_members\x18\x06 \x03(\x0b\x32*.kvorum.v1.HelloResponse.MovedMembersEntry\x1a\x33\n\x11MovedMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\xad\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12*\n\x07\x65victed\x18\x04 \x03(\x0b\x32\x19.kvorum.v1.EvictedSegment\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"5\n\x0e\x45victedSegment\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x16\n\x0esuccessor_keys\x18\x02 \x03(\x0c\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xc2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\x12\x0e\n\x06pulled\x18\x0f \x01(\x08\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"\x87\x01\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\x12\r\n\x05pulls\x18\x04 \x01(\x08\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\x95\x01\n\x10MergePinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"W\n\x07PinMark\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05\x63lock\x18\x03 \x01(\x06\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\"\x93\x01\n\x11MergePinsResponse\x12\x0f\n\x07lacking\x18\x01 \x03(\r\x12<\n\x08unpinned\x18\x02 \x03(\x0b\x32*.kvorum.v1.MergePinsResponse.UnpinnedEntry\x1a/\n\rUnpinnedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\x9c\x04\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12\x46\n\tMergePins\x12\x1b.kvorum.v1.MergePinsRequest\x1a\x1c.kvorum.v1.MergePinsResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/replication.proto\x12\tkvorum.v1\x1a\x17kvorum/v1/cluster.proto\x1a\x16kvorum/v1/common.proto\"\x99\x01\n\x12ReportReadsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\r\n\x05reads\x18\x03 \x01(\x04\x12#\n\x05slots\x18\x04 \x03(\x0b\x32\x14.kvorum.v1.SlotReads\"8\n\tSlotReads\x12\x0c\n\x04slot\x18\x01 \x01(\r\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x0e\n\x06\x62locks\x18\x03 \x01(\r\">\n\x13ReportReadsResponse\x12\'\n\x07mirrors\x18\x01 \x03(\x0b\x32\x16.kvorum.v1.SlotMirrors\"\xa5\x01\n\x0cHelloRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x03 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x1b\n\x13has_local_placement\x18\x06 \x01(\x08J\x04\x08\x04\x10\x05\"\xea\x01\n\rHelloResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x0f\n\x07unix_ms\x18\x04 \x01(\x04\x12\x11\n\thot_slots\x18\x05 \x03(\r\x12\x41\n\rmoved_members\x18\x06 \x03(\x0b\x32*.kvorum.v1.HelloResponse.MovedMembersEntry\x1a\x33\n\x11MovedMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x03\x10\x04\"\xa8\x01\n\rResendRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12#\n\x06\x62locks\x18\x05 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\"E\n\x0eResendResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0c\n\x04held\x18\x02 \x03(\x0c\"\xad\x01\n\x0cPruneRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12*\n\x07\x65victed\x18\x04 \x03(\x0b\x32\x19.kvorum.v1.EvictedSegment\x12\x12\n\nevict_keys\x18\x05 \x03(\x0c\x12\x0e\n\x06\x61ge_ms\x18\x06 \x01(\x04\"5\n\x0e\x45victedSegment\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x16\n\x0esuccessor_keys\x18\x02 \x03(\x0c\"\"\n\rPruneResponse\x12\x11\n\theld_keys\x18\x01 \x03(\x0c\"\xa2\x01\n\x10ReplicateRequest\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvorum.v1.ReplicateOpen\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvorum.v1.ReplicateEntry\x12)\n\x06\x63hunks\x18\x03 \x03(\x0b\x32\x19.kvorum.v1.ReplicateChunk\x12\x0f\n\x07payload\x18\x0f \x01(\x0c\"`\n\rReplicateOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06sender\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\"\xc2\x02\n\x0eReplicateEntry\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x1a\n\x12\x66ingerprint_digest\x18\x04 \x01(\x0c\x12\"\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x0e\n\x06parent\x18\x06 \x01(\x0c\x12\r\n\x05index\x18\x07 \x01(\r\x12\r\n\x05group\x18\x08 \x01(\x04\x12\r\n\x05\x63lock\x18\t \x01(\x04\x12\'\n\x05parts\x18\n \x03(\x0b\x32\x18.kvorum.v1.ReplicatePart\x12\x11\n\ttombstone\x18\x0b \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x0c \x01(\x04\x12\x11\n\toverwrite\x18\r \x01(\x08\x12\x0f\n\x07\x63reated\x18\x0e \x01(\x04\x12\x0e\n\x06pulled\x18\x0f \x01(\x08\"\x87\x01\n\rReplicatePart\x12\x13\n\x0b\x66rame_sizes\x18\x01 \x03(\r\x12\x14\n\x0c\x66rame_crc32c\x18\x02 \x03(\x07\x12\r\n\x05\x63odec\x18\x03 \x01(\r\x12(\n\nwire_codec\x18\x04 \x01(\x0e\x32\x14.kvorum.v1.WireCodec\x12\x12\n\nwire_sizes\x18\x05 \x03(\r\"P\n\x0eReplicateChunk\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x0c\n\x04part\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0e\n\x06length\x18\x04 \x01(\r\"\x87\x01\n\x11ReplicateResponse\x12\x1d\n\x15\x61\x63knowledged_sequence\x18\x01 \x01(\x04\x12\x19\n\x11refused_sequences\x18\x02 \x03(\x04\x12)\n\x0bwire_codecs\x18\x03 \x03(\x0e\x32\x14.kvorum.v1.WireCodec\x12\r\n\x05pulls\x18\x04 \x01(\x08\"^\n\rDigestRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"@\n\x0e\x44igestResponse\x12\x0c\n\x04sums\x18\x01 \x03(\x06\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x10\n\x08has_room\x18\x03 \x01(\x08\"\x8e\x01\n\x0eOutlineRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\x12\r\n\x05slots\x18\x05 \x03(\r\x12\r\n\x05width\x18\x06 \x01(\r\"!\n\x0fOutlineResponse\x12\x0e\n\x06sketch\x18\x01 \x01(\x0c\"\x84\x01\n\x0c\x41uditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12%\n\x06\x63laims\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.AuditClaim\"X\n\nAuditClaim\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05group\x18\x03 \x01(\x06\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\x12\x11\n\toverwrite\x18\x05 \x01(\x08\"\x99\x01\n\rAuditResponse\x12\x36\n\x07\x64\x65leted\x18\x01 \x03(\x0b\x32%.kvorum.v1.AuditResponse.DeletedEntry\x12\x10\n\x08\x64oubtful\x18\x02 \x03(\r\x12\x0e\n\x06\x62\x65tter\x18\x03 \x03(\r\x1a.\n\x0c\x44\x65letedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"\x95\x01\n\x10MergePinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"W\n\x07PinMark\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0c\n\x04slot\x18\x02 \x01(\r\x12\r\n\x05\x63lock\x18\x03 \x01(\x06\x12\x0e\n\x06pinned\x18\x04 \x01(\x08\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\"\x93\x01\n\x11MergePinsResponse\x12\x0f\n\x07lacking\x18\x01 \x03(\r\x12<\n\x08unpinned\x18\x02 \x03(\x0b\x32*.kvorum.v1.MergePinsResponse.UnpinnedEntry\x1a/\n\rUnpinnedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01*U\n\tWireCodec\x12\x1a\n\x16WIRE_CODEC_UNSPECIFIED\x10\x00\x12\x13\n\x0fWIRE_CODEC_ZSTD\x10\x01\x12\x17\n\x13WIRE_CODEC_LOSSLESS\x10\x02\x32\xea\x04\n\x12ReplicationService\x12:\n\x05Hello\x12\x17.kvorum.v1.HelloRequest\x1a\x18.kvorum.v1.HelloResponse\x12J\n\tReplicate\x12\x1b.kvorum.v1.ReplicateRequest\x1a\x1c.kvorum.v1.ReplicateResponse(\x01\x30\x01\x12=\n\x06\x44igest\x12\x18.kvorum.v1.DigestRequest\x1a\x19.kvorum.v1.DigestResponse\x12@\n\x07Outline\x12\x19.kvorum.v1.OutlineRequest\x1a\x1a.kvorum.v1.OutlineResponse\x12:\n\x05\x41udit\x12\x17.kvorum.v1.AuditRequest\x1a\x18.kvorum.v1.AuditResponse\x12\x46\n\tMergePins\x12\x1b.kvorum.v1.MergePinsRequest\x1a\x1c.kvorum.v1.MergePinsResponse\x12=\n\x06Resend\x12\x18.kvorum.v1.ResendRequest\x1a\x19.kvorum.v1.ResendResponse\x12:\n\x05Prune\x12\x17.kvorum.v1.PruneRequest\x1a\x18.kvorum.v1.PruneResponse\x12L\n\x0bReportReads\x12\x1d.kvorum.v1.ReportReadsRequest\x1a\x1e.kvorum.v1.ReportReadsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,60 +39,66 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_options = b'8\001'
   _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._loaded_options = None
   _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_options = b'8\001'
-  _globals['_WIRECODEC']._serialized_start=3040
-  _globals['_WIRECODEC']._serialized_end=3125
-  _globals['_HELLOREQUEST']._serialized_start=67
-  _globals['_HELLOREQUEST']._serialized_end=232
-  _globals['_HELLORESPONSE']._serialized_start=235
-  _globals['_HELLORESPONSE']._serialized_end=469
-  _globals['_HELLORESPONSE_MOVEDMEMBERSENTRY']._serialized_start=412
-  _globals['_HELLORESPONSE_MOVEDMEMBERSENTRY']._serialized_end=463
-  _globals['_RESENDREQUEST']._serialized_start=472
-  _globals['_RESENDREQUEST']._serialized_end=640
-  _globals['_RESENDRESPONSE']._serialized_start=642
-  _globals['_RESENDRESPONSE']._serialized_end=711
-  _globals['_PRUNEREQUEST']._serialized_start=714
-  _globals['_PRUNEREQUEST']._serialized_end=887
-  _globals['_EVICTEDSEGMENT']._serialized_start=889
-  _globals['_EVICTEDSEGMENT']._serialized_end=942
-  _globals['_PRUNERESPONSE']._serialized_start=944
-  _globals['_PRUNERESPONSE']._serialized_end=978
-  _globals['_REPLICATEREQUEST']._serialized_start=981
-  _globals['_REPLICATEREQUEST']._serialized_end=1143
-  _globals['_REPLICATEOPEN']._serialized_start=1145
-  _globals['_REPLICATEOPEN']._serialized_end=1241
-  _globals['_REPLICATEENTRY']._serialized_start=1244
-  _globals['_REPLICATEENTRY']._serialized_end=1566
-  _globals['_REPLICATEPART']._serialized_start=1569
-  _globals['_REPLICATEPART']._serialized_end=1704
-  _globals['_REPLICATECHUNK']._serialized_start=1706
-  _globals['_REPLICATECHUNK']._serialized_end=1786
-  _globals['_REPLICATERESPONSE']._serialized_start=1789
-  _globals['_REPLICATERESPONSE']._serialized_end=1924
-  _globals['_DIGESTREQUEST']._serialized_start=1926
-  _globals['_DIGESTREQUEST']._serialized_end=2020
-  _globals['_DIGESTRESPONSE']._serialized_start=2022
-  _globals['_DIGESTRESPONSE']._serialized_end=2086
-  _globals['_OUTLINEREQUEST']._serialized_start=2089
-  _globals['_OUTLINEREQUEST']._serialized_end=2231
-  _globals['_OUTLINERESPONSE']._serialized_start=2233
-  _globals['_OUTLINERESPONSE']._serialized_end=2266
-  _globals['_AUDITREQUEST']._serialized_start=2269
-  _globals['_AUDITREQUEST']._serialized_end=2401
-  _globals['_AUDITCLAIM']._serialized_start=2403
-  _globals['_AUDITCLAIM']._serialized_end=2491
-  _globals['_AUDITRESPONSE']._serialized_start=2494
-  _globals['_AUDITRESPONSE']._serialized_end=2647
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2601
-  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2647
-  _globals['_MERGEPINSREQUEST']._serialized_start=2650
-  _globals['_MERGEPINSREQUEST']._serialized_end=2799
-  _globals['_PINMARK']._serialized_start=2801
-  _globals['_PINMARK']._serialized_end=2888
-  _globals['_MERGEPINSRESPONSE']._serialized_start=2891
-  _globals['_MERGEPINSRESPONSE']._serialized_end=3038
-  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_start=2991
-  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_end=3038
-  _globals['_REPLICATIONSERVICE']._serialized_start=3128
-  _globals['_REPLICATIONSERVICE']._serialized_end=3668
+  _globals['_WIRECODEC']._serialized_start=3343
+  _globals['_WIRECODEC']._serialized_end=3428
+  _globals['_REPORTREADSREQUEST']._serialized_start=92
+  _globals['_REPORTREADSREQUEST']._serialized_end=245
+  _globals['_SLOTREADS']._serialized_start=247
+  _globals['_SLOTREADS']._serialized_end=303
+  _globals['_REPORTREADSRESPONSE']._serialized_start=305
+  _globals['_REPORTREADSRESPONSE']._serialized_end=367
+  _globals['_HELLOREQUEST']._serialized_start=370
+  _globals['_HELLOREQUEST']._serialized_end=535
+  _globals['_HELLORESPONSE']._serialized_start=538
+  _globals['_HELLORESPONSE']._serialized_end=772
+  _globals['_HELLORESPONSE_MOVEDMEMBERSENTRY']._serialized_start=715
+  _globals['_HELLORESPONSE_MOVEDMEMBERSENTRY']._serialized_end=766
+  _globals['_RESENDREQUEST']._serialized_start=775
+  _globals['_RESENDREQUEST']._serialized_end=943
+  _globals['_RESENDRESPONSE']._serialized_start=945
+  _globals['_RESENDRESPONSE']._serialized_end=1014
+  _globals['_PRUNEREQUEST']._serialized_start=1017
+  _globals['_PRUNEREQUEST']._serialized_end=1190
+  _globals['_EVICTEDSEGMENT']._serialized_start=1192
+  _globals['_EVICTEDSEGMENT']._serialized_end=1245
+  _globals['_PRUNERESPONSE']._serialized_start=1247
+  _globals['_PRUNERESPONSE']._serialized_end=1281
+  _globals['_REPLICATEREQUEST']._serialized_start=1284
+  _globals['_REPLICATEREQUEST']._serialized_end=1446
+  _globals['_REPLICATEOPEN']._serialized_start=1448
+  _globals['_REPLICATEOPEN']._serialized_end=1544
+  _globals['_REPLICATEENTRY']._serialized_start=1547
+  _globals['_REPLICATEENTRY']._serialized_end=1869
+  _globals['_REPLICATEPART']._serialized_start=1872
+  _globals['_REPLICATEPART']._serialized_end=2007
+  _globals['_REPLICATECHUNK']._serialized_start=2009
+  _globals['_REPLICATECHUNK']._serialized_end=2089
+  _globals['_REPLICATERESPONSE']._serialized_start=2092
+  _globals['_REPLICATERESPONSE']._serialized_end=2227
+  _globals['_DIGESTREQUEST']._serialized_start=2229
+  _globals['_DIGESTREQUEST']._serialized_end=2323
+  _globals['_DIGESTRESPONSE']._serialized_start=2325
+  _globals['_DIGESTRESPONSE']._serialized_end=2389
+  _globals['_OUTLINEREQUEST']._serialized_start=2392
+  _globals['_OUTLINEREQUEST']._serialized_end=2534
+  _globals['_OUTLINERESPONSE']._serialized_start=2536
+  _globals['_OUTLINERESPONSE']._serialized_end=2569
+  _globals['_AUDITREQUEST']._serialized_start=2572
+  _globals['_AUDITREQUEST']._serialized_end=2704
+  _globals['_AUDITCLAIM']._serialized_start=2706
+  _globals['_AUDITCLAIM']._serialized_end=2794
+  _globals['_AUDITRESPONSE']._serialized_start=2797
+  _globals['_AUDITRESPONSE']._serialized_end=2950
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_start=2904
+  _globals['_AUDITRESPONSE_DELETEDENTRY']._serialized_end=2950
+  _globals['_MERGEPINSREQUEST']._serialized_start=2953
+  _globals['_MERGEPINSREQUEST']._serialized_end=3102
+  _globals['_PINMARK']._serialized_start=3104
+  _globals['_PINMARK']._serialized_end=3191
+  _globals['_MERGEPINSRESPONSE']._serialized_start=3194
+  _globals['_MERGEPINSRESPONSE']._serialized_end=3341
+  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_start=3294
+  _globals['_MERGEPINSRESPONSE_UNPINNEDENTRY']._serialized_end=3341
+  _globals['_REPLICATIONSERVICE']._serialized_start=3431
+  _globals['_REPLICATIONSERVICE']._serialized_end=4049
 # @@protoc_insertion_point(module_scope)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from kvorum.v1 import cluster_pb2 as _cluster_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -43,6 +44,100 @@ WIRE_CODEC_ZSTD: WireCodec.ValueType  # 1
 WIRE_CODEC_LOSSLESS: WireCodec.ValueType  # 2
 """Each frame is encoded by the `lossless` codec, in the fingerprint's shape."""
 Global___WireCodec: _TypeAlias = WireCodec  # noqa: Y015
+
+@_typing.final
+class ReportReadsRequest(_message.Message):
+    """A member's block reads, which count half after 10 seconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    reads: _builtins.int
+    """Reads of all slots."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def caller(self) -> _common_pb2.Answerer:
+        """The calling node."""
+
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotReads]:
+        """The most read slots; at most 32."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        caller: _common_pb2.Answerer | None = ...,
+        reads: _builtins.int = ...,
+        slots: _abc.Iterable[Global___SlotReads] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context", "reads", b"reads", "slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportReadsRequest: _TypeAlias = ReportReadsRequest  # noqa: Y015
+
+@_typing.final
+class SlotReads(_message.Message):
+    """The reads of one slot at one member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    """The slot."""
+    reads: _builtins.int
+    """Blocks read."""
+    blocks: _builtins.int
+    """Blocks of the slot that have been looked up at least 32 times, and in the last 10 seconds."""
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        reads: _builtins.int = ...,
+        blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "reads", b"reads", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotReads: _TypeAlias = SlotReads  # noqa: Y015
+
+@_typing.final
+class ReportReadsResponse(_message.Message):
+    """The mirrors of all hot slots."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MIRRORS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def mirrors(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.SlotMirrors]:
+        """One entry for each slot and zone that has mirrors."""
+
+    def __init__(
+        self,
+        *,
+        mirrors: _abc.Iterable[_cluster_pb2.SlotMirrors] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mirrors", b"mirrors"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportReadsResponse: _TypeAlias = ReportReadsResponse  # noqa: Y015
 
 @_typing.final
 class HelloRequest(_message.Message):

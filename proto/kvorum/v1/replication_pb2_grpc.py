@@ -75,6 +75,11 @@ class ReplicationServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.PruneRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_replication__pb2.PruneResponse.FromString,
                 _registered_method=True)
+        self.ReportReads = channel.unary_unary(
+                '/kvorum.v1.ReplicationService/ReportReads',
+                request_serializer=kvorum_dot_v1_dot_replication__pb2.ReportReadsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_replication__pb2.ReportReadsResponse.FromString,
+                _registered_method=True)
 
 
 class ReplicationServiceServicer(object):
@@ -140,6 +145,14 @@ class ReplicationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportReads(self, request, context):
+        """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
+        latest assignment. Release 0.2.0 does not implement it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ReplicationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -182,6 +195,11 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
                     servicer.Prune,
                     request_deserializer=kvorum_dot_v1_dot_replication__pb2.PruneRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_replication__pb2.PruneResponse.SerializeToString,
+            ),
+            'ReportReads': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportReads,
+                    request_deserializer=kvorum_dot_v1_dot_replication__pb2.ReportReadsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_replication__pb2.ReportReadsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -401,6 +419,33 @@ class ReplicationService(object):
             '/kvorum.v1.ReplicationService/Prune',
             kvorum_dot_v1_dot_replication__pb2.PruneRequest.SerializeToString,
             kvorum_dot_v1_dot_replication__pb2.PruneResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportReads(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.ReplicationService/ReportReads',
+            kvorum_dot_v1_dot_replication__pb2.ReportReadsRequest.SerializeToString,
+            kvorum_dot_v1_dot_replication__pb2.ReportReadsResponse.FromString,
             options,
             channel_credentials,
             insecure,

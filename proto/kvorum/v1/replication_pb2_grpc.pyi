@@ -55,6 +55,10 @@ class ReplicationServiceStub:
     """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
     blocks with no copy left.
     """
+    ReportReads: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ReportReadsRequest, _replication_pb2.ReportReadsResponse]
+    """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
+    latest assignment. Release 0.2.0 does not implement it.
+    """
 
 @_typing.type_check_only
 class ReplicationServiceAsyncStub(ReplicationServiceStub):
@@ -82,6 +86,10 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     Prune: _aio.UnaryUnaryMultiCallable[_replication_pb2.PruneRequest, _replication_pb2.PruneResponse]  # type: ignore[assignment]
     """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
     blocks with no copy left.
+    """
+    ReportReads: _aio.UnaryUnaryMultiCallable[_replication_pb2.ReportReadsRequest, _replication_pb2.ReportReadsResponse]  # type: ignore[assignment]
+    """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
+    latest assignment. Release 0.2.0 does not implement it.
     """
 
 class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -155,6 +163,16 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_replication_pb2.PruneResponse, _abc.Awaitable[_replication_pb2.PruneResponse]]:
         """Checks for other copies of blocks that the caller evicted, or evicts the segments that continue
         blocks with no copy left.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportReads(
+        self,
+        request: _replication_pb2.ReportReadsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.ReportReadsResponse, _abc.Awaitable[_replication_pb2.ReportReadsResponse]]:
+        """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
+        latest assignment. Release 0.2.0 does not implement it.
         """
 
 def add_ReplicationServiceServicer_to_server(servicer: ReplicationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -12,9 +12,8 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.node.cluster import membership
-from kvorum.node.cluster import membership as hot_slot_monitor
-from kvorum.node.service import cluster
+from kvorum.node.cluster import hot_slots
+from kvorum.node.hot import monitor as hot_slot_monitor
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (
     OPAQUE,
@@ -56,8 +55,7 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
 ) -> None:
     """Method: one copy is asked for; clients in all three zones read it again and again."""
     monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 0.1)
-    monkeypatch.setattr(cluster, "KEEPALIVE_S", 0.1)
-    monkeypatch.setattr(membership, "READS_MIN", 8)
+    monkeypatch.setattr(hot_slots, "READS_MIN", 8)
     settings: dict[str, Any] = {"repair_s": 0.2, "heartbeat_s": 0.1}
     async with (
         running(with_namespace(local_file(3), 1), NAMES, **settings) as nodes,
@@ -94,7 +92,7 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
         await clients["a"].store(PROMPT, BLOCKS, deadline_s=5.0)
         for zone, client in clients.items():
             await eventually_async(partial(reads_near, client, zone))
-        monkeypatch.setattr(membership, "READS_MIN", 1 << 30)
+        monkeypatch.setattr(hot_slots, "READS_MIN", 1 << 30)
         await eventually_async(partial(has_none, others, parts))
         assert await holds(callers[home], parts)
 

@@ -30,6 +30,7 @@ from kvorum.core.keys import (
 from kvorum.core.layout import BlockLayout
 from kvorum.placement import ClusterMap, Member, SlotMap, SlotRun
 from kvorum.placement.edges import EdgeMap
+from kvorum.placement.mirrors import MirrorPlan, mirror_shards
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 
 Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys | KnownKeys
@@ -110,6 +111,7 @@ class ClusterMetadata:
         local: whether the namespace has local placement.
         zone_only: whether the client looks up and stores only in its own zone.
         hot: slots read so often that every zone caches their blocks.
+        mirrors: the other shards that serve some of those.
         edges: the edge nodes by name; none on the strong tier.
         offload: the slots that they serve; None if there are none.
         root: root key (H0) of every prompt.
@@ -130,6 +132,7 @@ class ClusterMetadata:
     local: bool = False
     zone_only: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
+    mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)
     offload: EdgeMap | None = field(default=None, compare=False)
     key_cache: KeyCache = field(default_factory=KeyCache, repr=False, compare=False)
@@ -137,6 +140,9 @@ class ClusterMetadata:
     segment_blocks: int = field(init=False, repr=False, compare=False)
     block_sizes: range = field(init=False, repr=False, compare=False)
     _nearest: dict[int, tuple[Member, ...]] = field(
+        init=False, repr=False, compare=False, default_factory=dict
+    )
+    _sharing: dict[int, tuple[Member, ...]] = field(
         init=False, repr=False, compare=False, default_factory=dict
     )
     _holders: dict[tuple[str, ...], Member | None] = field(
@@ -158,6 +164,10 @@ class ClusterMetadata:
     def copies_on_read(self) -> bool:
         """Whether a hit in another zone is copied into the client's zone, and read there."""
         return self.local and not self.zone_only and self.zone in self.map.zones
+
+    def node(self, name: str) -> Member:
+        """Return the member or edge node of that name."""
+        return self.edges.get(name) or self.map.member(name)
 
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
         """Return the block keys of a prompt, using the key cache."""
@@ -195,6 +205,25 @@ class ClusterMetadata:
         members = self.map.shard_members(self.map.shard_of(slot))
         return tuple(member for member in members if member.zone == self.zone) + replicas
 
+    def sharing_nodes(self, slot: int) -> tuple[Member, ...]:
+        """Return the nearest nodes that share the reads of a slot; none unless it has mirrors."""
+        if slot not in self.hot or self.strong:
+            return ()
+        found = self._sharing.get(slot)
+        if found is None:
+            owner = self.map.shard_of(slot)
+            zones = (self.zone,) if self.zone and self.zone in self.map.zones else self.map.zones
+            members = [
+                member
+                for zone in zones
+                for shard in (owner, *mirror_shards(self.map, self.mirrors, zone, slot))
+                for member in self.map.shard_members(shard)
+                if member.zone == zone
+            ]
+            has_mirror = any(member.shard != owner for member in members)
+            found = self._sharing[slot] = tuple(members) if has_mirror else ()
+        return found
+
     def holders_of(self, slot: int) -> tuple[Member, ...]:
         """Return every node that may hold a slot's blocks, including hot copies."""
         if self.local:
@@ -212,8 +241,7 @@ class ClusterMetadata:
         """Return the nearest of `nodes`, or the edge that leads them; None if all have left."""
         if nodes in self._holders:
             return self._holders[nodes]
-        members = [member for member in self.map.members if member.name in nodes]
-        ordered = sorted(members, key=lambda member: nodes.index(member.name))
+        ordered = map(self.map.member, filter(self.map.has_member, nodes))
         found = self.edges.get(nodes[0]) if nodes else None
         found = found or next(iter(self.map.nearest(ordered, self.zone)), None)
         if len(self._holders) < _HOLDERS_MAX:

@@ -50,7 +50,9 @@ from kvorum.core.miss_reason import MissReason
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
+from kvorum.placement.mirrors import MirrorPlan
 from kvorum.v1 import cluster_pb2
+from kvorum.v1.mirrors import parse_mirrors
 from kvorum.v1.status import from_rpc_error
 
 _LOG: Final = logging.getLogger(__name__)
@@ -96,7 +98,7 @@ class TopologyWatcher:
         self,
         rpc: RpcClient,
         on_topology: Callable[[cluster_pb2.GetTopologyResponse], Awaitable[None]],
-        on_hot_slots: Callable[[Collection[int]], None],
+        on_hot_slots: Callable[[Collection[int], MirrorPlan], None],
         on_offload: Callable[[cluster_pb2.Offload], Awaitable[None]],
     ) -> None:
         self._on_offload = on_offload
@@ -117,7 +119,7 @@ class TopologyWatcher:
                     await self._watch(member, known)
                 except KvorumError as error:  # other calls track the node's health
                     _LOG.debug("watch ended: node=%s: %s", member.name, error)
-                self._on_hot_slots(())
+                self._on_hot_slots((), {})
             if self._received:
                 backoff.reset()
             # Jitter spreads the reconnects of a failed node's clients.
@@ -146,7 +148,7 @@ class TopologyWatcher:
                 self._received = True
                 if response.HasField("topology"):
                     await self._on_topology(response.topology)
-                self._on_hot_slots(response.hot_slots)
+                self._on_hot_slots(response.hot_slots, parse_mirrors(response.mirrors))
                 await self._on_offload(response.offload)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, member.name) from error
@@ -501,9 +503,10 @@ class MetadataRefresher:
                 replace(self.meta, map=self._bootstrap.discovery.validated_map(response))
             )
 
-    def _on_hot_slots(self, slots: Collection[int]) -> None:
-        if self.meta is not None and self.meta.hot != (hot := frozenset(slots)):
-            self.meta = replace(self.meta, hot=hot)
+    def _on_hot_slots(self, slots: Collection[int], mirrors: MirrorPlan) -> None:
+        meta, hot = self.meta, frozenset(slots)
+        if meta is not None and (meta.hot, meta.mirrors) != (hot, mirrors):
+            self.meta = replace(meta, hot=hot, mirrors=mirrors)
 
     async def _on_offload(self, offload: cluster_pb2.Offload) -> None:
         if offload != self._offload:
@@ -525,7 +528,7 @@ class MetadataRefresher:
         known = self.meta
         if known is not None and known.map_digest == meta.map_digest:
             newest = max(known.map, meta.map, key=lambda one: one.epoch)
-            meta = replace(meta, map=newest, hot=known.hot)
+            meta = replace(meta, map=newest, hot=known.hot, mirrors=known.mirrors)
             if meta.root == known.root:
                 meta = replace(meta, key_cache=known.key_cache)
         self.meta = self._with_edges(meta)

@@ -364,6 +364,8 @@ class AsyncDriver:
     def put_context(self, meta: ClusterMetadata, call: StoreCall) -> PutContext:
         """Return the parameters shared by all requests of a store."""
         self.recording.begin_store(meta, call)
+        if call.overwrite and meta.mirrors:
+            self.planner.record_change(meta, meta.chain(call.tokens, call.extras), time.monotonic())
         return PutContext(meta, self.part, call.writer, call.overwrite, call.first_block)
 
     def _record_failed_attempts(self, failures: FailedAttempts | None) -> Collection[str]:
@@ -388,7 +390,9 @@ class AsyncDriver:
     async def delete(self, tokens: Prompt, extras: KeyExtras | None, first_block: int = 0) -> int:
         """Delete the blocks of a prompt from `first_block` on and return their number."""
         meta, deadline = await self.begin()
-        with self.recording.record_delete(meta, meta.chain(tokens, extras).keys[first_block:]):
+        chain = meta.chain(tokens, extras)
+        self.planner.record_change(meta, chain, time.monotonic())
+        with self.recording.record_delete(meta, chain.keys[first_block:]):
             return await self.with_redirects(
                 meta,
                 deadline,

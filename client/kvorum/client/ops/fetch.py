@@ -404,7 +404,6 @@ class FetchRunner:
         self._previous = previous
         meta, settings = context.meta, planner.settings
         self._stall_s = settings.stall_of(strong=meta.strong)
-        self._members = {member.name: member for member in meta.nodes}
         candidates = planner.fetch_candidates(
             meta, call.hit.blocks, previous.tried if previous else ()
         )
@@ -412,7 +411,7 @@ class FetchRunner:
             shared = [
                 name
                 for name in {nodes[0] for nodes in candidates}
-                if should_spread(transports.bulk, meta, call, self._members[name])
+                if should_spread(transports.bulk, meta, call, meta.node(name))
             ]
             planner.spread(meta, call.hit.blocks, candidates, shared)
         self._plan = FetchPlan(
@@ -497,7 +496,8 @@ class FetchRunner:
 
         blocks = {position: self._call.hit.blocks[position] for position in positions}
         sink = BlockSink(self._call.destination, claim, done)
-        return FetchAttempt(self._transports, self._members[node], self._context, blocks, sink)
+        member = self._context.meta.node(node)
+        return FetchAttempt(self._transports, member, self._context, blocks, sink)
 
     async def _wait(self) -> None:
         """Wait until an attempt ends or a hedge, retry or stall check is due."""

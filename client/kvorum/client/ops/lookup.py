@@ -79,7 +79,8 @@ class LookupRunner:
 
         `partial` and `tried` are the progress and the failed nodes of the caller's thread.
         """
-        plan = partial or LookupPlan(self._planner, query, chain, tried)
+        caches = self._planner.caches(query.meta, time.monotonic(), tried)
+        plan = partial or LookupPlan(self._planner, query, chain, tried, caches)
         plan.exclude_down_nodes()
         if query.meta.offload is not None:
             plan.edge_wait_s = budget.edge_wait_s(time.monotonic())
@@ -200,7 +201,7 @@ def _from_grpc(member: Member, response: cache_pb2.LookupResponse) -> LookupResp
 
 
 def _block_info(block: cache_pb2.BlockState, shard: int) -> BlockInfo | None:
-    if block.shard != shard:
+    if block.shard != shard and block.miss:
         return None
     if block.miss:
         return BlockInfo(parse_miss_reason(block.miss))

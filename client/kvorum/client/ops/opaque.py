@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.destinations import ScatterDestination
@@ -22,6 +22,7 @@ from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
 from kvorum.core.keys import OpaqueKeys, slot_of
 from kvorum.core.miss_reason import MissReason
+from kvorum.placement import Member
 
 _ANY_GROUP: Final = 0
 _PIPELINED_BYTES_MAX: Final = 16 << 20
@@ -117,7 +118,8 @@ class OpaqueOps:
             meta, _ = client.run(self._driver.begin())
         names, runs, sizes = zip(*blocks, strict=True)
         is_small = sum(sizes) <= _PIPELINED_BYTES_MAX
-        located, by_node = _locate(meta, OpaqueKeys(names, tokens), sizes, few_nodes=is_small)
+        keys, mirror_of = OpaqueKeys(names, tokens), self._driver.planner.mirror_of
+        located, by_node = _locate(meta, keys, sizes, mirror_of, few_nodes=is_small)
         # These blocks have no request or token position to bill.
         hit = Hit(tokens, located, None, None, meta.namespace, meta.fingerprint_digest, billed=None)
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
@@ -130,7 +132,12 @@ class OpaqueOps:
 
 
 def _locate(
-    meta: ClusterMetadata, keys: OpaqueKeys, sizes: Sequence[int], *, few_nodes: bool
+    meta: ClusterMetadata,
+    keys: OpaqueKeys,
+    sizes: Sequence[int],
+    mirror_of: Callable[[ClusterMetadata, int, float], Member | None],
+    *,
+    few_nodes: bool,
 ) -> tuple[tuple[LocatedBlock, ...], dict[str, list[int]]]:
     """Assign each block to a reader; return the blocks, and their positions by node.
 
@@ -139,7 +146,8 @@ def _locate(
     located, by_node = [], defaultdict[str, list[int]](list)
     for at, key in enumerate(meta.chain(keys).keys):
         slot = slot_of(key)
-        readers = meta.readers_of(slot)
+        mirror = mirror_of(meta, slot, time.monotonic()) if meta.mirrors else None
+        readers = (mirror,) if mirror else meta.readers_of(slot)
         node = readers[0].name
         if few_nodes and node not in by_node and readers[0].zone != meta.zone:
             node = next((one.name for one in readers if one.name in by_node), node)

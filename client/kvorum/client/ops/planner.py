@@ -47,6 +47,7 @@ from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
+from kvorum.placement.mirrors import STALE_S_MAX
 
 _NODE_LOCAL_ERRORS: Final = (
     ChecksumError,
@@ -199,6 +200,7 @@ class RequestPlanner:
         hedges = settings.hedge_budget, settings.hedge_burst
         self.lookup_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
         self.fetch_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
+        self._changed_until: dict[int, float] = {}
 
     # Replica order
 
@@ -207,22 +209,48 @@ class RequestPlanner:
         names = dict.fromkeys([member.name for member in members])
         return sorted(names, key=lambda name: (self.health.is_suspect(name), name in tried))
 
-    def edges_of(
-        self, meta: ClusterMetadata, slot: int, tried: Collection[str] = ()
-    ) -> tuple[Member, ...]:
-        """Return the edge node to read a slot from before its replicas, if one is usable."""
+    def caches(
+        self, meta: ClusterMetadata, now: float, tried: Collection[str] = ()
+    ) -> Callable[[int], Member | None] | None:
+        """Return what maps a slot to the edge node or mirror to read first; None without any."""
+        if meta.offload is None and not meta.mirrors:
+            return None
+        return lambda slot: self._cache_of(meta, slot, now, tried)
+
+    def _cache_of(
+        self, meta: ClusterMetadata, slot: int, now: float, tried: Collection[str]
+    ) -> Member | None:
         edge = None if meta.offload is None else meta.offload.edge_of(slot)
-        if edge is None or edge.name in tried or self.health.is_suspect(edge.name):
-            return ()
-        return (edge,) if self.health.allows(edge.name) else ()
+        if edge is not None and self._is_usable(edge.name, tried):
+            return edge
+        return self.mirror_of(meta, slot, now, tried)
+
+    def mirror_of(
+        self, meta: ClusterMetadata, slot: int, now: float, tried: Collection[str] = ()
+    ) -> Member | None:
+        """Choose at random among the nodes that share a slot; None for its nearest replica."""
+        nodes = meta.sharing_nodes(slot)
+        if not nodes or now < self._changed_until.get(slot, 0.0):
+            return None
+        first = int(self.jitter(0, len(nodes)))
+        usable = (one for one in nodes[first:] + nodes[:first] if self._is_usable(one.name, tried))
+        chosen = next(usable, None)
+        return None if chosen == meta.readers_of(slot)[0] else chosen
+
+    def _is_usable(self, node: str, tried: Collection[str]) -> bool:
+        return node not in tried and self.health.allows(node) and not self.health.is_suspect(node)
+
+    def record_change(self, meta: ClusterMetadata, chain: Chain, now: float) -> None:
+        """Avoid a prompt's mirrors until they must have seen this client's delete or overwrite."""
+        for slot in meta.hot.intersection(map(slot_of, chain.keys[:: chain.blocks_per_segment])):
+            self._changed_until[slot] = now + STALE_S_MAX
 
     def lookup_spans(
         self,
         meta: ClusterMetadata,
         chain: Chain,
         tried: Collection[str] = (),
-        *,
-        use_edges: bool = False,
+        cache_of: Callable[[int], Member | None] | None = None,
     ) -> tuple[list[Span], dict[str, Member]]:
         """Return the segments of a lookup with their ranked nodes, and those nodes by name."""
         spans, members = [], dict[str, Member]()
@@ -230,21 +258,21 @@ class RequestPlanner:
             nodes, replicas = segment.replicas, meta.replicas_of(segment.slot)
             if not meta.strong and not any(self.health.allows(one.name) for one in replicas):
                 nodes += meta.fallback_nodes(segment.slot)
-            if use_edges:
-                nodes = self.edges_of(meta, segment.slot, tried) + nodes
+            cache = cache_of(segment.slot) if cache_of else None
+            nodes = (cache, *nodes) if cache else nodes
             members.update({member.name: member for member in nodes})
-            spans.append(Span(segment.begin, segment.end, tuple(self.rank(nodes, tried))))
+            ranked = tuple(self.rank(nodes, tried))
+            spans.append(Span(segment.begin, segment.end, ranked, cache.name if cache else None))
         return spans, members
 
     def fetch_candidates(
         self, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], tried: Collection[str]
     ) -> list[list[str]]:
         """Rank the nodes for each block: those that reported it, then the other replicas."""
-        members = {member.name: member for member in meta.map.members}
         orders: dict[tuple[tuple[str, ...], int], list[str]] = {}
         for block in blocks:
             if (block.nodes, block.slot) not in orders:
-                holders = [members[name] for name in block.nodes if name in members]
+                holders = list(map(meta.map.member, filter(meta.map.has_member, block.nodes)))
                 if meta.strong:  # a former owner would reject the read
                     holders = [one for one in holders if one.shard == meta.map.shard_of(block.slot)]
                 edges = [meta.edges[name] for name in block.nodes if name in meta.edges]
@@ -432,7 +460,8 @@ class LookupPlan:
     """Decides which nodes one lookup queries, and merges their responses.
 
     Methods that return nodes expect `sent` or `add` to follow for each. Nodes in `tried` just
-    failed or were late, so other replicas go first.
+    failed or were late, so other replicas go first. `cache_of` returns the edge node or mirror to
+    query first for a slot.
 
     Attributes:
         sent_at: when each node was sent its request.
@@ -441,18 +470,20 @@ class LookupPlan:
     """
 
     def __init__(
-        self, planner: RequestPlanner, query: LookupQuery, chain: Chain, tried: Collection[str] = ()
+        self,
+        planner: RequestPlanner,
+        query: LookupQuery,
+        chain: Chain,
+        tried: Collection[str] = (),
+        cache_of: Callable[[int], Member | None] | None = None,
     ) -> None:
         self.query = query
-        self.spans, self.members = planner.lookup_spans(
-            query.meta, chain, tried, use_edges=query.meta.offload is not None
-        )
+        self.spans, self.members = planner.lookup_spans(query.meta, chain, tried, cache_of)
         self._edges = query.meta.edges
+        self._caches = {span.cache for span in self.spans if span.cache}
         self.edge_wait_s = _EDGE_WAIT_S_MAX
         self._deferred: dict[str, LookupResponse] = {}
-        self.merge = (IndependentMerge if chain.independent else PrefixMerge)(
-            self.spans, self._edges
-        )
+        self.merge = (IndependentMerge if chain.independent else PrefixMerge)(self.spans)
         self.sent_at: dict[str, float] = {}
         self.pending: list[str] = []
         self._planner = planner
@@ -509,7 +540,7 @@ class LookupPlan:
     def hedge_at(self, awaited: Sequence[str]) -> float:
         """Return when to call `hedge`; infinity if no replica is left."""
         if self._deferred:
-            return max(self._slow_at(node) for node in self.pending if node in self._edges)
+            return max(map(self._slow_at, self._awaited_caches()))
         if self._exhausted or not self.merge.untried(self.sent_at):
             return math.inf
         last = max(awaited, key=lambda node: self.sent_at[node])
@@ -554,23 +585,31 @@ class LookupPlan:
     def completed(self, node: str, response: LookupResponse | KvorumError) -> None:
         """Record the response or error of a pending request.
 
-        A core node also reports offloaded segments. Its response stays pending until the edges
-        have responded or are slow, because a block is fetched from the node that reported it first.
+        A replica also reports segments that have a cache. Its response stays pending until the
+        caches have responded or are slow, because a block is fetched from its first reporter.
         """
-        is_early = bool(self._edges) and not self._edges.keys().isdisjoint(self.pending)
-        if is_early and node not in self._edges and isinstance(response, LookupResponse):
-            self._deferred[node] = response
-            return
-        self.pending.remove(node)
         if isinstance(response, KvorumError):
+            self.pending.remove(node)
             self.merge.fail(node, miss_reason_of(response))
             self._exhausted |= not (node in self._edges or self._planner.retries.allows(response))
-        else:
+        elif node in self._edges:
+            self.pending.remove(node)
             self.add(node, self.sent_at[node], response)
-        if self._deferred and self._edges.keys().isdisjoint(self.pending):
+        else:
+            self._deferred[node] = response
+        if not self._awaited_caches():
             self._merge_deferred()
 
+    def _awaited_caches(self) -> set[str]:
+        return self._caches.intersection(self.pending).difference(self._deferred)
+
+    def expect(self, nodes: Iterable[str]) -> None:
+        """Merge the responses of these nodes together: each may mirror another one's segment."""
+        if self._caches and self.query.meta.mirrors:
+            self.merge.expected = set(nodes)
+
     def _merge_deferred(self) -> None:
+        self.expect(self._deferred)
         for node, response in self._deferred.items():
             self.pending.remove(node)
             self.add(node, self.sent_at[node], response)
@@ -602,7 +641,7 @@ class LookupPlan:
         keys, holders = self.query.keys[: len(self.merge.found)], self._holders()
         leased = self.query._replace(keys=keys, mode=LookupMode.RETAIN)
         quiet, requests = leased._replace(lease_ms=0, quiet=True), []
-        spans = [self._retained(span) for span in self.spans] if self._edges else self.spans
+        spans = [self._retained(span) for span in self.spans] if self._caches else self.spans
         for node, member in self.members.items():
             query = (leased if node in holders and leased.lease_ms else quiet).for_node(node, spans)
             if query.keys:
@@ -610,9 +649,9 @@ class LookupPlan:
         return self._planner.deliverable(sorted(requests, key=lambda one: one[1].quiet))
 
     def _retained(self, span: Span) -> Span:
-        """Leave a segment that only its edge reported to that edge, which reports its use."""
+        """Leave a segment to its cache if only that reported it, which spares the replicas."""
         holders = {found.nodes for found in self.merge.found[span.begin : span.end]}
-        if holders == {span.replicas[:1]} and span.replicas[0] in self._edges:
+        if holders == {(span.cache,)}:
             return Span(span.begin, span.end, span.replicas[:1])
         return span
 

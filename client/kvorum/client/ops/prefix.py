@@ -49,12 +49,13 @@ class PrefixBlock(NamedTuple):
 class PrefixMerge:
     """Accumulates responses in `found`. `spans` cover the prompt in order, without gaps.
 
-    The misses and failures of `edges` say nothing about why a block is missing.
+    While `expected` has nodes, responses are only kept. They are merged with the last of those, so
+    that a block's nodes are in the order of its span instead of that of the responses.
     """
 
-    def __init__(self, spans: Sequence[Span], edges: Collection[str] = ()) -> None:
-        self._edges = edges
+    def __init__(self, spans: Sequence[Span]) -> None:
         self.found: list[PrefixBlock] = []
+        self.expected: set[str] = set()
         self._spans = spans
         self._count = spans[-1].end if spans else 0
         self._at = 0  # span of the first missing block
@@ -69,7 +70,9 @@ class PrefixMerge:
     def add(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
         """Add a response with one entry per block; None where the node is not a replica."""
         self._responses[node] = blocks
-        self._advance()
+        self.expected.discard(node)
+        if not self.expected:
+            self._advance()
 
     def add_partial(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
         """Add a response that covers only the spans that the node is a replica of."""
@@ -104,8 +107,8 @@ class PrefixMerge:
             return []
         replicas = self._wanted()
         untried = [node for node in replicas if node not in queried and node not in self._failures]
-        if self._edges and replicas[0] in self._edges and untried == list(replicas[1:]):
-            return untried[:1]  # after an edge, the nearest replica is a first choice
+        if replicas[0] == self._spans[self._at].cache and untried == list(replicas[1:]):
+            return untried[:1]  # after a cache, the nearest replica is a first choice
         return untried
 
     def needs_failover(self) -> bool:
@@ -129,12 +132,12 @@ class PrefixMerge:
         """Return why the first missing block is missing; None if every block was found."""
         if self.complete:
             return None
-        index = self._first_missing()
-        replicas = [node for node in self._spans[self._at].replicas if node not in self._edges]
+        index, span = self._first_missing(), self._spans[self._at]
+        replicas = [node for node in span.replicas if node != span.cache]
         reasons = {self._failures[node] for node in replicas if node in self._failures}
         for node, blocks in self._responses.items():
             info = blocks[index] if index < len(blocks) else _NOT_REPORTED
-            if info is not None and info.miss is not None and node not in self._edges:
+            if info is not None and info.miss is not None and node != span.cache:
                 reasons.add(info.miss)
             elif info is None and node in replicas:  # the node has a newer map
                 reasons.add(MissReason.STALE_EPOCH)
@@ -182,8 +185,8 @@ class PrefixMerge:
 class IndependentMerge(PrefixMerge):
     """Accumulates responses for independent blocks, one per span: a miss ends nothing."""
 
-    def __init__(self, spans: Sequence[Span], edges: Collection[str] = ()) -> None:
-        super().__init__(spans, edges)
+    def __init__(self, spans: Sequence[Span]) -> None:
+        super().__init__(spans)
         self._missing = list(range(len(spans)))
         self._present: dict[int, PrefixBlock] = {}
 
@@ -256,13 +259,13 @@ def single_node_hit(
     meta: ClusterMetadata, chain: Chain, member: Member, response: RawLookupResponse, sent_at: float
 ) -> Hit | None:
     """Fast path: build the hit of a one-segment prompt; None unless `member` has every block."""
-    sizes, parts, shard = meta.block_sizes, meta.fingerprint.parts, member.shard
+    sizes, parts = meta.block_sizes, meta.fingerprint.parts
     nodes, keys = (member.name,), chain.keys
     slot, index, blocks = slot_of(keys[0]), 0, []
     found, incarnation, transport, shared = response
     _, lease_ms, expires, states, places = found
-    for miss, at, count, size_bytes, group in states:
-        if miss or at != shard or count != parts or not group or size_bytes not in sizes:
+    for miss, _, count, size_bytes, group in states:
+        if miss or count != parts or not group or size_bytes not in sizes:
             return None
         values = (index, keys[index], slot, group, size_bytes, count, nodes)
         blocks.append(_NEW(LocatedBlock, values))

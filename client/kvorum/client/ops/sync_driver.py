@@ -67,18 +67,21 @@ class SyncDriver:
             meta, chain, call.budget_s, time.monotonic()
         )
         query = LookupQuery.of(meta, chain, call.lease_s)
+        sent_at = time.monotonic()
+        caches = self._planner.caches(meta, sent_at)
         if len(chain.keys) > meta.segment_blocks or chain.independent:
-            return self._lookup_rounds(call, budget, LookupPlan(self._planner, query, chain), chain)
-        replicas, sent_at = meta.readers_of(slot_of(chain.keys[0])), time.monotonic()
-        if meta.offload is not None:
-            replicas = self._planner.edges_of(meta, slot_of(chain.keys[0])) + replicas
+            plan = LookupPlan(self._planner, query, chain, (), caches)
+            return self._lookup_rounds(call, budget, plan, chain)
+        replicas = meta.readers_of(slot := slot_of(chain.keys[0]))
+        if cache := caches(slot) if caches else None:
+            replicas = (cache, *replicas)
         response = self._lookup_segment(call, budget, query, replicas, sent_at)
         if response is None:
             return None
         hit = single_node_hit(meta, chain, replicas[0], response, sent_at)
         if hit is not None:
             return hit
-        plan = call.plan = LookupPlan(self._planner, query, chain)
+        plan = call.plan = LookupPlan(self._planner, query, chain, (), lambda _: cache)
         plan.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
         return self._lookup_rounds(call, budget, plan, chain)
 
@@ -90,6 +93,7 @@ class SyncDriver:
         while nodes := plan.next_round():
             sent_at = time.monotonic()
             responses = self._exchange(call, budget, [plan.request(node) for node in nodes])
+            plan.expect(responses)
             for node, response in responses.items():
                 plan.add(node, sent_at, response)
                 call.plan, located = plan, response.located

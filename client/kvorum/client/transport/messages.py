@@ -110,7 +110,7 @@ class LookupResponse(NamedTuple):
     """One node's response to a lookup.
 
     Attributes:
-        blocks: one entry per key; None where the node's shard does not own the block.
+        blocks: one entry per key; None where the node neither owns nor has the block.
         located: set if the node shares its memory and holds all blocks.
         present: after `RETAIN`, the number of blocks retained.
     """
@@ -125,11 +125,16 @@ class LookupResponse(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Consecutive blocks with the same replicas, nearest first."""
+    """Consecutive blocks with the same replicas, nearest first.
+
+    `cache` names the first of them if it is an edge node or a mirror, whose misses and failures say
+    nothing about why a block is missing.
+    """
 
     begin: int
     end: int
     replicas: tuple[str, ...]
+    cache: str | None = None
 
 
 class PutContext(NamedTuple):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvorum.core import limits
@@ -110,11 +111,13 @@ class BatchRead:
     def _request(
         self, requested: Sequence[bulk.GetItem]
     ) -> tuple[int, list[PartSpan | Miss | Cold]]:
-        owns = self._context.role.owns
-        ours = [item[:3] for item in requested if owns(item[3])]
+        driver, owns = self._context.driver, self._context.role.owns
+        mirrors, now_ms = driver.engine.serves_mirror, driver.clock.now_ms()
+        served = [owns(item[3]) or mirrors(item[3], now_ms) for item in requested]
+        ours = [item[:3] for item in compress(requested, served)]
         event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours)
         try:
-            grant_id, answers = self._context.driver.tell(event)
+            grant_id, answers = driver.tell(event)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
@@ -122,7 +125,7 @@ class BatchRead:
         if len(ours) == len(requested):
             return grant_id, answers
         mine = iter(answers)
-        return grant_id, [next(mine) if owns(item[3]) else Miss.STALE_EPOCH for item in requested]
+        return grant_id, [next(mine) if is_served else Miss.STALE_EPOCH for is_served in served]
 
     def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
         if type(answer) is PartSpan:

@@ -32,7 +32,7 @@ from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
 from kvorum.node.bulk.view import ViewLeases, view, view_one
 from kvorum.node.cluster.block_routing import block_shards
-from kvorum.node.engine.events import Lookup, LookupReply, Miss, NamespaceId
+from kvorum.node.engine.events import Lookup, LookupReply, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
@@ -44,7 +44,6 @@ Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
 
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
 
-_NOT_OWNED: Final = int(Miss.STALE_EPOCH)
 _PING_BYTES_MAX: Final = 64
 _NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # twice as fast as calling the class
 _LOOKUP: Final = int(bulk.Opcode.LOOKUP)
@@ -252,7 +251,7 @@ class RequestHandler:
         until_ms, left_ms = found.lease_until_ms or 0, 0
         if until_ms:
             left_ms = max(until_ms - driver.clock.now_ms(), 0)
-        states = _states(found, shards, owned) if describe else []
+        states = _states(found, shards) if describe else []
         packed_body = bulk.pack_found(bulk.LookupResult(found.present, left_ms, until_ms, states))
         locations = pack_locations(self._context.board, found.spans) if found.spans else b""
         if locations:
@@ -374,16 +373,10 @@ class RequestHandler:
         return OutgoingFrame(head, files=files)
 
 
-def _states(
-    found: LookupReply, shards: list[int], owned: tuple[bool, ...]
-) -> list[bulk.BlockState]:
+def _states(found: LookupReply, shards: list[int]) -> list[bulk.BlockState]:
     return [
         _NEW_STATE((miss or 0, shard, parts, size_bytes, group))
-        if ours
-        else _NEW_STATE((_NOT_OWNED, shard, 0, 0, 0))
-        for (miss, size_bytes, parts, group), shard, ours in zip(
-            found.blocks, shards, owned, strict=True
-        )
+        for (miss, size_bytes, parts, group), shard in zip(found.blocks, shards, strict=True)
     ]
 
 

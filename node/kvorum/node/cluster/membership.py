@@ -1,102 +1,18 @@
-"""State learned from heartbeats: member health, incarnations and hot slots.
+"""State learned from heartbeats: member health and incarnations.
 
 A member is down after `down_after_ms` without a response, so one lost heartbeat changes nothing.
-
-A slot is hot while any member measures it as hot. Every zone then keeps its own copies of the
-blocks read from it. That splits the reads among the members, so a hot slot stays hot down to a
-quarter of the threshold.
 """
 
 from __future__ import annotations
 
-import asyncio
 import enum
-import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
 
-from kvorum.core import limits
-from kvorum.core.errors import IncarnationError, KvorumError
+from kvorum.core.errors import IncarnationError
 from kvorum.node.clock import Clock
-from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
-from kvorum.node.engine.events import HOT_MAX, SetHotSlots
+from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.placement import ClusterMap, Member
-
-MEAN_MULTIPLE: Final = 8
-"""A slot is hot at this multiple of the mean reads per slot. Extra copies displace other blocks."""
-
-SHARE_MIN: Final = 1 / 20
-"""Lower bound on the threshold, as a share of the node's reads."""
-
-SHARE_MAX: Final = 1 / 4
-"""Upper bound on the threshold, for workloads with few prompts."""
-
-READS_MIN: Final = 256
-"""Minimum block reads in about two minutes; below it, extra copies cost more than they save."""
-
-_COOL_DOWN_SHARE: Final = 1 / 4
-_LOG: Final = logging.getLogger(__name__)
-
-MEASURE_S: Final = 5.0
-
-
-class HotSlots:
-    """The union of the hot slots that the members report.
-
-    Attributes:
-        enabled: if false, this node neither reports nor accepts hot slots.
-        own: slots that this node measured as hot.
-        slots: slots that any member reports.
-        served: the hot slots that this node serves, as last sent to the engine.
-    """
-
-    def __init__(self, *, enabled: bool = True) -> None:
-        self.enabled = enabled
-        self.own: frozenset[int] = frozenset()
-        self.slots: frozenset[int] = frozenset()
-        self.served: tuple[int, ...] = ()
-        self._reports: dict[str, frozenset[int]] = {}
-
-    def measure(self, reads: Iterable[tuple[int, int]], total: int, slots: int) -> None:
-        """Update `own` from recent local reads.
-
-        Args:
-            reads: (slot, blocks read) for the most-read slots.
-            total: blocks read in all slots.
-            slots: number of slots that were read.
-        """
-        if self.enabled:
-            share = min(max(MEAN_MULTIPLE / max(slots, 1), SHARE_MIN), SHARE_MAX)
-            threshold = max(total * share, READS_MIN)
-            self.own = frozenset(
-                slot
-                for slot, count in reads
-                if count >= (threshold * _COOL_DOWN_SHARE if slot in self.slots else threshold)
-            )
-            self._merge()
-
-    def record_report(self, name: str, slots: Collection[int]) -> None:
-        """Replace the hot slots reported by another member."""
-        if not self.enabled:
-            return
-        reported = frozenset(slot for slot in list(slots)[:HOT_MAX] if slot < limits.SLOTS)
-        if reported == self._reports.get(name, frozenset()):
-            return
-        if reported:
-            self._reports[name] = reported
-        else:
-            del self._reports[name]
-        self._merge()
-
-    @property
-    def reporters(self) -> tuple[str, ...]:
-        """The other members that report any hot slot."""
-        return tuple(self._reports)
-
-    def _merge(self) -> None:
-        self.slots = self.own.union(*self._reports.values())
 
 
 class MemberState(enum.IntEnum):
@@ -293,41 +209,3 @@ class AbsenceTracker:
             if self._after_ms and self._membership.silent_ms(peer.name) > self._after_ms
         )
         return self.names
-
-
-class HotSlotMonitor:
-    """Measures hot slots periodically and has the engine request extra copies for them.
-
-    `Refetcher` fetches the copies, and `Handoff` drops them once the slot has cooled. Clients learn
-    of hot slots through `WatchTopology`.
-    """
-
-    def __init__(
-        self, membership: Membership, served_slots: ServedSlots, driver: AsyncDriver
-    ) -> None:
-        self._membership = membership
-        self._served_slots = served_slots
-        self._driver = driver
-
-    async def run(self) -> None:
-        """Run until cancelled, or return immediately if hot slots are disabled."""
-        while self._membership.hot.enabled:
-            await asyncio.sleep(MEASURE_S)
-            try:
-                await self._update()
-            except KvorumError as error:
-                _LOG.warning("hot slot update failed: %s", error)
-
-    async def _update(self) -> None:
-        hot, known = self._membership.hot, self._membership.hot.own
-        status = await self._driver.status()
-        hot.measure(status.hot_slots, status.recent_reads, status.recent_slots)
-        if hot.own != known:
-            _LOG.info("hot slots: %s", ", ".join(map(str, sorted(hot.own))) or "none")
-        for name in hot.reporters:
-            if self._membership.state(name) is MemberState.DOWN:
-                hot.record_report(name, ())
-        served = tuple(sorted(filter(self._served_slots.serves, hot.slots)))
-        if served != hot.served:
-            await self._driver.tell(SetHotSlots(served))
-            hot.served = served

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, Protocol, TypeAlias
@@ -163,12 +164,16 @@ class ServedSlots:
         slots: effective slot owners on this node; see `placement.moves.served`.
         moves: migration batches from or to this shard, by number.
         forward_targets: for each outgoing slot, the shard to which writes are forwarded.
+        mirrored: the hot slots of other shards of which this node holds copies.
+        mirrored_until_s: the `time.monotonic` until which it may serve those.
     """
 
     def __init__(self, shard: int, cluster_map: ClusterMap, listener: SlotsListener) -> None:
         self.map = cluster_map
         self.moves: dict[int, MoveEntry] = {}
         self.forward_targets: dict[int, int] = {}
+        self.mirrored: frozenset[int] = frozenset()
+        self.mirrored_until_s = 0.0
         self._shard = shard
         self._listener = listener
         self._released: set[int] = set()
@@ -178,6 +183,14 @@ class ServedSlots:
     def serves(self, slot: int) -> bool:
         """Return whether this node serves a slot."""
         return self.slots.owners[slot] == self._shard
+
+    def serves_mirror(self, slot: int) -> bool:
+        """Return whether a slot of another shard may be read here."""
+        return slot in self.mirrored and time.monotonic() < self.mirrored_until_s
+
+    def moving(self) -> set[int]:
+        """Return the slots that are migrating from or to this shard."""
+        return {slot for one in self.moves.values() if not one.is_over for slot in one.batch.slots}
 
     def unserved(self) -> tuple[int, ...]:
         """Return the slots that this node does not serve."""

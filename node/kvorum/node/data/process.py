@@ -32,7 +32,7 @@ from kvorum.node.data.settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.driver import Driver, start_offloader, with_offload_counts
 from kvorum.node.edge.engine import EdgeEngine
-from kvorum.node.edge.events import Invalidate, ServedAtEdge, SetEdgeLease
+from kvorum.node.edge.events import ServedAtEdge, SetLease
 from kvorum.node.edge.invalidations import InvalidationLog
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
@@ -51,6 +51,7 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
+from kvorum.node.engine.events.cluster import Invalidate
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
@@ -238,21 +239,19 @@ class DataProcess:
             CallOutput: self._respond_to_call,
             Invalidate: lambda request: self._drop(request, [one.slot for one in request.blocks]),
             DropSlots: lambda request: self._drop(request, request.slots),
-            SetEdgeLease: self._set_edge_lease,
+            SetLease: self._set_lease,
             ServedAtEdge: self._demote,
             **self._invalidations.handlers(),
         }
 
     def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
-        """An edge keeps no tombstones, so a running pull would store a dropped block again."""
-        if self._settings.is_edge:
-            self._puller.discard(slots)
+        """A mirror keeps no tombstones, so a running pull would store a dropped block again."""
+        mirrored = self._driver.engine.mirrored
+        self._puller.discard(slots if self._settings.is_edge else set(slots).intersection(mirrored))
         return self._driver.tell(request)
 
-    def _set_edge_lease(self, request: SetEdgeLease) -> None:
-        if isinstance(engine := self._driver.engine, EdgeEngine):
-            now_ms = self._driver.clock.now_ms()
-            engine.lease_until_ms = now_ms + int((request.until_s - time.monotonic()) * 1000)
+    def _set_lease(self, request: SetLease) -> None:
+        self._driver.tell(request.for_engine(self._driver.clock.now_ms()))
 
     def _demote(self, request: ServedAtEdge) -> None:
         if self._tiers is not None:

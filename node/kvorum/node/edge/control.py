@@ -14,8 +14,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
+from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.events import LEASE_S, POLL_S
-from kvorum.node.edge.mirror import Mirror
 from kvorum.node.edge.registry import edge_message
 from kvorum.node.groups.control_view import ControlUpdate, ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
@@ -55,7 +55,7 @@ class ControlLink:
         on_tokens_changed: called after the authenticator has changed.
     """
 
-    def __init__(self, node: EdgeContext, mirror: Mirror, channels: PeerChannels) -> None:
+    def __init__(self, node: EdgeContext, mirror: EdgeMirror, channels: PeerChannels) -> None:
         self.view = ControlView(self._updates, node.driver, self, _ignore_move)
         self.view.watch_policy(EDGES_POLICY, self._on_edges)
         self.problem = "the edge is starting"

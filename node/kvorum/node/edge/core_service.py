@@ -1,4 +1,4 @@
-"""`EdgeService`: what a core node does for edge nodes."""
+"""`EdgeService`: what a core node does for edge nodes and for the mirrors of hot slots."""
 
 # ruff: noqa: N802  # gRPC names the methods of its services
 
@@ -9,9 +9,10 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.validation import check_count
-from kvorum.node.edge.events import Block, ReadInvalidations, ServedAtEdge
+from kvorum.node.edge.events import ReadInvalidations, ServedAtEdge
 from kvorum.node.edge.registry import EdgeRegistry
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Replicate, Stat, Touch
+from kvorum.node.engine.events.cluster import Block
 from kvorum.node.engine.replication_queue import QueueEntry
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats, read_batches
 from kvorum.node.service.context import ServiceContext
@@ -58,7 +59,8 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         self._node.authorizer.peer(request.context, context)
         incarnation = self._node.lifecycle.identity.incarnation
         position = request.position if request.incarnation == incarnation else None
-        found = await self._driver.tell(ReadInvalidations(position))
+        check_count(request.slots, limits.SLOTS, "slots", low=0)
+        found = await self._driver.tell(ReadInvalidations(position, tuple(request.slots)))
         return edge_pb2.ReadInvalidationsResponse(
             incarnation=incarnation,
             position=found.position,

@@ -10,7 +10,7 @@ import numpy as np
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
-from kvorum.node.edge.events import Block, Invalidate, ListUsed, UsedBlocks
+from kvorum.node.edge.events import ListUsed, UsedBlocks
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -18,11 +18,11 @@ from kvorum.node.engine.events import (
     Event,
     Lookup,
     LookupReply,
-    Miss,
     NamespaceId,
     PartSpan,
     Refetch,
 )
+from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
 from kvorum.node.engine.index.table import LIVE
 
 ReplyT = TypeVar("ReplyT")
@@ -44,7 +44,7 @@ class EdgeEngine(Engine):
         self._listed_ms = 0
         self._listings = 0
         self._missed_lookups = 0
-        self._handlers |= {Invalidate: self._invalidate, ListUsed: self._list_used}
+        self._handlers |= {SetMirroredSlots: self._set_lease, ListUsed: self._list_used}
 
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
         """See `Engine.handle`."""
@@ -89,14 +89,8 @@ class EdgeEngine(Engine):
         )
         return tuple(islice(fills, FILLS_PER_LOOKUP_MAX))
 
-    def _invalidate(self, event: Invalidate) -> None:
-        store = self._state.store
-        for block in event.blocks:
-            namespace = self._state.namespaces.find(block.namespace)
-            if namespace is not None:
-                row = namespace.rows.get(block.key)
-                for one in store.orphans_of(namespace, block.key) if row is None else (row,):
-                    store.drop(one, Miss.INVALIDATED)
+    def _set_lease(self, event: SetMirroredSlots) -> None:
+        self.lease_until_ms = event.until_ms
 
     def _list_used(self, _: ListUsed) -> UsedBlocks:
         table, namespaces = self._state.rows, self._state.namespaces

@@ -1,24 +1,19 @@
-"""Requests to the data processes of edge nodes and of the core nodes that they follow."""
+"""Requests to the data processes of mirrors and of the core nodes that they follow."""
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.node.engine.events import Event, NamespaceId
+from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
+from kvorum.placement.mirrors import STALE_S_MAX
 
-LEASE_S: Final = 5.0
-"""How long an edge serves after it last confirmed that it has all changes."""
+LEASE_S: Final = STALE_S_MAX
+"""How long a mirror serves after it last confirmed that it has all changes."""
 POLL_S: Final = 1.0
-"""Interval at which an edge renews each of its leases."""
-
-
-class Block(NamedTuple):
-    """Identifies a block."""
-
-    namespace: NamespaceId
-    key: bytes
-    slot: int
+"""Interval at which a mirror renews each of its leases."""
 
 
 class Invalidations(NamedTuple):
@@ -31,9 +26,13 @@ class Invalidations(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReadInvalidations(Event[Invalidations]):
-    """Core: wait up to `POLL_S` for deletes and overwrites after `position`; None for a reset."""
+    """Core: wait up to `POLL_S` for deletes and overwrites after `position`; None for a reset.
+
+    If there are `slots`, all others are left out.
+    """
 
     position: int | None
+    slots: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,17 +44,18 @@ class ServedAtEdge(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class Invalidate(Event[None]):
-    """Edge: drop blocks and their descendants, leaving no tombstone."""
+class SetLease(Event[None]):
+    """Mirror: serve copies until `until_s` of `time.monotonic`, which both processes share.
 
-    blocks: tuple[Block, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class SetEdgeLease(Event[None]):
-    """Edge: serve reads until `until_s` of `time.monotonic`, which both processes share."""
+    An edge serves all slots, and a core node those in `slots`.
+    """
 
     until_s: float
+    slots: tuple[int, ...] = ()
+
+    def for_engine(self, now_ms: int) -> SetMirroredSlots:
+        """Convert to the engine's clock."""
+        return SetMirroredSlots(self.slots, now_ms + int((self.until_s - time.monotonic()) * 1000))
 
 
 class UsedBlocks(NamedTuple):

@@ -1,4 +1,4 @@
-"""A core node's log of deleted and overwritten blocks, which edge nodes follow."""
+"""A core node's log of deleted and overwritten blocks, which mirrors follow."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.driver import Driver
-from kvorum.node.edge.events import POLL_S, Block, Invalidations, ReadInvalidations
+from kvorum.node.edge.events import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
@@ -23,17 +23,18 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Stat,
 )
+from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime import wait_for_event
 
 ENTRIES_MAX: Final = 8_192
-"""Invalidations that a node keeps. An edge that falls further behind drops the shard's blocks."""
+"""Invalidations that a node keeps. A mirror that falls further behind drops the shard's blocks."""
 
 
 class InvalidationLog:
     """Runs in the data process, so that an entry exists before its write is acknowledged.
 
-    It stays empty until an edge has read it.
+    It stays empty until a mirror has read it.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -41,7 +42,7 @@ class InvalidationLog:
         self._entries: deque[Block] = deque(maxlen=ENTRIES_MAX)
         self._end = 0
         self._is_followed = False
-        self._appended = asyncio.Event()
+        self._waiting: dict[asyncio.Event, frozenset[int]] = {}  # with the slots of each
         self._replicas: dict[int, ReplicaBlock] = {}  # by open grant
 
     def handlers(self) -> Handlers:
@@ -64,18 +65,31 @@ class InvalidationLog:
     async def read(self, request: ReadInvalidations) -> Invalidations:
         """Handle `ReadInvalidations`."""
         self._is_followed = True
-        if request.position == self._end:
-            self._appended.clear()
-            await wait_for_event(self._appended, POLL_S)
-        count = -1 if request.position is None else self._end - request.position
+        slots, appended = frozenset(request.slots), asyncio.Event()
+        found = self._after(request.position, slots)
+        if found.blocks or found.reset:
+            return found
+        self._waiting[appended] = slots
+        try:
+            await wait_for_event(appended, POLL_S)
+        finally:
+            del self._waiting[appended]
+        return self._after(found.position, slots)
+
+    def _after(self, position: int | None, slots: frozenset[int]) -> Invalidations:
+        count = -1 if position is None else self._end - position
         if not 0 <= count <= len(self._entries):
             return Invalidations((), self._end, reset=True)
-        return Invalidations(tuple(islice(reversed(self._entries), count)), self._end, reset=False)
+        new = islice(reversed(self._entries), count)
+        blocks = tuple(block for block in new if not slots or block.slot in slots)
+        return Invalidations(blocks, self._end, reset=False)
 
     def _append(self, block: Block) -> None:
         self._entries.append(block)
         self._end += 1
-        self._appended.set()
+        for appended, slots in self._waiting.items():
+            if not slots or block.slot in slots:
+                appended.set()
 
     def _begin_replica(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
         reply = self._driver.tell(event)

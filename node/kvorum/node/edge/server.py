@@ -24,7 +24,7 @@ from kvorum.node.cluster.state import ClusterState
 from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.edge.control import ControlLink, EdgeContext
-from kvorum.node.edge.mirror import Mirror
+from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.status import EdgeStatus
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
@@ -100,7 +100,7 @@ class EdgeNode:
         )
         tls = self._certificates.files if self._certificates else None
         self._channels = channels = PeerChannels(config, cluster.peer_token, tls, own.zone)
-        self._mirror = Mirror(own, state.map, identity.map_digest, driver, channels)
+        self._mirror = EdgeMirror(own, state.map, identity.map_digest, driver, channels)
         driver.on_effect = self._mirror.offer
         self._control = ControlLink(self._node, self._mirror, channels)
         self._routes: dict[str, Route] = {}

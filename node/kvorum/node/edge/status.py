@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.edge.control import ControlLink, EdgeContext
-from kvorum.node.edge.mirror import Mirror
+from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.health.checks import DATA_SILENCE_S_MAX, Checks
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.client import RemoteDriver
@@ -80,7 +80,7 @@ class EdgeStatus:
         self,
         node: EdgeContext,
         driver: RemoteDriver,
-        mirror: Mirror,
+        mirror: EdgeMirror,
         control: ControlLink,
         private_bytes: Callable[[], int],
     ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
@@ -15,7 +15,11 @@ from kvorum.node.engine.status import Counters
 
 @dataclass(frozen=True, slots=True)
 class EngineContext:
-    """Dependencies common to the engine's components."""
+    """Dependencies common to the engine's components.
+
+    `mirrored` has the slots of other shards of which this node serves copies. Another shard
+    decides about those blocks, so they cause no prune, zone copy or restore here.
+    """
 
     rows: BlockTable
     parts: PartTable
@@ -24,3 +28,4 @@ class EngineContext:
     counters: Counters
     adaptive_ttl: AdaptiveTtl
     reuse: ReuseSampler
+    mirrored: set[int] = field(default_factory=set)

@@ -11,7 +11,7 @@ has the same outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
@@ -25,7 +25,12 @@ from kvorum.node.engine.events import (
     SetHotSlots,
     Snapshot,
 )
-from kvorum.node.engine.events.cluster import ListMostUsed
+from kvorum.node.engine.events.cluster import (
+    GetReadLoad,
+    Invalidate,
+    ListMostUsed,
+    SetMirroredSlots,
+)
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
@@ -101,6 +106,15 @@ class Engine:
     def is_switching(self) -> bool:
         """Whether the eviction policy is being replaced, which every `Tick` advances."""
         return self._eviction.active != self._eviction.wanted
+
+    @property
+    def mirrored(self) -> Collection[int]:
+        """The slots of other shards of which this node holds copies."""
+        return self._state.context.mirrored
+
+    def serves_mirror(self, slot: int, now_ms: int) -> bool:
+        """Return whether a slot of another shard may be read here."""
+        return self._state.hot_misses.serves_mirror(slot, now_ms)
 
     def publish(self, ledger: GenerationTable) -> None:
         """Store generation counters in `ledger`; see `Allocator.bump_generation`."""
@@ -259,7 +273,12 @@ class Engine:
             events.DropSlots: migration.drop,
             events.DropBlocks: migration.drop_blocks,
             events.SetSkew: self._clock_skew.set_skew,
+            Invalidate: migration.invalidate,
             SetHotSlots: self._state.hot_misses.set_hot,
+            SetMirroredSlots: self._state.hot_misses.set_mirrored,
+            GetReadLoad: lambda _: self._state.slot_reads.load(
+                self._state.rows, self._clock.now_ms
+            ),
             events.GetReuse: lambda _: self._state.reuse.sample(),
             events.SetSampledSlots: lambda event: self._state.reuse.set_owned(event.slots),
             events.SetEviction: self._eviction.set,

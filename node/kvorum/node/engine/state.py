@@ -134,7 +134,7 @@ class State:
         )
         self.history = MissHistory(settings.history_blocks_max)
         self.effects = []
-        self.hot_misses = HotMissTracker(self.effects)
+        self.hot_misses = HotMissTracker(self.effects, context.mirrored)
         self.tombstones = Tombstones(
             settings.tombstones_max, settings.tombstone_ttl_ms, clock, self.effects
         )

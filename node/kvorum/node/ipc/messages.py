@@ -25,7 +25,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
-from kvorum.node.engine.events.cluster import ListMostUsed
+from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
@@ -238,8 +238,9 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     CallOutput,
     edge.ReadInvalidations,
     edge.ServedAtEdge,
-    edge.Invalidate,
-    edge.SetEdgeLease,
+    Invalidate,
+    GetReadLoad,
+    edge.SetLease,
     edge.ListUsed,
 )
 

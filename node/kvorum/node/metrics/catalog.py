@@ -420,6 +420,8 @@ _CACHE: Final = (
         lambda now: {(name,): 1 for name in EVICTIONS if now.counter(f"eviction_policy_{name}")},
     ),
     _counter("hot_slots", "Hot slots of which the node holds extra copies.", "spread_slots"),
+    _counter("mirrored_slots", "Hot slots of other shards that the node serves.", "mirrored_slots"),
+    _counter("mirrored_bytes_total", "Bytes that it has copied for them.", "mirrored_bytes"),
     _per_namespace("blocks", "Blocks of the namespace.", "blocks"),
     _per_namespace("used_bytes", "Their bytes.", "used_bytes"),
     _per_namespace(

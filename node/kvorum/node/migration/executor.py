@@ -515,12 +515,6 @@ class OrphanCleanup:
             count += dropped
 
     def _foreign_slots(self) -> tuple[int, ...]:
-        """Return the slots that another shard owns and that are not migrating from or to here."""
-        served_slots = self._served_slots
-        moving = {
-            slot
-            for entry in served_slots.moves.values()
-            if not entry.is_over
-            for slot in entry.batch.slots
-        }
-        return tuple([slot for slot in served_slots.unserved() if slot not in moving])
+        """Return the slots that another shard owns, unless they are migrating or mirrored here."""
+        kept = self._served_slots.moving() | self._served_slots.mirrored
+        return tuple([slot for slot in self._served_slots.unserved() if slot not in kept])

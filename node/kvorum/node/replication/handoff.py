@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 
 from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
-from kvorum.node.cluster.membership import HotSlots
+from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (

@@ -31,7 +31,7 @@ _StateValue = cluster_pb2.MemberState.ValueType
 _STATM: Final = Path("/proc/self/statm")
 WATCHES_MAX: Final = 1_024
 KEEPALIVE_S: Final = 20.0
-"""Interval of the keepalive to topology watchers, which also carries the hot slots."""
+"""Interval of the keepalive to topology watchers."""
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _VERSION: Final = version("kvorum")
 _GAUGES: Final = (
@@ -95,22 +95,24 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def WatchTopology(  # type: ignore[override]  # uses context.write
         self, request: cluster_pb2.WatchTopologyRequest, context: Context
     ) -> None:
-        """Stream each new cluster map and list of edges, and the hot slots periodically."""
+        """Stream each change of the cluster map, the edges, the hot slots and their mirrors."""
         self._node.authorizer.caller(request.context, context)
-        epoch, store = request.after_epoch, self._node.map_store
+        epoch, store, hot = request.after_epoch, self._node.map_store, self._membership.hot
         async with self._watches.register():
             while True:
                 update = cluster_pb2.WatchTopologyResponse(
                     topology=self._newest() if store.map.epoch > epoch else None,
-                    hot_slots=self._membership.hot.slots,
+                    hot_slots=hot.published.hot_slots,
+                    mirrors=hot.published.mirrors,
                     offload=self._offload.message,
                 )
-                epoch, changed = max(epoch, store.map.epoch), self._offload.changed()
+                epoch = max(epoch, store.map.epoch)
+                changed = self._offload.changed(), hot.changed()
                 await send_update(context, update)
                 newer = asyncio.ensure_future(store.wait_newer(epoch))
                 try:
                     await asyncio.wait(
-                        (newer, changed), timeout=KEEPALIVE_S, return_when=asyncio.FIRST_COMPLETED
+                        (newer, *changed), timeout=KEEPALIVE_S, return_when=asyncio.FIRST_COMPLETED
                     )
                 finally:
                     newer.cancel()

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import importlib
 import logging
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -40,6 +41,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import (
     BUCKETS,
     CLAIMS_MAX,
+    HOT_MAX,
     PINS_MAX,
     AbortReplica,
     ApplyTombstone,
@@ -66,6 +68,7 @@ from kvorum.node.service.blocks.put_stream import PartWriter, check_next
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import Context
 from kvorum.node.service.proto_conversion import check_payload, check_replica
+from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame
 
@@ -512,6 +515,19 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             hot_slots=self._membership.hot.own,
             moved_members=self._membership.moved_members(),
         )
+
+    async def ReportReads(
+        self, request: replication_pb2.ReportReadsRequest, context: Context
+    ) -> replication_pb2.ReportReadsResponse:
+        """Keep a member's load for the next plan of mirrors, and return the latest one."""
+        self._node.authorizer.peer(request.context, context)
+        check_count(request.slots, HOT_MAX, "slots", low=0)
+        slots = (
+            SlotLoad(s.slot, s.reads, s.blocks) for s in request.slots if s.slot < limits.SLOTS
+        )
+        hot = self._membership.hot
+        hot.loads[self._peer(request.caller)] = time.monotonic(), ReadLoad(request.reads, (*slots,))
+        return replication_pb2.ReportReadsResponse(mirrors=hot.published.mirrors)
 
     async def Digest(
         self, request: replication_pb2.DigestRequest, context: Context

@@ -21,6 +21,7 @@ from kvorum.node.edge.core_service import EdgeService
 from kvorum.node.edge.registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthMonitor
+from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.http import Route
 from kvorum.node.metrics.endpoint import MetricsEndpoint
 from kvorum.node.metrics.monitor import Monitor
@@ -158,6 +159,7 @@ class ServerDependencies:
     usage: UsageRecorder
     channels: PeerChannels
     zone_copies: ZoneCopies
+    mirror: HotMirror
 
 
 def make_server(
@@ -249,6 +251,7 @@ def _add_services(
             **deps.replicator.counters(),
             **deps.anti_entropy.counters(),
             **deps.zone_copies.counters(),
+            **deps.mirror.status(),
             **deps.migration.streams.counters(),
             **deps.migration.throttle.counters(),
             **deps.health.counters(),

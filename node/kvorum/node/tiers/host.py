@@ -97,7 +97,7 @@ class Tiers:
         self._warmer = Warmer(driver, self._promoter)
         self._remote = None if remote is None else remote(self._store)
         if self._remote is not None:
-            self._demoter.on_copied = self._remote.put_soon
+            self._demoter.on_copied = self._upload
             if isinstance(driver, ReadThroughDriver):
                 driver.on_missed = self._remote.recall_soon
         self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
@@ -232,6 +232,11 @@ class Tiers:
         if self._remote is not None:
             await self._remote.close()
         await self._store.close()
+
+    def _upload(self, block: ReplicaBlock, handle: int) -> None:
+        """A mirror's upload could follow the owner's delete and undo it."""
+        if self._remote is not None and block.slot not in self._driver.engine.mirrored:
+            self._remote.put_soon(block, handle)
 
     def _on_lost(self, handles: Sequence[int]) -> None:
         self._driver.tell(ForgetCold(handles))

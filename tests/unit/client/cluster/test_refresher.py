@@ -109,7 +109,7 @@ async def test_keys_of_prompts_are_known_on_whatever_else_is_heard(
         await refresher.connect(10.0)
         assert refresher.meta is not None
         known = refresher.meta.chain(np.arange(1024, dtype=np.uint32))
-        refresher._on_hot_slots((1, 2))
+        refresher._on_hot_slots((1, 2), {})
         await refresher._on_topology(answer(4))
         meta = await refresher.refresh(10.0)
         assert meta.map.epoch == 4

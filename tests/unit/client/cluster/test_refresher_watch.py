@@ -80,7 +80,9 @@ async def watched(
 
     meta: Any = SimpleNamespace(map=build_map("abc", 1), map_digest=bytes(32), zone="b")
     rpc: Any = nodes
-    watcher = TopologyWatcher(rpc, on_topology, on_hot_slots, lambda _: asyncio.sleep(0))
+    watcher = TopologyWatcher(
+        rpc, on_topology, lambda slots, _: on_hot_slots(slots), lambda _: asyncio.sleep(0)
+    )
     task = asyncio.ensure_future(watcher.run(lambda: meta))
     try:
         async with asyncio.timeout(10):

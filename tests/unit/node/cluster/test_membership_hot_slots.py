@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.cluster.membership import READS_MIN, HotSlots
+from kvorum.node.cluster.hot_slots import READS_MIN, HotSlots
 from kvorum.node.engine.events import HOT_MAX
 
 ENOUGH = READS_MIN

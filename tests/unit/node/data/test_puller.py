@@ -12,8 +12,8 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnavailableError
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
-from kvorum.node.edge.events import Block, Invalidate
 from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
+from kvorum.node.engine.events.cluster import Block, Invalidate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.ipc.messages import PullReplicas, PullSource
 from kvorum.node.replication.stream import PULLED_BYTES_MIN, ReplicationEncoder, TrafficStats

@@ -17,8 +17,9 @@ from kvorum.node.clock import Clock
 from kvorum.node.driver import Driver
 from kvorum.node.edge import invalidations, mirror
 from kvorum.node.edge.core_service import EdgeService
+from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.engine import EdgeEngine
-from kvorum.node.edge.events import ReadInvalidations, SetEdgeLease
+from kvorum.node.edge.events import ReadInvalidations, SetLease
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -102,15 +103,11 @@ class Edge(Near):
             open=lambda _: core, metadata=(), reopen=lambda _: None, bulk=lambda _: None
         )
         own = Member("edge", "a", 0, "127.0.0.1:2")
-        self.mirror = mirror.Mirror(own, MAP, bytes(32), self, channels)
+        self.mirror = EdgeMirror(own, MAP, bytes(32), self, channels)
         self._driver.on_effect = self.mirror.offer
 
     def post(self, event: Event[Any]) -> None:
-        if isinstance(event, SetEdgeLease):
-            left_ms = int((event.until_s - time.monotonic()) * 1000)
-            self.engine.lease_until_ms = self.clock.now_ms() + left_ms
-        else:
-            super().post(event)
+        super().post(event.for_engine(self.clock.now_ms()) if type(event) is SetLease else event)
 
     def has(self, item: cache_pb2.PutItem) -> bool:
         """Look a block up, which requests it if it is absent."""

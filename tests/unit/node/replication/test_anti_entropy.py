@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.cluster.membership import HotSlots
+from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.engine.events import NamespaceId, Policy, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import anti_entropy

@@ -107,7 +107,7 @@ class RawLookupResponse(NamedTuple):
         shard = member.shard
         seen = [
             _NEW(BlockInfo, (parse_miss_reason(miss) if miss else None, group, size, parts, ()))
-            if at == shard
+            if at == shard or not miss
             else None
             for miss, at, parts, size, group in self.found.states
         ]

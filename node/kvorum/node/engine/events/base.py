@@ -235,7 +235,7 @@ class PersistTombstone(NamedTuple):
 
 
 class Refetch(NamedTuple):
-    """Effect: fetch this block from another member of the shard.
+    """Effect: fetch this block from a member of the shard that owns it.
 
     The local copy was corrupt, or (`is_extra`) the slot is hot and readers keep missing it here.
     """

@@ -185,9 +185,9 @@ class LookupReply:
 class Lookup(Event[LookupReply]):
     """Look up a prompt's blocks; `owned[i]` is whether this shard owns the slot of block i.
 
-    Unowned blocks report STALE_EPOCH and count as neither hit nor miss. Blocks after the first miss
-    of a segment miss for the same reason. Present blocks count as accessed and are leased for
-    `lease_ms`. Without `describe` the reply may omit `blocks`.
+    Unowned blocks report STALE_EPOCH and count as neither hit nor miss, unless they are mirrored
+    here. Blocks after the first miss of a segment miss for the same reason. Present blocks count as
+    accessed and are leased for `lease_ms`. Without `describe` the reply may omit `blocks`.
     `keys` may omit whole segments. `mode` changes the side effects; `RETAIN` and `ANNOUNCE` take
     `successors`, the first key after each segment, and describe no block.
     """

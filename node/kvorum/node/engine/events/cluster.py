@@ -254,3 +254,31 @@ class SetHotSlots(Event[None]):
     """Replace the set of hot slots."""
 
     slots: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SetMirroredSlots(Event[None]):
+    """Serve copies of these slots of other shards, until `until_ms`."""
+
+    slots: tuple[int, ...]
+    until_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class GetReadLoad(Event[tuple[int, tuple[tuple[int, int, int], ...]]]):
+    """Return the recent block reads, and (slot, reads, much-used blocks) of the most read slots."""
+
+
+class Block(NamedTuple):
+    """Identifies a block."""
+
+    namespace: NamespaceId
+    key: bytes
+    slot: int
+
+
+@dataclass(frozen=True, slots=True)
+class Invalidate(Event[None]):
+    """Drop copies of another node's blocks and their descendants, leaving no tombstone."""
+
+    blocks: tuple[Block, ...]

@@ -34,7 +34,7 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.engine.events.cluster import USES_MIN, ListMostUsed
+from kvorum.node.engine.events.cluster import USES_MIN, Invalidate, ListMostUsed
 from kvorum.node.engine.handlers.validation import check_range
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
@@ -83,6 +83,15 @@ class MigrationHandler:
                 gone.append(key)
         self._history.forget(namespace, gone)
         return len(gone)
+
+    def invalidate(self, event: Invalidate) -> None:
+        """Drop copies of blocks that their shard has deleted or overwritten."""
+        for block in event.blocks:
+            namespace = self._namespaces.find(block.namespace)
+            if namespace is not None:
+                row = namespace.rows.get(block.key)
+                for one in self._store.orphans_of(namespace, block.key) if row is None else (row,):
+                    self._store.drop(one, Miss.INVALIDATED)
 
     def occupied_slots(self, event: ListOccupiedSlots) -> tuple[int, ...]:
         """Return the slots that have blocks."""
@@ -136,6 +145,7 @@ class AntiEntropyHandler:
         self._clock = state.clock
         self._capacity_bytes = state.settings.capacity_bytes
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
+        self._mirrored = state.context.mirrored
 
     def digest(self, event: GetDigest) -> NamespaceDigest:
         """Return the digest of a namespace."""
@@ -205,6 +215,7 @@ class AntiEntropyHandler:
         rows = rows[
             (table.all_ns_id[rows] == namespace.number) & (table.all_flags[rows] & LIVE > 0)
         ]
+        rows = rows[~slot_mask([*self._mirrored])[table.all_slot[rows]]]
         order = np.lexsort((table.all_index[rows], -table.all_hits[rows].astype(np.int64)))
         return tuple(self._effect(namespace, row) for row in rows[order[:CLAIMS_MAX]].tolist())
 

@@ -13,6 +13,7 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.events import (
@@ -177,17 +178,20 @@ class LookupHandler:
         found: list[int] = []
         views: list[BlockView] = []
         broken: BlockView | None = None
+        served = self._served(namespace, event) if self._hot_misses.mirrored else event.owned
         for index, known in enumerate(rows):
             if namespace.first_in_segment(index):
                 broken = None
-            if not event.owned[index]:
+            if not served[index]:
                 views.append(_NOT_OWNED)
                 continue
             row = known
             if row is not None and namespace.has_ttl:
                 row = self._store.find(namespace, event.keys[index])
             if row is None:
-                view = _ABSENT[self._history.reason(namespace, event.keys[index])]
+                view = _NOT_OWNED  # only the owner knows why a block is missing
+                if event.owned[index]:
+                    view = _ABSENT[self._history.reason(namespace, event.keys[index])]
                 broken = broken or view
             elif broken is not None:
                 view = broken
@@ -198,12 +202,20 @@ class LookupHandler:
         used = [] if event.mode == _PEEK else found
         self._use(used, is_end=broken is None)
         self._count(namespace, len(found), views, event)
-        if self._hot_misses.slots:
-            self._hot_misses.record_lookup(namespace, event.keys, event.owned, rows)
+        if self._hot_misses.slots or self._hot_misses.mirrored:
+            self._hot_misses.record_lookup(namespace, event.keys, served, rows)
         present = 0
         while present < len(views) and views[present].miss is None:
             present += 1
         return LookupReply(present, tuple(views), self._lease(namespace, used, event.lease_ms))
+
+    def _served(self, namespace: Namespace, event: Lookup) -> list[bool]:
+        """Return for each block whether its slot is owned or mirrored."""
+        size, served = namespace.blocks_per_segment, list(event.owned)
+        for first in range(0, len(served), size):
+            if self._hot_misses.serves_mirror(slot_of(event.keys[first]), self._clock.now_ms):
+                served[first : first + size] = [True] * min(size, len(served) - first)
+        return served
 
     def _views(self, namespace: Namespace, rows: list[int]) -> list[BlockView]:
         if namespace.parts > 1:
@@ -252,7 +264,12 @@ class LookupHandler:
     def _count(
         self, namespace: Namespace, hits: int, views: Sequence[BlockView], event: Lookup
     ) -> None:
-        misses = sum(event.owned) - hits
+        missed = [
+            view.miss
+            for view, mine in zip(views, event.owned, strict=True)
+            if mine and view.miss is not None
+        ]
+        misses = len(missed)
         self._access_buffer.sample(namespace, event.keys, hits, misses)
         self._counters.lookup_hits += hits
         namespace.lookup_hits += hits
@@ -260,9 +277,8 @@ class LookupHandler:
             return
         self._counters.lookup_misses += misses
         namespace.lookup_misses += misses
-        for view, mine in zip(views, event.owned, strict=True):
-            if mine and view.miss is not None:
-                self._counters.misses[view.miss] += 1
+        for miss in missed:
+            self._counters.misses[miss] += 1
 
     def _use(self, rows: list[int], *, is_end: bool) -> None:
         if len(rows) >= _VECTORIZE_MIN:

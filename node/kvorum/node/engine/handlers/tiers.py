@@ -280,6 +280,7 @@ class ColdRestoreHandler:
         self._counters = state.counters
         self._replicas = replicas
         self._cold_tier = cold_tier
+        self._mirrored = state.context.mirrored
 
     def restore(self, event: RestoreColdBatch) -> list[bool]:
         """Register cold blocks found at startup."""
@@ -293,7 +294,7 @@ class ColdRestoreHandler:
             or rows.created not in (0, namespace.record.created)
         ):
             return [False] * count
-        if not self._are_vectorizable(namespace, rows):
+        if not self._mirrored.isdisjoint(rows.slots) or not self._are_vectorizable(namespace, rows):
             return self._restore_each(rows)
         answers = self._wanted(namespace, rows)
         wanted = rows if all(answers) else rows.selected(answers)
@@ -315,6 +316,8 @@ class ColdRestoreHandler:
     def _restore_each(self, rows: ColdRows) -> list[bool]:
         answers = [False] * len(rows.keys)
         for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
+            if rows.slots[position] in self._mirrored:
+                continue  # it may have been deleted while this node was down
             try:
                 answers[position] = self._cold_tier.restore(
                     rows.block(position), rows.handles[position]

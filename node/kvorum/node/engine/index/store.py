@@ -208,6 +208,7 @@ class BlockStore:
         self._clock = context.clock
         self._adaptive_ttl = context.adaptive_ttl
         self._counters = context.counters
+        self._mirrored = context.mirrored
         self._retention = retention
         self._history = history
         self._reuse = context.reuse
@@ -437,7 +438,8 @@ class BlockStore:
         self._retention.remove(row)
         if rows.flags[row] & LINKED:
             successors = self._retention.links.pop_successors(row)
-            if successors and reason is Miss.EVICTED and not namespace.deleted:
+            is_evicted = reason is Miss.EVICTED and rows.slot[row] not in self._mirrored
+            if successors and is_evicted and not namespace.deleted:
                 self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
         self._unlink(namespace, row)
         self.expiry.discard(row)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import compress
+from operator import or_
 from struct import pack
 from typing import Final, TypeAlias, TypeVar
 
@@ -22,7 +23,6 @@ from kvorum.core.tuning import COMPACTED_POLICY
 from kvorum.node.cluster.block_routing import block_shards
 from kvorum.node.engine.events import (
     BlockInfo,
-    BlockView,
     Delete,
     Lookup,
     Miss,
@@ -53,7 +53,6 @@ _OnBlocks: TypeAlias = (
     | cache_pb2.StatRequest
 )
 
-_ELSEWHERE: Final = BlockView(Miss.STALE_EPOCH)
 _COPY_SHARE: Final = 0.8
 """The part of a call's time that copies from other zones may take."""
 _ABSENT: Final[Miss | None] = Miss.STALE_EPOCH
@@ -109,10 +108,7 @@ class CacheReads:
             lease=self._lease(reply.lease_until_ms),
         )
         if request.describe:
-            states = zip(reply.blocks, shards, owned, strict=True)
-            response.blocks.extend(
-                block_state(view if ours else _ELSEWHERE, shard) for view, shard, ours in states
-            )
+            response.blocks.extend(map(block_state, reply.blocks, shards))
         return response
 
     async def Get(self, request: cache_pb2.GetRequest, context: Context) -> None:
@@ -141,7 +137,8 @@ class CacheReads:
             lease_broken=lease_broken,
             is_compacted=COMPACTED_POLICY in self._policies,
         )
-        await stream.run(request.items, owned)
+        mirrored = (self._served_slots.serves_mirror(item.block.slot) for item in request.items)
+        await stream.run(request.items, list(map(or_, owned, mirrored)))
 
     def _namespace(
         self,

@@ -1,0 +1,145 @@
+"""`HotMirror` and a cache node's engine against the engine and log of a slot's owner."""
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.core import limits
+from kvorum.core.keys import slot_of
+from kvorum.node.arena import Arena
+from kvorum.node.clock import Clock
+from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.driver import Driver
+from kvorum.node.edge import invalidations, mirror
+from kvorum.node.edge.events import ReadInvalidations, SetLease
+from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.events import ApplyNamespace, Lookup, Miss
+from kvorum.node.hot.mirror import HotMirror
+from kvorum.node.lifecycle import NodeIdentity
+from kvorum.placement import ClusterMap, Member, SlotMap
+from tests.integration.support.settling import eventually_async
+from tests.unit.node.edge.test_mirror import DIGEST, Core
+from tests.unit.node.service.test_replication_stream import stored
+from tests.unit.node.stand import MIB, SPACE, Near
+
+MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))
+
+
+def owned_by(shard, epoch=1):
+    return ClusterMap("test", epoch, MEMBERS, SlotMap((shard,) * limits.SLOTS))
+
+
+class Node(Near):
+    """The member of shard 1, which owns no slot."""
+
+    def __init__(self, owner):
+        self.engine = Engine(EngineSettings(capacity_bytes=MIB))
+        super().__init__(Driver(self.engine, Arena(MIB), Clock()))
+        self._driver.tell(ApplyNamespace(owner.namespace(SPACE)))
+        self.slots = ServedSlots(1, owned_by(0), lambda _: asyncio.sleep(0))
+        channels = SimpleNamespace(open=lambda _: owner, metadata=(), bulk=lambda _: None)
+        identity = NodeIdentity(MEMBERS[1], 1, bytes(32))
+        self.mirror = HotMirror(identity, self.slots, self, channels, 1 << 30)
+        self._driver.on_effect = self.mirror.offer
+
+    def post(self, event):
+        super().post(event.for_engine(self.clock.now_ms()) if type(event) is SetLease else event)
+
+    def miss(self, item):
+        return self._driver.tell(lookup(item)).blocks[0].miss
+
+    @property
+    def blocks(self):
+        return self.engine.status().blocks
+
+
+def lookup(item):
+    return Lookup(SPACE, DIGEST, (item.block.key,), (False,), 0)
+
+
+@pytest.fixture
+async def mirrored(monkeypatch):
+    """Yield an owner, a node, and a block of which the node has a copy."""
+    monkeypatch.setattr(mirror.edge_pb2_grpc, "EdgeServiceStub", lambda owner: owner)
+    monkeypatch.setattr(mirror, "fill_frames", lambda owner: owner.fill)
+    monkeypatch.setattr(invalidations, "POLL_S", 0.01)
+    owner = Core()
+    node, item = Node(owner), await stored(owner.stand, b"payload")
+    assert item.block.slot == slot_of(item.block.key)
+    task = asyncio.create_task(node.mirror.run())
+    await node.mirror.assign([item.block.slot])
+    await eventually_async(lambda: node.miss(item) is None)
+    yield owner, node, item
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+async def test_a_miss_of_a_mirror_is_neither_explained_nor_counted(mirrored):
+    owner, node, item = mirrored
+    owner.delete(item)
+    await eventually_async(lambda: not node.blocks)
+    assert node.miss(item) is Miss.STALE_EPOCH
+    assert node.engine.status().lookup_misses == 0
+
+
+async def test_only_assigned_slots_are_copied(mirrored):
+    owner, node, item = mirrored
+    other, fills = await stored(owner.stand, b"other"), owner.fills
+    assert [node.miss(other) for _ in range(3)] == [Miss.STALE_EPOCH] * 3
+    await node.mirror.assign([other.block.slot])
+    await eventually_async(lambda: node.miss(other) is None)
+    assert (node.miss(item), node.blocks, owner.fills) == (Miss.STALE_EPOCH, 1, fills + 1)
+    await node.mirror.assign([])
+    await eventually_async(lambda: not node.mirror.followed)
+    assert not node.blocks
+
+
+async def test_no_copy_is_served_after_the_lease(mirrored):
+    _, node, item = mirrored
+    slot, late_ms = item.block.slot, node.clock.now_ms() + 5_001
+    assert node.slots.serves_mirror(slot)
+    assert node.engine.serves_mirror(slot, node.clock.now_ms())
+    assert not node.engine.serves_mirror(slot, late_ms)
+    assert not node.engine.handle(lookup(item), late_ms)[0].present
+
+
+@pytest.mark.parametrize(("new_owner", "blocks"), [(1, 1), (2, 0)])
+async def test_copies_of_a_moved_slot_stay_only_on_its_new_owner(mirrored, new_owner, blocks):
+    _, node, item = mirrored
+    await node.slots.adopt(owned_by(new_owner, epoch=2))
+    await node.mirror.assign([item.block.slot])
+    assert node.blocks == blocks
+
+
+async def test_a_delete_in_a_slot_assigned_during_a_poll_is_not_skipped(mirrored, monkeypatch):
+    owner, node, item = mirrored
+    other, polling, released = await stored(owner.stand, b"other"), asyncio.Event(), asyncio.Event()
+    tell = owner.tell
+
+    async def delayed(event):
+        if isinstance(event, ReadInvalidations):
+            polling.set()
+            await released.wait()
+        return await tell(event)
+
+    monkeypatch.setattr(owner, "tell", delayed)
+    await polling.wait()
+    await node.mirror.assign([item.block.slot, other.block.slot])
+    await eventually_async(lambda: node.miss(other) is None)
+    owner.delete(other)
+    released.set()
+    await eventually_async(lambda: node.blocks == 1)
+    assert node.miss(item) is None
+
+
+async def test_the_log_leaves_out_other_slots(mirrored):
+    owner, _, item = mirrored
+    other = await stored(owner.stand, b"other")
+    request = ReadInvalidations(None, (item.block.slot,))
+    request = replace(request, position=(await owner.log.read(request)).position)
+    owner.delete(other)
+    owner.delete(item)
+    assert {block.key for block in (await owner.log.read(request)).blocks} == {item.block.key}
