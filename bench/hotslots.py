@@ -1,10 +1,10 @@
-"""Measures cross-zone traffic for a hot prompt, with and without hot-slot copies in every zone.
+"""Measures cross-zone traffic and node load for a hot prompt, with and without hot-slot copies.
 
-    python -m bench.hotslots [--seconds N] [--hot SHARE] [--json]
+    python -m bench.hotslots [--shards N] [--seconds N] [--hot SHARE] [--json]
 
 Runs a local three-zone cluster twice: with `spread_max` 0 and with the default. Blocks have one
 replica. A client in each zone reads the hot prompt with probability --hot, and otherwise one of 100
-others. Counting starts after `SETTLE_S`, once nodes have detected the hot slots and clients know
+others. Counting starts after `SETTLE_S`, once nodes have copied the hot slots and clients know
 them. `near` is the share of bytes served from the reader's zone.
 """
 
@@ -27,7 +27,7 @@ from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.cli.output import Table
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 
-SETTLE_S: Final = 40.0
+SETTLE_S: Final = 20.0
 PROMPTS: Final = 101
 BLOCKS: Final = 8
 BLOCK_BYTES: Final = 64 << 10
@@ -39,12 +39,12 @@ class Row:
     """The result of one run.
 
     Attributes:
-        spread: whether hot slots were copied to every zone.
+        spread: whether hot slots were copied to other zones and shards.
         reads: prompts read.
         missed: reads that returned less than the whole prompt.
         near: share of bytes served from the reader's zone.
         far_bytes: cross-zone bytes per read, including copies between nodes.
-        busiest: bytes that the busiest node sent to clients, as a multiple of the mean.
+        busiest: blocks that the busiest node served, as a multiple of the mean.
     """
 
     spread: bool
@@ -87,10 +87,10 @@ def prompt(number: int) -> np.ndarray[Any, np.dtype[np.uint32]]:
     return np.full(BLOCKS * FINGERPRINT.block_tokens, number, np.uint32)
 
 
-def measure(hot: float, seconds: float, *, spread: bool) -> Row:
+def measure(shards: int, hot: float, seconds: float, *, spread: bool) -> Row:
     """Start a cluster and measure reads from it."""
     flags: Mapping[str, str] = {} if spread else {"spread-max": "0"}
-    with LocalCluster(LocalSettings(zones=3, node_flags=flags)) as cluster:
+    with LocalCluster(LocalSettings(zones=3, shards=shards, node_flags=flags)) as cluster:
         readers = [
             Reader(
                 zone,
@@ -127,10 +127,10 @@ def _read(readers: list[Reader], hot: float, seconds: float, *, spread: bool) ->
     for thread in threads:
         thread.start()
     time.sleep(max(begin - time.monotonic(), 0.0))
-    copied = _copied(client)
+    copied, before = _copied(client), _served(client)
     for thread in threads:
         thread.join()
-    copied = _copied(client) - copied
+    copied, served = _copied(client) - copied, _served(client) - before
     sent = sum(got.values(), Counter[str]())
     near = sum(got[zone][zone] for zone in got)
     reads = sum(reader.reads for reader in readers)
@@ -140,7 +140,7 @@ def _read(readers: list[Reader], hot: float, seconds: float, *, spread: bool) ->
         sum(reader.missed for reader in readers),
         near / sent.total(),
         (sent.total() - near + copied) / reads,
-        max(sent.values()) * len(got) / sent.total(),
+        max(served.values()) * len(before) / served.total(),
     )
 
 
@@ -149,16 +149,24 @@ def _copied(client: Client) -> int:
     return sum(use.cross_zone_bytes for node in client.status() for use in node.namespaces)
 
 
+def _served(client: Client) -> Counter[str]:
+    """Return the blocks that each node has served."""
+    return Counter({node.info.name: node.counters.get("read_hits", 0) for node in client.status()})
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
+    parser.add_argument("--shards", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10.0, help="duration of the measurement")
     parser.add_argument("--hot", type=float, default=0.8, help="share of reads for the hot prompt")
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
-    rows = [measure(given.hot, given.seconds, spread=spread) for spread in (False, True)]
+    rows = [
+        measure(given.shards, given.hot, given.seconds, spread=spread) for spread in (False, True)
+    ]
     if given.json:
         print(json.dumps({"rows": [asdict(row) for row in rows]}))
         return

@@ -9,7 +9,7 @@ import asyncio
 import random
 import selectors
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 from unittest import mock
 
@@ -66,6 +66,10 @@ def _stuck() -> list[tuple[selectors.SelectorKey, int]]:
     raise RuntimeError("simulation deadlock: all tasks are waiting and no timer is set")
 
 
+async def _without_thread(function: Callable[..., T], *arguments: Any) -> T:
+    return function(*arguments)
+
+
 def run(main: Coroutine[Any, Any, T], seed: int) -> T:
     """Run a coroutine with `time.monotonic` and `time.time_ns` patched to virtual time.
 
@@ -76,6 +80,7 @@ def run(main: Coroutine[Any, Any, T], seed: int) -> T:
     with (
         mock.patch.object(time, "monotonic", clock.monotonic),
         mock.patch.object(time, "time_ns", clock.unix_ns),
+        mock.patch.object(asyncio, "to_thread", _without_thread),
         asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(clock)) as runner,
     ):
         return runner.run(main)

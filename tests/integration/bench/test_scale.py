@@ -36,6 +36,12 @@ def test_a_small_cluster_serves_what_its_nodes_can() -> None:
     assert 1.0 < first.imbalance < 2.0  # two shards share the reads unevenly
 
 
+def test_hot_prompts_are_spread_in_a_larger_cluster():
+    found = row(24, COSTS, seed=1, node_seconds=0.6)
+    assert found.imbalance < 1.4
+    assert found.found == 1.0
+
+
 def test_real_nodes_share_the_cores_that_they_have() -> None:
     """Whoever waits for whom: two busy cores do two seconds of work a second."""
     real = Measured(nodes=3, workers=3, throughput=700.0)

@@ -9,10 +9,11 @@ from functools import partial
 
 import numpy as np
 import pytest
+import trustme
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.main import run
-from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
@@ -35,8 +36,9 @@ def cluster():
 class Workload:
     """Clients that read prompt 0 four times in five, and check every byte."""
 
-    def __init__(self, clients, blocks):
+    def __init__(self, clients, blocks, block_bytes):
         self.clients, self.blocks, self.rng = clients, blocks, random.Random(0)
+        self.block_bytes = block_bytes
         for number in range(COLD_PROMPTS + 1):
             for client in clients:
                 assert client.store(self.prompt(number), self.payload(number))
@@ -45,7 +47,7 @@ class Workload:
         return np.full(FINGERPRINT.block_tokens * self.blocks, number, np.uint32)
 
     def payload(self, number):
-        return [bytes([number, at % 256]) * 2_048 for at in range(self.blocks)]
+        return [bytes([number, at % 256]) * (self.block_bytes // 2) for at in range(self.blocks)]
 
     def read(self, client, number=0):
         return list(map(bytes, client.fetch(client.lookup(self.prompt(number))).blocks))
@@ -60,7 +62,7 @@ class Workload:
         before = counters(self.clients[0], "read_hits")
         self.run()
         served = counters(self.clients[0], "read_hits") - before
-        return max(served.values()) <= 1.5 * served.total() / 9
+        return max(served.values()) <= 1.5 * served.total() / len(before)
 
 
 def counters(client, name):
@@ -68,11 +70,21 @@ def counters(client, name):
 
 
 @contextmanager
-def spread_out(cluster, zones="abc", transport="tcp", locality="spread", blocks=4):
+def spread_out(
+    cluster,
+    zones="abc",
+    *,
+    transport="tcp",
+    locality="spread",
+    blocks=4,
+    block_bytes=4_096,
+    tls=None,
+):
     """Yield a workload once no node serves over 1.5 times the mean."""
     options = {
         "namespace": secrets.token_hex(4),
         "fingerprint": replace(FINGERPRINT, model=secrets.token_hex(4)),
+        "tls": tls,
         "policy": NamespacePolicy(locality=locality),
         "settings": ClientSettings(transport=transport, lookup_budget_s=5.0, call_deadline_s=20.0),
     }
@@ -80,7 +92,7 @@ def spread_out(cluster, zones="abc", transport="tcp", locality="spread", blocks=
         clients = [stack.enter_context(Client(cluster.endpoints, zone=z, **options)) for z in zones]
         for client in clients:
             client.connect(20)
-        workload = Workload(clients, blocks)
+        workload = Workload(clients, blocks, block_bytes)
         eventually(workload.is_balanced, "the balance", deadline_s=120)
         yield workload
 
@@ -158,3 +170,34 @@ def test_a_killed_mirror_costs_no_hit_and_idle_mirrors_end(cluster):
         assert all(workload.read(a) == workload.payload(0) for _ in range(100))
         cluster.restart(victim)
         eventually(lambda: not counters(a, "mirrored_slots").total(), "no mirrors", deadline_s=150)
+
+
+def test_large_blocks_stay_readable_over_tls_while_a_mirrored_slot_moves(tmp_path):
+    authority, pem, ca = trustme.CA(), tmp_path / "node.pem", tmp_path / "ca.pem"
+    issued = authority.issue_cert("127.0.0.1", *(f"kvorum-a-{shard}" for shard in range(3)))
+    issued.private_key_and_cert_chain_pem.write_to_path(pem)
+    authority.cert_pem.write_to_path(ca)
+    files = {"tls-ca": str(ca), "tls-cert": str(pem), "tls-key": str(pem)}
+    settings = LocalSettings(zones=1, shards=3, memory_bytes=128 << 20, node_flags=files)
+    tls = Tls.from_files(ca=ca, cert=pem, key=pem)
+    with (
+        LocalCluster(settings) as cluster,
+        spread_out(cluster, "a", block_bytes=512 << 10, tls=tls) as workload,
+    ):
+        (client,) = workload.clients
+        assert counters(client, "mirrored_bytes").total() >= 4 * workload.block_bytes
+        slot = client.lookup(workload.prompt(0)).blocks[0].slot
+        owner = client.core.operations.meta.map.shard_of(slot)
+        flags = ["--endpoint", cluster.endpoints[0], "--cluster", str(cluster.cluster_file)]
+        flags += [f"--{name}={path}" for name, path in files.items()]
+        assert run(["shards", "remove", str(owner), *flags]) == 0
+
+        def has_moved():
+            workload.run(20)
+            return owner not in client.topology().slots_by_shard
+
+        eventually(has_moved, "the moves", deadline_s=180)
+        eventually(workload.is_balanced, "the balance", deadline_s=120)
+        assert client.delete(workload.prompt(0))
+        blocks = 4 * COLD_PROMPTS
+        eventually(lambda: sum(node.blocks for node in client.status()) == blocks, "the delete")

@@ -31,8 +31,8 @@ SETTINGS = ClientSettings(transport="tcp", lookup_budget_s=5.0, call_deadline_s=
 LOCAL = NamespacePolicy(locality="local")
 
 
-def priced(**settings):
-    flags = {"cross-zone-price": "$0.02/GB", "repair-s": "0.3"}
+def priced(*, is_tuned=True, **settings):
+    flags = {"cross-zone-price": "$0.02/GB"} | ({"repair-s": "0.3"} if is_tuned else {})
     return LocalCluster(LocalSettings(memory_bytes=64 << 20, node_flags=flags, **settings))
 
 
@@ -221,7 +221,7 @@ def test_much_used_prefix_is_copied_only_within_the_budget(cluster, kvorum):
 
 
 def test_rolling_restart_keeps_prompts_and_a_killed_zone_keeps_pins():
-    with priced() as cluster, clients(cluster) as all_zones:
+    with priced(is_tuned=False) as cluster, clients(cluster) as all_zones:
         owners = {number: all_zones[number % 3] for number in range(60)}
         for number, client in owners.items():
             store(client, number)

@@ -91,6 +91,8 @@ class HotSlotMonitor:
         """Return the newest plan: this node's own, or the response to its report."""
         hot, planner = self._hot, self._planner()
         self._planning_rounds = self._planning_rounds + 1 if planner is None else 0
+        if len(self._served_slots.map.shards) == 1:
+            return {}
         if self._lifecycle.draining:
             return hot.mirrors
         reads, slots = await self._driver.tell(GetReadLoad())
@@ -104,7 +106,7 @@ class HotSlotMonitor:
                 return hot.mirrors if now_s - self._planned_s < _FRESH_S else {}
         elif self._planning_rounds > _COLLECT_ROUNDS:
             loads = {name: one for name, (_, one) in hot.loads.items()} | {self._own.name: load}
-            plan = plan_mirrors(self._served_slots.map, loads, hot.mirrors)
+            plan = await asyncio.to_thread(plan_mirrors, self._served_slots.map, loads, hot.mirrors)
         else:
             plan = hot.mirrors
         self._planned_s = now_s

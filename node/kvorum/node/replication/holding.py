@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from kvorum.core import limits
@@ -104,13 +104,13 @@ class HoldRequester:
         self._lifecycle = lifecycle
         self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {}
 
-    async def offer_all(self, peers: Sequence[str]) -> None:
-        """Offer the blocks of every namespace that keeps them in the writer's zone."""
-        usable = list(peers)
+    async def offer_all(self, peers: Sequence[str], mirrored: Collection[int]) -> None:
+        """Offer the blocks that stay in the writer's zone, except those of `mirrored` slots."""
+        usable, slots = list(peers), tuple(slot for slot in ALL_SLOTS if slot not in mirrored)
         for record in self._driver.records():
             start, left = 0, 0
             while record.policy.at_writer and not record.deleted:
-                page = await self._driver.tell(ListBlocks(record.id, ALL_SLOTS, start))
+                page = await self._driver.tell(ListBlocks(record.id, slots, start))
                 for blocks in _batches(page.blocks):
                     left += len(await self._offer_in_turn(usable, record, blocks))
                 if not (start := page.following):

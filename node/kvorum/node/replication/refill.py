@@ -168,7 +168,7 @@ class Backfill:
                 for name in names:
                     wanted = self._is_first(self._streams[name].peer, away)
                     lost += await self._send(self._streams[name], wanted, transfers[name])
-                await self._hold_requester.offer_all(names)
+                await self._hold_requester.offer_all(names, self._served_slots.mirrored)
                 return lost
         except (KvorumError, TimeoutError) as error:
             _LOG.warning("blocks may have no copy on a peer: %s", str(error) or "drain timed out")

@@ -53,9 +53,9 @@ _SPAN_MAX_MS: Final = (1 << 32) - 1
 _Entry = tuple[float, int, int]
 """Sort key of a queued row: Gittins index, last access time, row number."""
 _BEFORE_ALL: Final[_Entry] = (-inf, 0, 0)
-# The training interval doubles up to 1,024 requests, then grows as a quarter of the total.
+# The training interval doubles up to 128 requests, then grows as a quarter of the total.
 _LEARN_FIRST: Final = 32
-_LEARN_EVERY: Final = 1_024
+_LEARN_EVERY: Final = 128
 _LEARN_EVERY_MAX: Final = 4_096
 _HALF_LIFE_REQUESTS: Final = 32_768
 _SAMPLE_MAX: Final = 16_384
