@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.main import run
-from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
+from kvorum.client import AsyncAdmin, Client, ClientSettings, Consistency, NamespacePolicy
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.ops.explain import explain
@@ -134,6 +134,22 @@ def test_remote_hit_crosses_once_if_latency_is_preferred(cluster):
         assert set(b.stats.fetched_bytes_by_zone) == {"b"}
         assert a.delete(prompt(1, 16)) == 16
         assert zones(a, 1, 16) == {""}
+
+
+def test_a_delete_counts_blocks_that_a_tombstone_reaches_first(cluster, monkeypatch):
+    with clients(cluster) as (a, _, _):
+        store(a, 1)
+        operations = a.core.operations._block_ops
+        call_node = operations._call_node
+
+        async def holder_last(meta, member, blocks, build, items_of, deadline):
+            if member.zone == "a" and "delete" in build.__qualname__:
+                while (await operations.stat(meta, blocks, deadline, Consistency.REPLICA))[0].zones:
+                    await asyncio.sleep(0.01)
+            return await call_node(meta, member, blocks, build, items_of, deadline)
+
+        monkeypatch.setattr(operations, "_call_node", holder_last)
+        assert a.delete(prompt(1)) == 2
 
 
 @pytest.mark.parametrize("is_copied", [False, True])

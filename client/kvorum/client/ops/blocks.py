@@ -102,6 +102,12 @@ class BlockOps:
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
     ) -> int:
         """Delete blocks and their descendants; raises if some block has no reachable replica."""
+        present = 0
+        # A zone without the blocks also sends tombstones, which may reach their holder first.
+        if meta.local:
+            halfway = (time.monotonic() + deadline) / 2
+            stats = await self.stat(meta, blocks, halfway, Consistency.LINEARIZABLE)
+            present = sum(stat.reason is None for stat in stats)
         block_results = await self._call_replicas(
             meta,
             blocks,
@@ -111,7 +117,8 @@ class BlockOps:
             writes=True,
             hot_copies=True,
         )
-        return sum(max(count for _, count in result.require()) for result in block_results)
+        deleted: int = sum(max(count for _, count in one.require()) for one in block_results)
+        return max(deleted, present)
 
     async def touch(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], lease_s: float, deadline: float

@@ -85,7 +85,7 @@ async def delete(keeping: BlockOps) -> int:
         "ClusterMetadata",
         SimpleNamespace(
             strong=True, map_digest=bytes(32), namespace="n", fingerprint_digest=bytes(64),
-            replicas_of=lambda _: MEMBERS,
+            replicas_of=lambda _: MEMBERS, local=False,
         ),
     )  # fmt: skip
     return await keeping.delete(meta, [BLOCK], time.monotonic() + 5.0)

@@ -8,6 +8,7 @@ from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings, events
+from kvorum.node.engine.events.cluster import SetMirroredSlots
 from kvorum.node.engine.eviction.registry import POLICIES
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import (
@@ -200,3 +201,13 @@ def test_a_rank_that_fills_the_staging_limit_leaves_room_for_the_other_rank():
             if grant := node.send(begin).grant_id:
                 node.send(events.CommitWriteBatch(grant, [0]))
     assert node.engine.status().blocks == 15
+
+
+def test_evicting_a_mirrored_copy_prunes_nothing():
+    node = Node(12)
+    node.announce_and_store()
+    node.send(SetMirroredSlots(tuple(item(word).slot for word in names_of(PROMPT, LOCAL)), 0))
+    for count in range(1, 13):
+        node.store(chr(64 + count), [0])
+        node.lookup(LookupMode.USE, chr(64 + count), [0], lease_ms=10_000)
+    assert (node.held(), node.evicted) == ("." * 12, [])

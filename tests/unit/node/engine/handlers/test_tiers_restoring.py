@@ -18,6 +18,7 @@ from kvorum.node.engine.events import (
     RestoreColdBatch,
     Snapshot,
 )
+from kvorum.node.engine.events.cluster import SetMirroredSlots
 from kvorum.node.engine.index.parts import index_bytes, packed
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
@@ -158,3 +159,9 @@ def test_what_is_too_old_stays_away(at_once: bool) -> None:
     else:
         answers = [restore_one(engine, one, n, 10_000) for n, one in enumerate(blocks, 1)]
         assert answers == [True, False]
+
+
+def test_blocks_of_a_mirrored_slot_are_not_restored():
+    engine = engine_of()
+    engine.handle(SetMirroredSlots((BLOCKS["a"].slot,), 0), 0)
+    assert restore(engine, rows_of([BLOCKS["a"], BLOCKS["b"]])) == [False, True]
