@@ -23,6 +23,8 @@ GPU_MEMORY_MAX: Final = 0.85
 CACHED_SHARE_MIN: Final = 0.7
 P99_S_MAX: Final = 2.0
 SUCCESS_MIN: Final = 0.99
+EXPIRY_S_MIN: Final = 14 * 86_400
+AUTOSCALER_STALE_S: Final = 300
 
 NODES: Final = 'cluster=~"$cluster"'
 CLIENTS: Final = 'job=~"$job"'
@@ -94,10 +96,10 @@ def graph(
 
 
 def number(title: str, unit: str, expression: str, steps: Steps = ((None, "blue"),)) -> stat.Panel:
-    """Return a panel with the latest value."""
+    """Return a panel with the current value. A range query would show the last one, however old."""
     panel = stat.Panel().title(title).datasource(SOURCE).unit(unit).span(6).height(4)
     panel.reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
-    return panel.thresholds(thresholds(steps)).with_target(query(0, title, expression))
+    return panel.thresholds(thresholds(steps)).with_target(query(0, title, expression).instant())
 
 
 def heat(title: str, rows: Sequence[prometheus.Dataquery], axis: str, cell: str) -> heatmap.Panel:
@@ -169,7 +171,7 @@ def infrastructure() -> dashboard.Dashboard:
     leaderless = f"max by (cluster, group) ({series('raft_has_leader')}) == bool 0"
     rows: dict[str, Sequence[Panel]] = {
         "Health": [
-            number("Nodes ready", "none", total("ready")),
+            number("Nodes ready", "none", f"{total('ready')} or vector(0)", at_least(1)),
             number(
                 "Nodes down", "none", f"sum(min by (cluster, member_zone) ({down}))", at_most(1)
             ),
@@ -247,8 +249,68 @@ def infrastructure() -> dashboard.Dashboard:
                 "Slots", "none", {"shard {{shard}}": f"max by (shard) ({series('shard_slots')})"}
             ),
         ],
+        "Limits": [
+            graph(
+                "Nodes at a limit",
+                "none",
+                {"{{condition}}": total("condition", "condition")},
+                note="Each condition refuses clients, or is about to.",
+            ),
+            graph("Strong-tier state", "bytes", {"{{member}}": series("strong_state_bytes")}),
+            graph(
+                "Time until a certificate expires",
+                "s",
+                {"{{kind}}": f"min by (kind) ({series('tls_expiry_timestamp_seconds')}) - time()"},
+                at_least(EXPIRY_S_MIN),
+            ),
+        ],
+        **scaling(),
     }
     return board("infrastructure", rows, cluster_variable())
+
+
+def scaling() -> dict[str, Sequence[Panel]]:
+    """Return the rows of the autoscaler and the edge nodes."""
+    # The nodes keep exporting the last step of an autoscaler that has stopped.
+    runs = f"time() - {series('autoscaler_last_step_timestamp_seconds')} < {AUTOSCALER_STALE_S}"
+
+    def decided(name: str) -> str:
+        return f"max({series(f'autoscaler_{name}')} and on (cluster, member) ({runs}))"
+
+    shards = f"count(max by (cluster, shard) ({series('shard_slots')}) > 0)"
+    hits = rate("edge_hit_blocks_total", "member")
+    return {
+        "Autoscaler": [
+            graph(
+                "Load level",
+                "none",
+                {"level": decided("level")},
+                note="1 tunes the nodes, 2 adds shards, and 3 offloads reads to edge nodes.",
+            )
+            .max(3)
+            .decimals(0),
+            graph("Shards", "none", {"desired": decided("desired_shards"), "with slots": shards}),
+            graph("Offloaded slots", "percentunit", {"share": decided("offload_ratio")}),
+        ],
+        "Edge nodes": [
+            graph(
+                "Edges", "none", {"desired": decided("desired_edges"), "ready": total("edge_ready")}
+            ),
+            graph(
+                "Hit ratio of edges",
+                "percentunit",
+                {"{{member}}": f"{hits} / ({hits} + {rate('edge_missed_blocks_total', 'member')})"},
+            ),
+            graph(
+                "Traffic of edges",
+                "Bps",
+                {
+                    "to clients": rate("edge_restored_bytes_total"),
+                    "from the core": rate("edge_filled_bytes_total"),
+                },
+            ),
+        ],
+    }
 
 
 def cost() -> list[Panel]:
@@ -366,12 +428,20 @@ def service() -> dashboard.Dashboard:
         good = rate("client_calls_total", by, f'result="success", {extra}'.strip(", "))
         return f"{good} / {rate('client_calls_total', by, extra)}"
 
-    # One query per row, because Prometheus would order the lengths as text.
-    by_length = [
-        query(at, length, quantile(0.99, duration, extra=f'{chosen}, prompt_tokens="{length}"'))
-        for at, length in enumerate((*map(str, PROMPT_TOKENS), "+Inf"))
-    ]
-    spread = query(0, "{{le}}", rate(f"{duration}_bucket", "le", chosen))
+    def heat_maps(name: str, selected: str) -> list[Panel]:
+        # One query per row, because Prometheus would order the lengths as text.
+        by_length = [
+            query(at, size, quantile(0.99, duration, extra=f'{selected}, prompt_tokens="{size}"'))
+            for at, size in enumerate((*map(str, PROMPT_TOKENS), "+Inf"))
+        ]
+        spread = query(0, "{{le}}", rate(f"{duration}_bucket", "le", selected))
+        return [
+            heat(f"{name}: p99 by prompt length, in tokens", by_length, "none", "s").rows_frame(
+                heatmap.RowsHeatmapOptions().layout(common_model.HeatmapCellLayout.UNKNOWN)
+            ),
+            heat(f"{name} by latency", [spread.format(PromQueryFormat.HEATMAP)], "s", "reqps"),
+        ]
+
     sla, slowest = at_most(P99_S_MAX), quantile(0.99, duration, "operation", chosen)
     served, ttft = "client_served_tokens_total", "client_time_to_first_token_seconds"
     prompts = rate(served, extra='kind="prompt"')
@@ -435,10 +505,8 @@ def service() -> dashboard.Dashboard:
             ).span(6),
         ],
         "Latency by prompt length": [
-            heat("p99 by prompt length, in tokens", by_length, "none", "s").rows_frame(
-                heatmap.RowsHeatmapOptions().layout(common_model.HeatmapCellLayout.UNKNOWN)
-            ),
-            heat("Calls by latency", [spread.format(PromQueryFormat.HEATMAP)], "s", "reqps"),
+            *heat_maps("Cache calls", f'{chosen}, operation!="generate"'),
+            *heat_maps("Generation requests", 'operation="generate"'),
         ],
     }
     operation = variable("operation", "Operation", "kvorum_client_calls_total")

@@ -4,6 +4,7 @@
 - values.schema.json has the names and types of all values, including Kvorum's own settings.
 - files/settings.json has the settings' defaults and ranges. The templates check those, because a
   schema cannot compare "5m" or "1Gi" with a number.
+  It also has the terms of the memory formula.
 - The rest of files/ are copies of the alerts and dashboards: a chart can read only its own files.
 """
 
@@ -22,7 +23,7 @@ from kvorum.autoscaler import schedule
 from kvorum.autoscaler.settings import SECTIONS, AutoscalerSettings, load_settings
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node import config
+from kvorum.node import config, memory_budget
 from kvorum.node.engine.settings import EVICTIONS
 
 Schema = dict[str, Any]
@@ -34,7 +35,15 @@ SET_BY_CHART: Final = frozenset(
     {
         *("name", "zone", "shard", "address", "join", "rejoin", "discard_retired_state"),
         *("listen", "http_listen", "bulk_port", "unix_dir", "state_dir", "cold_dir", "cold_max"),
-        *("resp_port", "peer_token_file", "metrics_token_file", "tls_ca", "tls_cert", "tls_key"),
+        *(
+            "memory_limit",
+            "resp_port",
+            "peer_token_file",
+            "metrics_token_file",
+            "tls_ca",
+            "tls_cert",
+            "tls_key",
+        ),
         *("actuator", "local_dir", "aws", "kubernetes"),
     }
 )
@@ -273,6 +282,18 @@ def schema() -> Schema:
             dashboards=_object(enabled=flag, labels=labels, annotations=labels),
         ),
         test=_object(**pod),
+        backup=_object(
+            *("schedule", "keep"),
+            enabled=flag,
+            schedule=_text(r"\S.*"),
+            suspend=flag,
+            location=_text(r"|(s3a?|gs|az|azure|abfss?)://\S+"),
+            volumeClaim=_text(f"|{dns_name}"),
+            keep=_integer(1, 10_000),
+            restoreFrom=_text("|[0-9]{8}T[0-9]{6}Z"),
+            extraArgs={"type": "array", "items": _text()},
+            **pod,
+        ),
         chaos=_object(enabled=flag, extraArgs={"type": "array", "items": _text()}, **pod),
         podSecurityContext=mapping,
         securityContext=mapping,
@@ -280,7 +301,7 @@ def schema() -> Schema:
     )
     # A key without a value removes the default, and the templates would fail on that obscurely.
     optional = {"shards", "global", "fullnameOverride", "imagePullSecrets", "commonLabels"}
-    optional |= {"podSecurityContext", "securityContext", "resp"}
+    optional |= {"podSecurityContext", "securityContext", "resp", "backup"}
     values["required"] = [name for name in values["properties"] if name not in optional]
     peer = _object(podSelector=mapping, namespaceSelector=mapping, ipBlock=mapping)
     definitions = {
@@ -308,9 +329,14 @@ def chart(version: str) -> str:
 
 def render() -> dict[Path, str]:
     """Return the text of each generated file."""
+    memory = {
+        name.lower(): value
+        for name, value in vars(memory_budget).items()
+        if name.endswith("_BYTES") and not name.startswith("_")
+    }
     documents = {
         CHART / "values.schema.json": schema(),
-        CHART / "files/settings.json": {**settings(), "orders": _ORDERS},
+        CHART / "files/settings.json": {**settings(), "orders": _ORDERS, "memory": memory},
     }
     copies = {CHART / "files/alerts.yml": DEPLOY / "prometheus/alerts.yml"} | {
         CHART / "files/dashboards" / path.name: path for path in DEPLOY.glob("grafana/*.json")

@@ -3,6 +3,81 @@
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
+  - name: KvorumClusterDown
+    interval: 1m
+    input_series:
+      - series: kvorum_node_info{cluster="c",member="a-0"}
+        values: 1x10 stale _x200 1x10
+      - series: kvorum_node_info{cluster="c",member="b-0"}
+        values: 1x3 stale
+      - series: kvorum_node_info{cluster="other",member="a-0"}
+        values: 1x230
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumClusterDown", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumClusterDown", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: [{value: 1}]
+      - expr: count(ALERTS{alertname="KvorumClusterDown", alertstate="firing"})
+        eval_time: 200m
+        exp_samples: [{value: 1}]
+      - expr: count(ALERTS{alertname="KvorumClusterDown", alertstate="firing"})
+        eval_time: 215m
+        exp_samples: []
+
+  - name: KvorumScrapeFailing
+    interval: 1m
+    input_series:
+      - series: up{job="k",instance="a"}
+        values: 1x10 0x90
+      - series: kvorum_node_info{job="k",instance="a"}
+        values: 1x10 stale
+      - series: up{job="other",instance="b"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
+        eval_time: 17m
+        exp_samples: [{value: 1}]
+      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
+        eval_time: 95m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumShardDown
+    interval: 1m
+    input_series:
+      - series: kvorum_shard_slots{cluster="c",member="a-0",shard="0"}
+        values: 8192x100
+      - series: kvorum_shard_slots{cluster="c",member="b-0",shard="0"}
+        values: 8192x100
+      - series: kvorum_shard_slots{cluster="c",member="a-1",shard="1"}
+        values: 8192x10 stale
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumShardDown", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumShardDown", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumNodeAtLimit
+    interval: 1m
+    input_series:
+      - series: kvorum_condition{cluster="c",member="a-0",condition="disk_low"}
+        values: 0x10 1x90
+      - series: kvorum_condition{cluster="c",member="a-0",condition="strong_full"}
+        values: 0x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNodeAtLimit", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumNodeAtLimit", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: [{value: 1}]
+
   - name: KvorumZoneDown
     interval: 1m
     input_series:
@@ -41,23 +116,6 @@ tests:
         exp_samples: []
       - expr: count(ALERTS{alertname="KvorumNodeDown", alertstate="firing"})
         eval_time: 14m
-        exp_samples: [{value: 1}]
-
-  - name: KvorumScrapeFailing
-    interval: 1m
-    input_series:
-      - series: up{job="k",instance="a"}
-        values: 1x10 0x90
-      - series: kvorum_node_info{job="k",instance="a"}
-        values: 1x10 stale
-      - series: up{job="other",instance="b"}
-        values: 0x100
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
-        eval_time: 10m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="KvorumScrapeFailing", alertstate="firing"})
-        eval_time: 17m
         exp_samples: [{value: 1}]
 
   - name: KvorumNodeNotReady

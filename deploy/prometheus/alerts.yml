@@ -2,6 +2,43 @@
 groups:
   - name: kvorum
     rules:
+      # These two select their own ALERTS series, so that they fire until the nodes are back.
+      - alert: KvorumClusterDown
+        expr: |
+          group by (cluster) (last_over_time(kvorum_node_info[1h]) or ALERTS{alertname="KvorumClusterDown"})
+          unless on (cluster) kvorum_node_info
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.cluster }} can be scraped."
+          runbook_url: docs/guides/runbooks.md#kvorumclusterdown
+
+      - alert: KvorumScrapeFailing
+        expr: |
+          up == 0 and on (job, instance)
+          (last_over_time(kvorum_node_info[1h]) or ALERTS{alertname="KvorumScrapeFailing"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook_url: docs/guides/runbooks.md#kvorumscrapefailing
+
+      - alert: KvorumShardDown
+        expr: sum by (cluster) (max by (cluster, shard) (kvorum_shard_slots)) < 16384
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Only {{ $value }} of the 16384 slots of {{ $labels.cluster }} have a node."
+          runbook_url: docs/guides/runbooks.md#kvorumsharddown
+
+      - alert: KvorumNodeAtLimit
+        expr: kvorum_condition == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.member }} refuses clients or is about to: {{ $labels.condition }}."
+          runbook_url: docs/guides/runbooks.md#kvorumnodeatlimit
+
       - alert: KvorumZoneDown
         expr: |
           max by (cluster, member_zone) (
@@ -22,14 +59,6 @@ groups:
         annotations:
           summary: "{{ $value }} nodes are down in zone {{ $labels.member_zone }} of {{ $labels.cluster }}."
           runbook_url: docs/guides/runbooks.md#kvorumnodedown
-
-      - alert: KvorumScrapeFailing
-        expr: up == 0 and on (job, instance) last_over_time(kvorum_node_info[1h])
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook_url: docs/guides/runbooks.md#kvorumscrapefailing
 
       - alert: KvorumNodeNotReady
         expr: kvorum_ready == 0

@@ -19,7 +19,16 @@ from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
 from kvorum.node.engine.settings import default_index_bytes
 from kvorum.node.ipc.calls import AREA_BYTES
-from tests.helm.support import NEEDS_HELM, PRODUCTION, ZONES, environment, helm, pods, render
+from tests.helm.support import (
+    NEEDS_HELM,
+    PRODUCTION,
+    ZONES,
+    HelmError,
+    environment,
+    helm,
+    pods,
+    render,
+)
 
 pytestmark = NEEDS_HELM
 smoke = pytest.mark.smoke
@@ -330,3 +339,17 @@ def test_the_vllm_example_uses_the_charts_client_objects():
     assert objects["KvorumCluster/kvorum"]["spec"]["tls"]["clientSecret"] == secret
     options = json.loads(container["args"][-1])["kv_connector_extra_config"]
     assert ConnectorSettings.parse(options).metrics_port == container["ports"][1]["containerPort"]
+
+
+def test_backup_jobs_use_one_location():
+    values = {"backup.enabled": True, "backup.location": "s3://bucket/kv/"}
+    jobs = pods(render(values | {"backup.restoreFrom": "20260131T030000Z"}))
+    backup, restore = (
+        jobs[f"CronJob/kv-kvorum-{job}"]["spec"]["containers"][0]["args"]
+        for job in ("backup", "restore")
+    )
+    assert backup[:4] == ["backup", "s3://bucket/kv", "--keep", "7"]
+    assert restore[:2] == ["restore", "s3://bucket/kv/20260131T030000Z"]
+    for wrong in ({"backup.location": ""}, {"backup.volumeClaim": "backups"}):
+        with pytest.raises(HelmError, match="exactly one of"):
+            render(values | wrong)

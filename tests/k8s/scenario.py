@@ -23,15 +23,24 @@ STEPS = (
     "zone-kill",
     "lost-volume",
     "node-drain",
+    "drain-in-rollout",
     "scale-in",
     "autoscale",
+    "backup",
+    "restore",
     "uninstall",
 )
-NEEDS = {"rollback": "upgrade", "scale-in": "scale-out", "autoscale": "scale-in"}
+NEEDS = {
+    "rollback": "upgrade",
+    "scale-in": "scale-out",
+    "autoscale": "scale-in",
+    "restore": "backup",
+}
 KEPT_MIN = 0.99
 
 _SAMPLE_PROMPTS = 50
 _MEMORY = "640Mi"
+_BACKUPS = "backups"
 _RATED_BYTES_PER_S = 256 << 10
 _FORCE = ("--force", "--grace-period=0")
 _KILLED = 128 + signal.SIGKILL
@@ -149,6 +158,52 @@ class Scenario:
         check(used.isdisjoint(hosts), f"cache pods remain on {hosts}")
         check(list(map(self._volume, names)) == volumes, "a volume did not follow its pod")
         self._kubectl("uncordon", *hosts)
+
+    def drain_in_rollout(self) -> None:
+        """Drain a host of the last zone while a rollout starts with the first."""
+        host = self._release.pods()[f"{NAME}-{ZONES[2]}-0"]["spec"]["nodeName"]
+        with self._rollout():
+            self._release.helm("upgrade", {"node.podAnnotations.restart": "drained"})
+            self._kubectl("drain", host, "--ignore-daemonsets", "--delete-emptydir-data", WAIT[1])
+            self._kubectl("uncordon", host)
+            self._release.wait_until_ready(self._shards)
+
+    def backup(self) -> None:
+        """Run the backup CronJob once, with a volume as its location."""
+        size = {"requests": {"storage": "256Mi"}}
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": size}
+        metadata = {"apiVersion": "v1", "metadata": {"name": _BACKUPS}}
+        self._cluster.apply({**metadata, "kind": "PersistentVolumeClaim", "spec": spec})
+        values = {"backup.enabled": "true", "backup.volumeClaim": _BACKUPS, "backup.keep": 1}
+        self._release.helm("upgrade", values, *WAIT)
+        self._run_job("backup")
+
+    def restore(self) -> None:
+        """Lose every volume, and follow the guide. The worker keeps running."""
+        self.traffic.pause()
+        self._run_job("backup")
+        self._is_installed = False
+        self._cluster.run("helm", "uninstall", NAME, *WAIT)
+        self._kubectl("delete", "pvc", "--selector", f"kvorum.io/cluster={NAME}", WAIT[1])
+        check(
+            self._release.objects("persistentvolumeclaims").keys() == {_BACKUPS}, "volumes remain"
+        )
+        self._shards = 1
+        scaling = ("autoscaler.", "edge.", "shards")
+        self._release.values = {
+            name: value
+            for name, value in self._release.values.items()
+            if not name.startswith(scaling)
+        }
+        self._release.helm("install", {"backup.suspend": "true"}, *WAIT)
+        self._run_job("restore")
+        self._release.helm("upgrade", {"backup.suspend": "false"}, *WAIT)
+        self.traffic.resume_after_restore()
+
+    def _run_job(self, name: str) -> None:
+        self._kubectl("create", "job", name, f"--from=cronjob/{NAME}-{name}")
+        self._kubectl("wait", f"job/{name}", "--for=condition=complete", WAIT[1])
+        self._kubectl("delete", "job", name, "--cascade=foreground")
 
     def scale_in(self) -> None:
         """Kill the controller while slots move, and its successor while shards retire."""

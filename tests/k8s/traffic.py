@@ -47,6 +47,14 @@ class Traffic:
         """Set the rate of the eventual tier's reads."""
         self._send(f"read {bytes_per_s}")
 
+    def pause(self) -> None:
+        """Stop all requests, and wait for those in flight."""
+        self._send("pause")
+
+    def resume_after_restore(self) -> None:
+        """Continue, without expecting the eventual tier's prompts, which no backup has."""
+        self._send("resume")
+
     def audit(self, count: int) -> None:
         """Check that both tiers serve, and fetch up to `count` acknowledged prompts of each."""
         before = self.refresh()

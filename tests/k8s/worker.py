@@ -15,7 +15,7 @@ import os
 import random
 import signal
 import time
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import replace
 
 import numpy as np
@@ -38,6 +38,8 @@ _LOOKUP_S = 5.0
 _READS_MAX = 64
 _AUDIT_TASKS = 4
 _AUDIT_ATTEMPTS = 5
+_LATE_S = deque[float](maxlen=10)
+"""How late the last timers fired. It tells a slow worker from a slow cluster."""
 
 
 class Tier:
@@ -49,6 +51,8 @@ class Tier:
         self._client = AsyncClient(
             namespace=f"k8s-{name}", fingerprint=_FINGERPRINT, policy=NamespacePolicy(tier=name)
         )
+        self._running = asyncio.Event()
+        self._running.set()
         self._numbers = itertools.count()
         self._acknowledged: list[int] = []
         self._lost: set[int] = set()
@@ -65,8 +69,22 @@ class Tier:
 
     async def write(self) -> None:
         while True:
+            await self._running.wait()
             await self._store()
             await asyncio.sleep(_STORE_S)
+
+    async def pause(self) -> None:
+        self._running.clear()
+        await asyncio.sleep(_LOOKUP_S)
+
+    async def resume(self) -> None:
+        if self.name == "eventual":
+            self._acknowledged.clear()
+        tokens = _tokens(next(self._numbers))
+        while not await self._client.store(tokens, self._payloads(0)):  # polls the cluster
+            await asyncio.sleep(1)
+        await self.fill()
+        self._running.set()
 
     async def read(self) -> None:
         """Start reads on schedule, even if earlier ones are slow."""
@@ -79,6 +97,7 @@ class Tier:
 
         async with asyncio.TaskGroup() as group:
             while True:
+                await self._running.wait()
                 await limit.acquire()
                 group.create_task(read_one())
                 due_s = max(due_s, time.monotonic() - 0.25) + 1 / self.reads_per_s
@@ -122,7 +141,8 @@ class Tier:
                 self._counts["wrong_bytes"] += sum(got != wanted for got, wanted in pairs)
         if len(blocks) < _BLOCKS:
             reason = f"fetch {fetched.reason}" if fetched.reason else f"lookup {hit.reason}"
-            _LOG.info("read missed: tier=%s prompt=%d: %s", self.name, number, reason)
+            message = "read missed: tier=%s prompt=%d: %s; own event loop up to %.1f s late"
+            _LOG.info(message, self.name, number, reason, max(_LATE_S, default=0.0))
         return len(blocks) == _BLOCKS
 
     def _payloads(self, number: int) -> list[bytes]:
@@ -134,6 +154,13 @@ def _tokens(number: int) -> np.ndarray:
     return np.full(_BLOCKS * _FINGERPRINT.block_tokens, number, np.uint32)
 
 
+async def _measure_lateness() -> None:
+    while True:
+        due_s = time.monotonic() + 0.5
+        await asyncio.sleep(0.5)
+        _LATE_S.append(time.monotonic() - due_s)
+
+
 async def main() -> None:
     tiers = {name: Tier(name) for name in TIERS}
 
@@ -141,6 +168,8 @@ async def main() -> None:
         match (await reader.readline()).decode().split():
             case ["audit", count]:
                 await asyncio.gather(*(tier.audit(int(count)) for tier in tiers.values()))
+            case ["pause" | "resume" as verb]:
+                await asyncio.gather(*(getattr(tier, verb)() for tier in tiers.values()))
             case ["read", bytes_per_s]:
                 tiers["eventual"].reads_per_s = float(bytes_per_s) / (_BLOCKS * _BLOCK_BYTES)
         writer.write(json.dumps({name: tier.stats() for name, tier in tiers.items()}).encode())
@@ -148,6 +177,7 @@ async def main() -> None:
 
     await asyncio.gather(*(tier.fill() for tier in tiers.values()))
     async with await asyncio.start_server(respond, port=PORT), asyncio.TaskGroup() as group:
+        group.create_task(_measure_lateness())
         for tier in tiers.values():
             group.create_task(tier.read())
             group.create_task(tier.write())

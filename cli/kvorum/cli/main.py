@@ -27,6 +27,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
     "health": ("kvorum.cli.commands.health", "Check whether nodes are ready or safe to stop"),
     "selftest": ("kvorum.cli.commands.data.selftest", "Store and fetch data on every shard"),
+    "doctor": ("kvorum.cli.doctor.command", "Check that this host can use a cluster"),
     "demo": ("kvorum.cli.demo", "Serve a real model's KV from a three-zone cluster"),
     "put": ("kvorum.cli.commands.data.put", "Store a file under a name or a token list"),
     "get": ("kvorum.cli.commands.data.get", "Read a file back, verified"),

@@ -23,6 +23,7 @@ from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX, CLUSTER_FILE_CHARS_MAX
 from kvorum.core.parsing.values import parse_token, split_address
+from kvorum.core.validation import check_name
 from kvorum.placement import ClusterFile
 
 __all__ = [
@@ -256,6 +257,34 @@ def observer_options(function: FunctionT) -> FunctionT:
 def fallback_admin_options(function: FunctionT) -> FunctionT:
     """Like `observer_options`, but use the admin token only if the tenant's is not accepted."""
     return _token_options(function, required=False, tenant_first=True)
+
+
+def tenant_options(function: FunctionT) -> FunctionT:
+    """Add `--tenant` and the admin token's flags. Only with `--tenant` is that token used."""
+    as_operator = observer_options(function)
+
+    @click.option("--tenant", default="", help="Act for this tenant, with the admin token.")
+    @functools.wraps(as_operator)
+    def wrapped(**flags: object) -> object:
+        unused = {} if flags["tenant"] else {"admin_token": None, "cluster": None}
+        result: object = as_operator(**(flags | unused))
+        return result
+
+    return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
+
+
+def acting_options(function: FunctionT) -> FunctionT:
+    """Like `tenant_options`, but `connection` then has a token that acts as the tenant."""
+
+    @functools.wraps(function)
+    def wrapped(tenant: str, connection: Connection, **flags: object) -> object:
+        if tenant:
+            token = f"{check_name(tenant, '--tenant')}@{connection.token or _token_of(None)}"
+            connection = replace(connection, token=token)
+        result: object = function(connection=connection, **flags)
+        return result
+
+    return tenant_options(wrapped)  # type: ignore[return-value]  # as above
 
 
 def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = False) -> FunctionT:

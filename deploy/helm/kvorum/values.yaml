@@ -136,6 +136,7 @@ podDisruptionBudget:
 networkPolicy:
   enabled: true
   # NetworkPolicy peers that may reach the data ports. The default is every pod of the namespace.
+  # It does not match pods with `hostNetwork`: add an ipBlock with the addresses of their hosts.
   clients:
     - podSelector: {}
   # Peers that may reach the HTTP port, where all but the probes needs a token.
@@ -168,6 +169,27 @@ test:
       memory: 256Mi
     limits:
       memory: 256Mi
+
+# A CronJob that backs up the strong tier, and a suspended one that restores; see docs/guides/backup.md.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  # Set it until a restore is done, so that no backup of the empty cluster becomes the newest.
+  suspend: false
+  # Either a URL such as s3://bucket/prefix, or the name of an existing PersistentVolumeClaim.
+  location: ""
+  volumeClaim: ""
+  keep: 7
+  # The backup to restore, such as 20260131T030000Z. The default is the newest.
+  restoreFrom: ""
+  # Further flags of `kvorum backup`, such as [--throttle, 1GiB].
+  extraArgs: []
+  resources:
+    requests:
+      cpu: 250m
+      memory: 1Gi
+    limits:
+      memory: 1Gi
 
 # A suspended CronJob that kills a zone, and its permission to delete pods; see docs/guides/chaos.md.
 chaos:

@@ -9,13 +9,8 @@ It is a memfd. The node's two processes map it for writing and local clients map
 
 from __future__ import annotations
 
-import contextlib
-import logging
-import math
 import mmap
 import os
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
@@ -24,10 +19,6 @@ from kvorum.v1.bulk import ARENA_HEAD_BYTES
 
 _FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
 _PAGE: Final = mmap.PAGESIZE
-# Memory of a node's two processes: the least that cannot be reclaimed, and the documented bound.
-_PROCESSES_BYTES_LOW: Final = 64 << 20
-_PROCESSES_BYTES_HIGH: Final = 150_000_000
-_LOG: Final = logging.getLogger(__name__)
 
 
 class Arena:
@@ -97,48 +88,6 @@ class Arena:
         if self._file is not None:
             os.close(self._file)
             self._file = None
-
-
-def check_memory_limit(capacity: int, beside_bytes: int, root: Path = Path("/")) -> None:
-    """Compare a node's memory with its container's limit, beyond which the kernel kills it.
-
-    It only warns if the limit is below the upper bound, because many nodes never reach that.
-
-    Args:
-        capacity: size of the arena, all of which is resident from the start.
-        beside_bytes: the limits on the index and on staging.
-        root: the directory that contains `proc` and `sys`.
-
-    Raises:
-        InvalidArgumentError: the arena and the processes cannot fit.
-    """
-    limit = min(_cgroup_limits(root), default=math.inf)
-    bound = capacity + beside_bytes + _PROCESSES_BYTES_HIGH
-    if capacity + _PROCESSES_BYTES_LOW > limit:
-        raise InvalidArgumentError(
-            f"an arena of {capacity} bytes does not fit in the cgroup's memory limit",
-            field="memory",
-            limit=f"{limit} bytes for the whole node",
-            hint=f"lower memory, or raise the limit to {bound} bytes",
-        )
-    if bound > limit:
-        _LOG.warning("node may exceed the cgroup's memory limit: bound=%d limit=%d", bound, limit)
-
-
-def _cgroup_limits(root: Path) -> Iterator[int]:
-    """Yield the memory limits of this process's cgroup and of its visible ancestors."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for _, controllers, path in (line.split(":", 2) for line in lines):
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        name = "memory.limit_in_bytes" if controllers else "memory.max"  # version 1 or 2
-        own = Path(path.lstrip("/"))
-        for group in (own, *own.parents):
-            with contextlib.suppress(OSError, ValueError):  # "max" means no limit
-                yield int((root / "sys/fs/cgroup" / controllers / group / name).read_text())
 
 
 def _memory_file(capacity: int) -> int:

@@ -2,6 +2,8 @@
 
 Tokens are looked up by SHA-256 and never compared byte by byte, so response time does not leak how
 close a guess was. With TLS, the server has already verified the client certificate.
+
+The token `TENANT@ADMIN_TOKEN` lets an operator act as a tenant.
 """
 
 from __future__ import annotations
@@ -10,7 +12,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    PermissionDeniedError,
+    UnauthenticatedError,
+    shown,
+)
 from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
@@ -77,7 +84,8 @@ class Authenticator:
     def expires_ms(self, digest: str, tenant: str, latest_ms: int) -> int:
         """Return when a tenant's token expires, at most `latest_ms`; 0 if it was revoked."""
         caller, token = self._callers.get(digest, (None, None))
-        if token is None or caller != Caller(tenant):
+        is_acting = caller == _ROLES[ADMIN] and tenant in self.tenants
+        if token is None or not (is_acting or caller == Caller(tenant)):
             return 0
         return min(token.expires_ms or latest_ms, latest_ms)
 
@@ -98,15 +106,29 @@ class Authenticator:
 
     def caller(self, metadata: Metadata) -> Caller:
         """Authenticate a request."""
-        digest = presented_digest(metadata)
+        return self._authenticate(metadata)[0]
+
+    def digest(self, metadata: Metadata) -> str:
+        """Return the digest of the credential that authenticates a request."""
+        return self._authenticate(metadata)[1]
+
+    def _authenticate(self, metadata: Metadata) -> tuple[Caller, str]:
+        token = _presented_token(metadata)
+        digest = ANONYMOUS if token is None else token_digest(token)
         found = self._find(digest)
+        if found is None and token is not None and "@" in token:
+            tenant, _, admin_token = token.partition("@")
+            if self._find(digest := token_digest(admin_token)) == _ROLES[ADMIN]:
+                if tenant not in self.tenants:
+                    raise InvalidArgumentError(f"unknown tenant {shown(tenant)}", field="tenant")
+                found = Caller(tenant)
         if found is None:
             raise UnauthenticatedError(
                 "missing bearer token" if digest == ANONYMOUS else "invalid bearer token",
                 field=_HEADER,
                 hint="send 'Bearer <token>' with a tenant, peer or admin token",
             )
-        return found
+        return found, digest
 
     def current_caller(self, metadata: Metadata) -> Caller:
         """Like `caller`, but without the exception for this node's own peer token."""
@@ -150,13 +172,12 @@ def credentials(token: str) -> tuple[tuple[str, str], ...]:
     return ((_HEADER, _SCHEME + token),)
 
 
-def presented_digest(metadata: Metadata) -> str:
-    """Return the digest of a request's bearer token, or `ANONYMOUS` if it has none."""
+def _presented_token(metadata: Metadata) -> str | None:
     for key, value in metadata or ():
         if key == _HEADER:
             if not isinstance(value, str) or not value.startswith(_SCHEME):
                 raise UnauthenticatedError(
                     "unsupported authorization scheme", field=_HEADER, hint="send 'Bearer <token>'"
                 )
-            return token_digest(value[len(_SCHEME) :])
-    return ANONYMOUS
+            return value[len(_SCHEME) :]
+    return None

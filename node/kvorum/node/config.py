@@ -50,6 +50,7 @@ HEARTBEAT_DEADLINE_S: Final = 1.0
 
 _RANGES: Final[dict[str, tuple[float, float]]] = {
     "memory": (MEMORY_MIN, 1 << 50),
+    "memory_limit": (0, 1 << 50),
     "part_max": (0, limits.PART_BYTES_MAX),
     "index_max": (0, 1 << 50),
     "pinned_max": (0, 1 << 50),
@@ -91,6 +92,7 @@ SIZES: Final = frozenset(
         "cold_max",
         "index_max",
         "memory",
+        "memory_limit",
         "part_max",
         "payload_max",
         "pinned_max",
@@ -153,6 +155,8 @@ class NodeConfig:
         resp_connections_max: maximum number of connections to the RESP port.
         log_format: format of the log on stderr: "text" or "json".
         memory: size of the arena, a hard limit.
+        memory_limit: memory for the whole node. What the other uses leave of it limits the number
+            of clients and the strong tier's state; 0 for no limit. See docs/guides/operations.md.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
             MiB.
         index_max: memory outside the arena for block metadata, about 400 bytes per block; 0 for a
@@ -237,6 +241,7 @@ class NodeConfig:
     resp_connections_max: int = 1_024
     log_format: str = "text"
     memory: int = 512 * _MIB
+    memory_limit: int = 0
     part_max: int = 0
     index_max: int = 0
     pinned_max: int = 0

@@ -82,4 +82,5 @@ class Lifecycle:
             zone=self.identity.member.zone,
             incarnation=self.identity.incarnation,
             staleness_ms=min(staleness_ms, 2**32 - 1),
+            resolves_writes=True,
         )

@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.node import runtime
-from kvorum.node.arena import check_memory_limit
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import join
 from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.edge.server import EdgeNode, edge_member
-from kvorum.node.engine.settings import default_index_bytes
+from kvorum.node.memory_budget import check_memory_limit
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
 
@@ -52,8 +51,7 @@ def run(
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node exists; startup reads the files
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
-    index_bytes = config.index_max or default_index_bytes(config.capacity_bytes)
-    check_memory_limit(config.capacity_bytes, index_bytes + config.staging_max)
+    check_memory_limit(config)
     runtime.tune_malloc()
     runtime.freeze_gc()
     runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path), edge=edge))

@@ -47,6 +47,7 @@ from kvorum.node.groups.tuning import apply_tuning
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
+from kvorum.node.health.resources import Resources
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.http import AccessPolicy, HttpServer, Route
@@ -201,6 +202,9 @@ class Node:
                 self._strong,
                 self._replicator,
                 self._anti_entropy,
+                Resources(
+                    config, self.address, self._admission, self.certificates, config.state_folder
+                ),
             ),
             self._probes,
         )

@@ -628,7 +628,7 @@ class PutOpen(_message.Message):
     """The write condition."""
     writer: _builtins.str
     """Identifies the ranks whose parts form one group: equal for all ranks of an engine and different
-    between engines; 1 to 128 characters.
+    between engines; 1 to 128 characters. For strong-tier blocks of one part it may be a write ID.
     """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
@@ -838,6 +838,9 @@ class DeleteRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
+    write_id: _builtins.str
+    """Strong tier only, optional: see `CacheService.ResolveWrite`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -856,10 +859,11 @@ class DeleteRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         namespace: _common_pb2.NamespaceRef | None = ...,
         blocks: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
+        write_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "namespace", b"namespace", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1240,3 +1244,77 @@ class BlockStat(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BlockStat: _TypeAlias = BlockStat  # noqa: Y015
+
+@_typing.final
+class ResolveWriteRequest(_message.Message):
+    """Names a write whose outcome the caller does not know."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
+    NAMED_FIELD_NUMBER: _builtins.int
+    write_id: _builtins.str
+    """The ID that was sent to a node with `Answerer.resolves_writes`, as
+    "write:CLIENT:SEQUENCE:LOWEST". CLIENT is 32 random lowercase hexadecimal digits. SEQUENCE
+    numbers its requests from 1, and must never repeat. LOWEST is the lowest number that it may
+    still resolve, less than 1,024 behind.
+    """
+    named: _builtins.bool
+    """Whether it wrote or deleted a named value."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def namespace(self) -> _common_pb2.NamespaceRef:
+        """The namespace."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        namespace: _common_pb2.NamespaceRef | None = ...,
+        write_id: _builtins.str = ...,
+        named: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "named", b"named", "namespace", b"namespace", "write_id", b"write_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveWriteRequest: _TypeAlias = ResolveWriteRequest  # noqa: Y015
+
+@_typing.final
+class ResolveWriteResponse(_message.Message):
+    """The outcome of a write."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ANSWERER_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def answerer(self) -> _common_pb2.Answerer:
+        """The responding node."""
+
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutResult]:
+        """One result for each item: STORED if it was applied, ALREADY_STORED if nothing had to be done,
+        and REFUSED if it may be sent again with a new ID, as may the items beyond the last result.
+        """
+
+    def __init__(
+        self,
+        *,
+        answerer: _common_pb2.Answerer | None = ...,
+        results: _abc.Iterable[Global___PutResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolveWriteResponse: _TypeAlias = ResolveWriteResponse  # noqa: Y015

@@ -76,6 +76,11 @@ class CacheServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_cache__pb2.StatRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_cache__pb2.StatResponse.FromString,
                 _registered_method=True)
+        self.ResolveWrite = channel.unary_unary(
+                '/kvorum.v1.CacheService/ResolveWrite',
+                request_serializer=kvorum_dot_v1_dot_cache__pb2.ResolveWriteRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_cache__pb2.ResolveWriteResponse.FromString,
+                _registered_method=True)
 
 
 class CacheServiceServicer(object):
@@ -142,6 +147,14 @@ class CacheServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResolveWrite(self, request, context):
+        """Returns the outcome of a strong-tier write, and cancels it if it has not been applied yet. Any
+        member of the shard that received the write can respond, for 2 minutes after it was sent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CacheServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -184,6 +197,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Stat,
                     request_deserializer=kvorum_dot_v1_dot_cache__pb2.StatRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_cache__pb2.StatResponse.SerializeToString,
+            ),
+            'ResolveWrite': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveWrite,
+                    request_deserializer=kvorum_dot_v1_dot_cache__pb2.ResolveWriteRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_cache__pb2.ResolveWriteResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -404,6 +422,33 @@ class CacheService(object):
             '/kvorum.v1.CacheService/Stat',
             kvorum_dot_v1_dot_cache__pb2.StatRequest.SerializeToString,
             kvorum_dot_v1_dot_cache__pb2.StatResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveWrite(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.CacheService/ResolveWrite',
+            kvorum_dot_v1_dot_cache__pb2.ResolveWriteRequest.SerializeToString,
+            kvorum_dot_v1_dot_cache__pb2.ResolveWriteResponse.FromString,
             options,
             channel_credentials,
             insecure,

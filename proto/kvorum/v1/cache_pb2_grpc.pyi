@@ -57,6 +57,10 @@ class CacheServiceStub:
     """Removes pins."""
     Stat: _grpc.UnaryUnaryMultiCallable[_cache_pb2.StatRequest, _cache_pb2.StatResponse]
     """Describes blocks without reading or touching them."""
+    ResolveWrite: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ResolveWriteRequest, _cache_pb2.ResolveWriteResponse]
+    """Returns the outcome of a strong-tier write, and cancels it if it has not been applied yet. Any
+    member of the shard that received the write can respond, for 2 minutes after it was sent.
+    """
 
 @_typing.type_check_only
 class CacheServiceAsyncStub(CacheServiceStub):
@@ -87,6 +91,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Removes pins."""
     Stat: _aio.UnaryUnaryMultiCallable[_cache_pb2.StatRequest, _cache_pb2.StatResponse]  # type: ignore[assignment]
     """Describes blocks without reading or touching them."""
+    ResolveWrite: _aio.UnaryUnaryMultiCallable[_cache_pb2.ResolveWriteRequest, _cache_pb2.ResolveWriteResponse]  # type: ignore[assignment]
+    """Returns the outcome of a strong-tier write, and cancels it if it has not been applied yet. Any
+    member of the shard that received the write can respond, for 2 minutes after it was sent.
+    """
 
 class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
     """Immutable KV blocks. Calls are batched, and each item has its own status. A call without a gRPC
@@ -162,5 +170,15 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.StatResponse, _abc.Awaitable[_cache_pb2.StatResponse]]:
         """Describes blocks without reading or touching them."""
+
+    @_abc_1.abstractmethod
+    def ResolveWrite(
+        self,
+        request: _cache_pb2.ResolveWriteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.ResolveWriteResponse, _abc.Awaitable[_cache_pb2.ResolveWriteResponse]]:
+        """Returns the outcome of a strong-tier write, and cancels it if it has not been applied yet. Any
+        member of the shard that received the write can respond, for 2 minutes after it was sent.
+        """
 
 def add_CacheServiceServicer_to_server(servicer: CacheServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -413,6 +413,7 @@ class Answerer(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     STALENESS_MS_FIELD_NUMBER: _builtins.int
+    RESOLVES_WRITES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """Name of the node, unique in the cluster."""
     zone: _builtins.str
@@ -424,6 +425,8 @@ class Answerer(_message.Message):
     announced and this node has not stored yet. For reads of the strong tier with the consistency
     REPLICA: since this replica of the shard's group applied its last entry.
     """
+    resolves_writes: _builtins.bool
+    """Whether the node honours write IDs; see `CacheService.ResolveWrite`."""
     def __init__(
         self,
         *,
@@ -431,10 +434,11 @@ class Answerer(_message.Message):
         zone: _builtins.str = ...,
         incarnation: _builtins.int = ...,
         staleness_ms: _builtins.int = ...,
+        resolves_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "node", b"node", "staleness_ms", b"staleness_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "node", b"node", "resolves_writes", b"resolves_writes", "staleness_ms", b"staleness_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,43 +25,43 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/named.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"+\n\x08NamedRef\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"F\n\x0fPutNamedRequest\x12%\n\x04open\x18\x01 \x01(\x0b\x32\x17.kvorum.v1.PutNamedOpen\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\xd2\x01\n\x0cPutNamedOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x04 \x01(\x07\x12,\n\tcondition\x18\x05 \x01(\x0e\x32\x19.kvorum.v1.NamedCondition\x12\x12\n\nif_version\x18\x06 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x07 \x01(\x04\"[\n\x10PutNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x61pplied\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\x90\x01\n\x0fGetNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12/\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x1a.kvorum.v1.ReadConsistency\"|\n\x10GetNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x04 \x01(\x07\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"v\n\x12\x44\x65leteNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12\x12\n\nif_version\x18\x03 \x01(\x04\"^\n\x13\x44\x65leteNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x61pplied\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\xb0\x01\n\x10ListNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12/\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x1a.kvorum.v1.ReadConsistency\"t\n\x11ListNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12&\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x15.kvorum.v1.NamedEntry\x12\x10\n\x08revision\x18\x03 \x01(\x04\"?\n\nNamedEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"z\n\x11WatchNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\x16\n\x0e\x61\x66ter_revision\x18\x04 \x01(\x04\"\x86\x01\n\x12WatchNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x07\x63hanges\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.NamedChange\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0e\n\x06missed\x18\x04 \x01(\x08\"R\n\x0bNamedChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x04*p\n\x0eNamedCondition\x12\x1f\n\x1bNAMED_CONDITION_UNSPECIFIED\x10\x00\x12\x1d\n\x19NAMED_CONDITION_IF_ABSENT\x10\x01\x12\x1e\n\x1aNAMED_CONDITION_IF_VERSION\x10\x02\x32\xff\x02\n\x0cNamedService\x12\x45\n\x08PutNamed\x12\x1a.kvorum.v1.PutNamedRequest\x1a\x1b.kvorum.v1.PutNamedResponse(\x01\x12\x45\n\x08GetNamed\x12\x1a.kvorum.v1.GetNamedRequest\x1a\x1b.kvorum.v1.GetNamedResponse0\x01\x12L\n\x0b\x44\x65leteNamed\x12\x1d.kvorum.v1.DeleteNamedRequest\x1a\x1e.kvorum.v1.DeleteNamedResponse\x12\x46\n\tListNamed\x12\x1b.kvorum.v1.ListNamedRequest\x1a\x1c.kvorum.v1.ListNamedResponse\x12K\n\nWatchNamed\x12\x1c.kvorum.v1.WatchNamedRequest\x1a\x1d.kvorum.v1.WatchNamedResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/named.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"+\n\x08NamedRef\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"F\n\x0fPutNamedRequest\x12%\n\x04open\x18\x01 \x01(\x0b\x32\x17.kvorum.v1.PutNamedOpen\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\xe4\x01\n\x0cPutNamedOpen\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x04 \x01(\x07\x12,\n\tcondition\x18\x05 \x01(\x0e\x32\x19.kvorum.v1.NamedCondition\x12\x12\n\nif_version\x18\x06 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x07 \x01(\x04\x12\x10\n\x08write_id\x18\x08 \x01(\t\"[\n\x10PutNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x61pplied\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\x90\x01\n\x0fGetNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12/\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x1a.kvorum.v1.ReadConsistency\"|\n\x10GetNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06\x63rc32c\x18\x04 \x01(\x07\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"\x88\x01\n\x12\x44\x65leteNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12 \n\x03ref\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.NamedRef\x12\x12\n\nif_version\x18\x03 \x01(\x04\x12\x10\n\x08write_id\x18\x04 \x01(\t\"^\n\x13\x44\x65leteNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x61pplied\x18\x02 \x01(\x08\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\xb0\x01\n\x10ListNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05\x63ount\x18\x05 \x01(\r\x12/\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x1a.kvorum.v1.ReadConsistency\"t\n\x11ListNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12&\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x15.kvorum.v1.NamedEntry\x12\x10\n\x08revision\x18\x03 \x01(\x04\"?\n\nNamedEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"z\n\x11WatchNamedRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\x16\n\x0e\x61\x66ter_revision\x18\x04 \x01(\x04\"\x86\x01\n\x12WatchNamedResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x07\x63hanges\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.NamedChange\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0e\n\x06missed\x18\x04 \x01(\x08\"R\n\x0bNamedChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x04*p\n\x0eNamedCondition\x12\x1f\n\x1bNAMED_CONDITION_UNSPECIFIED\x10\x00\x12\x1d\n\x19NAMED_CONDITION_IF_ABSENT\x10\x01\x12\x1e\n\x1aNAMED_CONDITION_IF_VERSION\x10\x02\x32\xff\x02\n\x0cNamedService\x12\x45\n\x08PutNamed\x12\x1a.kvorum.v1.PutNamedRequest\x1a\x1b.kvorum.v1.PutNamedResponse(\x01\x12\x45\n\x08GetNamed\x12\x1a.kvorum.v1.GetNamedRequest\x1a\x1b.kvorum.v1.GetNamedResponse0\x01\x12L\n\x0b\x44\x65leteNamed\x12\x1d.kvorum.v1.DeleteNamedRequest\x1a\x1e.kvorum.v1.DeleteNamedResponse\x12\x46\n\tListNamed\x12\x1b.kvorum.v1.ListNamedRequest\x1a\x1c.kvorum.v1.ListNamedResponse\x12K\n\nWatchNamed\x12\x1c.kvorum.v1.WatchNamedRequest\x1a\x1d.kvorum.v1.WatchNamedResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.named_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_NAMEDCONDITION']._serialized_start=1679
-  _globals['_NAMEDCONDITION']._serialized_end=1791
+  _globals['_NAMEDCONDITION']._serialized_start=1716
+  _globals['_NAMEDCONDITION']._serialized_end=1828
   _globals['_NAMEDREF']._serialized_start=60
   _globals['_NAMEDREF']._serialized_end=103
   _globals['_PUTNAMEDREQUEST']._serialized_start=105
   _globals['_PUTNAMEDREQUEST']._serialized_end=175
   _globals['_PUTNAMEDOPEN']._serialized_start=178
-  _globals['_PUTNAMEDOPEN']._serialized_end=388
-  _globals['_PUTNAMEDRESPONSE']._serialized_start=390
-  _globals['_PUTNAMEDRESPONSE']._serialized_end=481
-  _globals['_GETNAMEDREQUEST']._serialized_start=484
-  _globals['_GETNAMEDREQUEST']._serialized_end=628
-  _globals['_GETNAMEDRESPONSE']._serialized_start=630
-  _globals['_GETNAMEDRESPONSE']._serialized_end=754
-  _globals['_DELETENAMEDREQUEST']._serialized_start=756
-  _globals['_DELETENAMEDREQUEST']._serialized_end=874
-  _globals['_DELETENAMEDRESPONSE']._serialized_start=876
-  _globals['_DELETENAMEDRESPONSE']._serialized_end=970
-  _globals['_LISTNAMEDREQUEST']._serialized_start=973
-  _globals['_LISTNAMEDREQUEST']._serialized_end=1149
-  _globals['_LISTNAMEDRESPONSE']._serialized_start=1151
-  _globals['_LISTNAMEDRESPONSE']._serialized_end=1267
-  _globals['_NAMEDENTRY']._serialized_start=1269
-  _globals['_NAMEDENTRY']._serialized_end=1332
-  _globals['_WATCHNAMEDREQUEST']._serialized_start=1334
-  _globals['_WATCHNAMEDREQUEST']._serialized_end=1456
-  _globals['_WATCHNAMEDRESPONSE']._serialized_start=1459
-  _globals['_WATCHNAMEDRESPONSE']._serialized_end=1593
-  _globals['_NAMEDCHANGE']._serialized_start=1595
-  _globals['_NAMEDCHANGE']._serialized_end=1677
-  _globals['_NAMEDSERVICE']._serialized_start=1794
-  _globals['_NAMEDSERVICE']._serialized_end=2177
+  _globals['_PUTNAMEDOPEN']._serialized_end=406
+  _globals['_PUTNAMEDRESPONSE']._serialized_start=408
+  _globals['_PUTNAMEDRESPONSE']._serialized_end=499
+  _globals['_GETNAMEDREQUEST']._serialized_start=502
+  _globals['_GETNAMEDREQUEST']._serialized_end=646
+  _globals['_GETNAMEDRESPONSE']._serialized_start=648
+  _globals['_GETNAMEDRESPONSE']._serialized_end=772
+  _globals['_DELETENAMEDREQUEST']._serialized_start=775
+  _globals['_DELETENAMEDREQUEST']._serialized_end=911
+  _globals['_DELETENAMEDRESPONSE']._serialized_start=913
+  _globals['_DELETENAMEDRESPONSE']._serialized_end=1007
+  _globals['_LISTNAMEDREQUEST']._serialized_start=1010
+  _globals['_LISTNAMEDREQUEST']._serialized_end=1186
+  _globals['_LISTNAMEDRESPONSE']._serialized_start=1188
+  _globals['_LISTNAMEDRESPONSE']._serialized_end=1304
+  _globals['_NAMEDENTRY']._serialized_start=1306
+  _globals['_NAMEDENTRY']._serialized_end=1369
+  _globals['_WATCHNAMEDREQUEST']._serialized_start=1371
+  _globals['_WATCHNAMEDREQUEST']._serialized_end=1493
+  _globals['_WATCHNAMEDRESPONSE']._serialized_start=1496
+  _globals['_WATCHNAMEDRESPONSE']._serialized_end=1630
+  _globals['_NAMEDCHANGE']._serialized_start=1632
+  _globals['_NAMEDCHANGE']._serialized_end=1714
+  _globals['_NAMEDSERVICE']._serialized_start=1831
+  _globals['_NAMEDSERVICE']._serialized_end=2214
 # @@protoc_insertion_point(module_scope)

@@ -111,6 +111,7 @@ class PutNamedOpen(_message.Message):
     CONDITION_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     """Bytes of the value, at most 64 MiB."""
     crc32c: _builtins.int
@@ -121,6 +122,8 @@ class PutNamedOpen(_message.Message):
     """The required current version."""
     ttl_ms: _builtins.int
     """The value's lifetime by the log clock, in milliseconds; 0 for no limit."""
+    write_id: _builtins.str
+    """Strong tier only, optional: see `CacheService.ResolveWrite`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -139,10 +142,11 @@ class PutNamedOpen(_message.Message):
         condition: Global___NamedCondition.ValueType = ...,
         if_version: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
+        write_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "ref", b"ref"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "context", b"context", "crc32c", b"crc32c", "if_version", b"if_version", "ref", b"ref", "size_bytes", b"size_bytes", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "context", b"context", "crc32c", b"crc32c", "if_version", b"if_version", "ref", b"ref", "size_bytes", b"size_bytes", "ttl_ms", b"ttl_ms", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -263,8 +267,11 @@ class DeleteNamedRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     REF_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
     """The required current version; 0 for any."""
+    write_id: _builtins.str
+    """Strong tier only, optional: see `CacheService.ResolveWrite`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -279,10 +286,11 @@ class DeleteNamedRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         ref: Global___NamedRef | None = ...,
         if_version: _builtins.int = ...,
+        write_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "ref", b"ref"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "if_version", b"if_version", "ref", b"ref"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "if_version", b"if_version", "ref", b"ref", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,15 @@ class GetHealthResponse(_message.Message):
     NOT_LIVE_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
     NOT_SAFE_TO_STOP_FIELD_NUMBER: _builtins.int
+    DISK_LOW_FIELD_NUMBER: _builtins.int
+    ARENA_BYTES_FIELD_NUMBER: _builtins.int
+    UNIX_MS_FIELD_NUMBER: _builtins.int
+    disk_low: _builtins.bool
+    """Whether the disk of its state directory is almost full."""
+    arena_bytes: _builtins.int
+    """The size of its arena."""
+    unix_ms: _builtins.int
+    """Its wall clock."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -76,10 +85,13 @@ class GetHealthResponse(_message.Message):
         not_live: _abc.Iterable[_builtins.str] | None = ...,
         not_ready: _abc.Iterable[_builtins.str] | None = ...,
         not_safe_to_stop: _abc.Iterable[_builtins.str] | None = ...,
+        disk_low: _builtins.bool = ...,
+        arena_bytes: _builtins.int = ...,
+        unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "disk_low", b"disk_low", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

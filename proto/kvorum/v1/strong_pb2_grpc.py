@@ -45,6 +45,11 @@ class StrongServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_strong__pb2.FetchRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_strong__pb2.FetchResponse.FromString,
                 _registered_method=True)
+        self.Discard = channel.unary_unary(
+                '/kvorum.v1.StrongService/Discard',
+                request_serializer=kvorum_dot_v1_dot_strong__pb2.DiscardRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_strong__pb2.DiscardResponse.FromString,
+                _registered_method=True)
 
 
 class StrongServiceServicer(object):
@@ -67,6 +72,13 @@ class StrongServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Discard(self, request, context):
+        """Removes payloads before their deadline, because their write was refused.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StrongServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -79,6 +91,11 @@ def add_StrongServiceServicer_to_server(servicer, server):
                     servicer.Fetch,
                     request_deserializer=kvorum_dot_v1_dot_strong__pb2.FetchRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_strong__pb2.FetchResponse.SerializeToString,
+            ),
+            'Discard': grpc.unary_unary_rpc_method_handler(
+                    servicer.Discard,
+                    request_deserializer=kvorum_dot_v1_dot_strong__pb2.DiscardRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_strong__pb2.DiscardResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -136,6 +153,33 @@ class StrongService(object):
             '/kvorum.v1.StrongService/Fetch',
             kvorum_dot_v1_dot_strong__pb2.FetchRequest.SerializeToString,
             kvorum_dot_v1_dot_strong__pb2.FetchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Discard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.StrongService/Discard',
+            kvorum_dot_v1_dot_strong__pb2.DiscardRequest.SerializeToString,
+            kvorum_dot_v1_dot_strong__pb2.DiscardResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,8 @@ class StrongServiceStub:
     """
     Fetch: _grpc.UnaryStreamMultiCallable[_strong_pb2.FetchRequest, _strong_pb2.FetchResponse]
     """Sends one payload, in frames of at most 1 MiB."""
+    Discard: _grpc.UnaryUnaryMultiCallable[_strong_pb2.DiscardRequest, _strong_pb2.DiscardResponse]
+    """Removes payloads before their deadline, because their write was refused."""
 
 @_typing.type_check_only
 class StrongServiceAsyncStub(StrongServiceStub):
@@ -53,6 +55,8 @@ class StrongServiceAsyncStub(StrongServiceStub):
     """
     Fetch: _aio.UnaryStreamMultiCallable[_strong_pb2.FetchRequest, _strong_pb2.FetchResponse]  # type: ignore[assignment]
     """Sends one payload, in frames of at most 1 MiB."""
+    Discard: _aio.UnaryUnaryMultiCallable[_strong_pb2.DiscardRequest, _strong_pb2.DiscardResponse]  # type: ignore[assignment]
+    """Removes payloads before their deadline, because their write was refused."""
 
 class StrongServiceServicer(metaclass=_abc_1.ABCMeta):
     """Transfers payloads between the members of a shard, before and after their manifest commits."""
@@ -75,6 +79,14 @@ class StrongServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_strong_pb2.FetchResponse], _abc.AsyncIterator[_strong_pb2.FetchResponse]]:
         """Sends one payload, in frames of at most 1 MiB."""
+
+    @_abc_1.abstractmethod
+    def Discard(
+        self,
+        request: _strong_pb2.DiscardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_strong_pb2.DiscardResponse, _abc.Awaitable[_strong_pb2.DiscardResponse]]:
+        """Removes payloads before their deadline, because their write was refused."""
 
 def add_StrongServiceServicer_to_server(servicer: StrongServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

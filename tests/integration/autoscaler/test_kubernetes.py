@@ -12,7 +12,10 @@ from kvorum.autoscaler.kubernetes.election import LeaseLock
 from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.settings import load_settings
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import AsyncAdmin
+from kvorum.cli.kubernetes.probes import serve_probes
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import AsyncAdmin, NodeHealth
+from kvorum.core.conditions import SMALLER_PEER
 from kvorum.core.errors import LeaseExpiredError, UnavailableError
 from kvorum.placement import ClusterFile
 from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes, pod
@@ -83,6 +86,43 @@ async def test_a_rollout_goes_first_and_spares_a_node_that_is_not_safe_to_stop(a
     status = await reconcile(api, admin)
     assert "kvorum-a-0 is not safe to stop" in status.message
     assert (api.deleted, api.sets["kvorum-a"].replicas) == (["kvorum-a-1"], 2)
+
+
+async def test_a_rollout_waits_while_a_drain_holds_the_disruption_budget(admin, monkeypatch):
+    async def only_a_smaller_peer(*names):
+        return [NodeHealth(name, (), (), (SMALLER_PEER,)) for name in names]
+
+    monkeypatch.setattr(admin, "health", only_a_smaller_peer)
+    api = FakeKubernetes("a", 2, shards=2)
+    api.running, api.allows_eviction = [pod("a", 0, "v0"), pod("a", 1, "v0")], False
+    assert "disruption budget" in (await reconcile(api, admin)).message
+    assert api.deleted == []
+    api.allows_eviction = True
+    await reconcile(api, admin)
+    assert api.deleted == ["kvorum-a-0", "kvorum-a-1"]
+
+
+async def test_the_probes_follow_the_controller(monkeypatch):
+    async def connect(_):
+        raise UnavailableError("connection refused")
+
+    async def statuses():
+        found = []
+        for path in ("/livez", "/readyz"):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(f"GET {path} HTTP/1.1\r\n\r\n".encode())
+            found.append(int((await reader.read()).split()[1]))
+            writer.close()
+        return found
+
+    api, (port,) = FakeKubernetes(), free_ports(1)
+    running = controller.ClusterController(api, "kvorum", LeaseLock(api, "pod"), connect)
+    async with await serve_probes(f"127.0.0.1:{port}", running.probes):
+        assert await statuses() == [200, 503]
+        await running.reconcile()
+        assert await statuses() == [200, 200]
+        monkeypatch.setattr(controller, "_STALLED_S", -1.0)
+        assert await statuses() == [503, 503]
 
 
 async def test_a_scale_in_waits_for_disk_space(admin, monkeypatch):

@@ -56,9 +56,13 @@ def test_a_given_cluster_is_hurt_with_permission_only(
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("scenario", ["resize", "address-change"])
-def test_membership_changes_lose_nothing(scenario: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "scenario", ["resize", "address-change", "leader-disk-low", "cluster-restart"]
+)
+def test_operational_faults_lose_nothing(scenario: str, tmp_path: Path) -> None:
     measured = run_on_local_cluster(SCENARIOS[scenario], RunPlan(6.0, 1, tmp_path), 1).measured
     assert all(measured[name] for name in CHECKED), measured
-    lost = ("acked_lost", "blocks_lost", "wrong_bytes", "impossible_keys")
-    assert [measured[name] for name in lost] == [0, 0, 0, 0], measured
+    lost = {"acked_lost", "wrong_bytes", "impossible_keys"} | SCENARIOS[scenario].limits.keys() & {
+        "blocks_lost"
+    }
+    assert not any(measured[name] for name in lost), measured

@@ -9,11 +9,12 @@ from kvorum.client import Client, Tls
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.operations.traffic import Traffic
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
 LIVE = ("Add shards", "Add a tenant", "Rotate certificates", "Rotate tokens", "Remove shards")
 REPAIRS = ("Restart or upgrade", "Change an address", "Lose a zone", "Replace a disk")
-OTHERS = ("Cap a tenant", "Find a slow node", "Explain a miss")
+OTHERS = ("Cap a tenant", "Check a worker's host", "Find a slow node", "Explain a miss")
 RECOVERY = ("Back up and restore", "Lose two zones")
 
 
@@ -24,8 +25,8 @@ def shell(tmp_path):
         yield started
 
 
-def credentials(shell):
-    prod = shell.directory / "prod"
+def credentials(shell, folder="prod"):
+    prod = shell.directory / folder
     tls = Tls.from_files(
         ca=prod / "ca.pem", cert=prod / "clients/alpha.pem", key=prod / "clients/alpha.key"
     )
@@ -67,9 +68,13 @@ def test_live_changes_fail_no_request_and_lose_no_write(shell):
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
+    """One client keeps running throughout, with a copy of its first credentials."""
     prompts = [Prompt.draw(2, number) for number in range(100)]
+    shell.run("cp prod/tenants/beta.token revoked.token; kvorum tenant rotate beta --overlap 0")
+    shell.run("kvorum tenant rotate alpha --overlap 0 --output prod/tenants/alpha.token")
+    shell.run('export KVORUM_TOKEN="$(cat prod/tenants/alpha.token)"; cp -r prod worker')
     with Client(
-        shell.address(7411), namespace="kv", fingerprint=TENSORS, **credentials(shell)
+        shell.address(7411), namespace="kv", fingerprint=TENSORS, **credentials(shell, "worker")
     ) as client:
         client.connect(PATIENCE_S)
         for prompt in prompts:
@@ -79,9 +84,17 @@ def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
             kept = sum(same_kv(load(client, one.tokens), one) for one in prompts)
             assert kept == len(prompts), title
         assert shell.address(7420) in {node.address for node in client.topology().nodes}
-    quotas, status, explanation = map(shell.section, OTHERS)
-    assert "beta: 2" in quotas
-    assert "latency" in status
-    assert "INVALIDATED" in explanation
-    _, rescue = map(shell.section, RECOVERY)
-    assert "may be lost" in rescue
+        quotas, doctor, status, explanation = map(shell.section, OTHERS)
+        assert "beta: 2" in quotas
+        assert "ok   selftest" in doctor
+        assert "latency" in status
+        assert "INVALIDATED" in explanation
+        assert same_kv(load(client, prompts[0].tokens), prompts[0])
+        _, rescue = map(shell.section, RECOVERY)
+        assert "may be lost" in rescue
+        eventually(
+            lambda: client.store(prompts[0].tokens, prompts[0].kv), "the client stores again"
+        )
+        assert same_kv(load(client, prompts[0].tokens), prompts[0])
+        assert shell.address(7420) not in {node.address for node in client.topology().nodes}
+    assert "UNAUTHENTICATED" in shell.run('! kvorum put hello.txt --token "$(cat revoked.token)"')

@@ -37,6 +37,10 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 WAIT_S = 120
 
 
+SCALING = re.compile(r"kvorum_autoscaler_|^sum by \(\w*\) \((rate\()?kvorum_edge_")
+"""Queries that have data only with an autoscaler or edges."""
+
+
 def program(name):
     return shutil.which(name) or pytest.skip(f"{name} is not installed")
 
@@ -117,7 +121,7 @@ def dashboard_queries():
     for path in sorted(DEPLOY.glob("grafana/*.json")):
         for panel in json.loads(path.read_text())["panels"]:
             for target in panel.get("targets", ()):
-                if "kvorum_" in target["expr"]:
+                if "kvorum_" in target["expr"] and not SCALING.search(target["expr"]):
                     yield re.sub(r"\$\w+", ".*", target["expr"].replace("$__rate_interval", "1m"))
 
 

@@ -112,8 +112,15 @@ class FakeGroup:
         self._check()
 
     async def submit(
-        self, kind: Kind, body: bytes, _deadline_s: float, *, until_ms: int | None = None
+        self,
+        kind: Kind,
+        body: bytes,
+        _deadline_s: float,
+        *,
+        until_ms: int | None = None,
+        write: None = None,
     ) -> Result:
+        assert write is None
         self._check()
         result = self._log.run(kind, body, until_ms or self._log.clock_ms + 10_000)
         for callback in self.callbacks:

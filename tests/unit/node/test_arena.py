@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.arena import Arena, check_memory_limit
+from kvorum.node.arena import Arena
 from kvorum.node.tiers.cold.io import is_aligned
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 
@@ -111,19 +111,3 @@ def resident_kib(span: str) -> int:
     section = text[text.index(span) :].splitlines()
     [rss] = [line for line in section[:10] if line.startswith("Rss:")]
     return int(rss.split()[1])
-
-
-@pytest.mark.parametrize(
-    ("line", "file"),
-    [("0::/pod/box", "pod/memory.max"), ("9:memory:/hidden", "memory/memory.limit_in_bytes")],
-)
-def test_the_container_memory_limit_is_checked(tmp_path, caplog, line, file) -> None:
-    for name, text in {"proc/self/cgroup": line, f"sys/fs/cgroup/{file}": str(1 << 30)}.items():
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    check_memory_limit(512 << 20, 112 << 20, tmp_path)
-    assert not caplog.text
-    check_memory_limit(900 << 20, 112 << 20, tmp_path)
-    assert "may exceed" in caplog.text
-    with pytest.raises(InvalidArgumentError, match="cgroup"):
-        check_memory_limit(1 << 30, 0, tmp_path)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
+from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError
 from kvorum.node.auth import Authenticator, Caller, credentials
 from kvorum.placement import ClusterFile, Tenant
 
@@ -81,3 +81,17 @@ def test_the_open_tenant_is_no_member_and_no_operator() -> None:
         auth.require_peer(None)
     with pytest.raises(PermissionDeniedError):
         auth.require_admin(None)
+
+
+def test_only_the_admin_token_acts_as_a_tenant() -> None:
+    auth, acting = Authenticator(CLOSED), credentials(f"acme@{ADMIN}")
+    assert auth.caller(acting) == Caller("acme")
+    assert auth.expires_ms(auth.digest(acting), "acme", 5) == 5
+    with pytest.raises(PermissionDeniedError):
+        auth.require_admin(acting)
+    for token in (TENANT, PEER, "", "wrong"):
+        with pytest.raises(UnauthenticatedError):
+            auth.caller(credentials(f"acme@{token}"))
+    for principal in ("other", "", "(peer)"):
+        with pytest.raises(InvalidArgumentError, match="unknown tenant"):
+            auth.caller(credentials(f"{principal}@{ADMIN}"))

@@ -1,8 +1,8 @@
 """The actuator for AWS Auto Scaling groups, one per zone.
 
 An instance belongs to the shard in its `kvorum-shard` tag, which its user data reads before it
-starts the node. Tagged instances are protected from scale-in, and a group only shrinks by
-terminating named instances, so AWS never chooses which one goes.
+starts the node. Tagged instances are protected from scale-in, and leave only by being
+terminated by name, so AWS never chooses among them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,15 @@ STEP_INSTANCES: Final = 2
 """The most by which one call changes the size of a group."""
 
 _CALL_S: Final = 10
-_LIVE_STATES: Final = ("Pending", "InService")
+_STANDBY_STATES: Final = ("Standby", "EnteringStandby")
+"""An instance in these keeps its shard, but does not count towards the desired capacity."""
+_LIVE_STATES: Final = (
+    "Pending",
+    "InService",
+    "ReplacingRootVolume",
+    "RootVolume",
+    *_STANDBY_STATES,
+)
 
 T = TypeVar("T")
 
@@ -66,10 +74,13 @@ class _Group(NamedTuple):
 
     name: str
     desired: int
+    size_min: int
     size_max: int
     tagged: list[Instance]
     free: list[str]
     unprotected: set[str]
+    in_service: set[str]
+    standby: set[str]
 
 
 class AwsActuator:
@@ -87,6 +98,7 @@ class AwsActuator:
         self._errors = BotoCoreError, ClientError
         self._groups = settings.zone_groups()
         self._edge_group = settings.edge_group
+        self._written: dict[str, str] = {}  # tags by instance, until DescribeTags has them
         config = Config(
             connect_timeout=_CALL_S,
             read_timeout=_CALL_S,
@@ -167,17 +179,20 @@ class AwsActuator:
             Filters=[{"Name": "key", "Values": [SHARD_TAG]}]
         )
         tags = {tag["ResourceId"]: tag["Value"] for page in pages for tag in page["Tags"]}
+        self._written = {id_: tag for id_, tag in self._written.items() if id_ not in tags}
+        tags |= self._written
+        states = {id_: one["LifecycleState"] for id_, one in live.items()}
+        standby = {id_ for id_, state in states.items() if state.startswith(_STANDBY_STATES)}
         return _Group(
             name,
             group["DesiredCapacity"],
+            group["MinSize"],
             group["MaxSize"],
             [Instance(id_, int(tags[id_])) for id_ in live if tags.get(id_, "").isdecimal()],
-            sorted(live.keys() - tags.keys()),
-            {
-                id_
-                for id_, one in live.items()
-                if one["LifecycleState"] == "InService" and not one["ProtectedFromScaleIn"]
-            },
+            sorted(live.keys() - tags.keys() - standby),
+            {id_ for id_, one in live.items() if not one["ProtectedFromScaleIn"]},
+            {id_ for id_, state in states.items() if state == "InService"},
+            standby,
         )
 
     def _provide(self, name: str, shards: Collection[int]) -> None:
@@ -187,12 +202,13 @@ class AwsActuator:
         for instance in assigned:
             tag = {"Key": SHARD_TAG, "Value": str(instance.shard)}
             self._ec2.create_tags(Resources=[instance.id], Tags=[tag])
+            self._written[instance.id] = tag["Value"]
         for instance in (*group.tagged, *assigned):
-            if instance.id in group.unprotected:
+            if instance.id in group.unprotected & group.in_service:
                 self._scaling.set_instance_protection(
                     AutoScalingGroupName=name, InstanceIds=[instance.id], ProtectedFromScaleIn=True
                 )
-        needed = len(group.tagged) + len(missing)
+        needed = sum(one.id not in group.standby for one in group.tagged) + len(missing)
         if needed > group.size_max:
             raise UnavailableError(
                 f"{name} needs {needed} instances, but its maximum size is {group.size_max}",
@@ -200,6 +216,11 @@ class AwsActuator:
             )
         if needed > group.desired:
             self._resize(group, min(needed, group.desired + STEP_INSTANCES))
+        elif not missing and group.unprotected.isdisjoint(one.id for one in group.tagged):
+            # A scale-out was cancelled. AWS can only terminate the instances without a shard.
+            size = max(needed, group.size_min, group.desired - STEP_INSTANCES)
+            if size < group.desired:
+                self._resize(group, size)
 
     def _terminate(self, name: str, instances: Sequence[Instance]) -> None:
         drained = [one for one in self._describe(name).tagged if one in instances]
@@ -210,7 +231,7 @@ class AwsActuator:
 
     def _scale_edges(self, count: int) -> None:
         group = self._describe(self._edge_group, "aws.edge_group")
-        if (count := min(count, group.size_max)) != group.desired:
+        if (count := max(min(count, group.size_max), group.size_min)) != group.desired:
             self._resize(group, count)
 
     def _resize(self, group: _Group, size: int) -> None:

@@ -116,6 +116,12 @@ class Kubernetes:
         with contextlib.suppress(MissingError), _errors():
             await self._client.delete(core_v1.Pod, name, grace_period=grace_s)
 
+    async def evict_pod(self, name: str) -> None:
+        """Delete a pod if its disruption budget allows that, or raise `UnavailableError`."""
+        eviction: Any = core_v1.Pod.Eviction.from_dict({"metadata": {"name": name}})
+        with contextlib.suppress(MissingError), _errors():
+            await self._client.create(eviction, name)
+
     async def secret(self, name: str) -> Versioned | None:
         """Return a Secret, or None if it does not exist."""
         with contextlib.suppress(MissingError), _errors():

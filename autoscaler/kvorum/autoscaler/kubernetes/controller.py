@@ -21,7 +21,8 @@ from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step
 from kvorum.autoscaler.signals import SignalSettings, SignalSource
 from kvorum.client import AsyncAdmin
-from kvorum.core.errors import KvorumError
+from kvorum.core.conditions import SMALLER_PEER
+from kvorum.core.errors import KvorumError, UnavailableError
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ _BUSY_S: Final = 2.0
 _IDLE_S: Final = 5.0
 _RELEASE_S: Final = 2.0
 _VERIFY_S_MAX: Final = 900.0
+_STALLED_S: Final = 600.0
 
 
 class ClusterController:
@@ -57,6 +59,15 @@ class ClusterController:
         self._connect = connect
         self._sets = StatefulSets(api)
         self._admin: AsyncAdmin | None = None
+        self._started_s = time.monotonic()
+        self._has_resource = False
+
+    def probes(self) -> dict[str, str]:
+        """Return why each probe fails, by its path; empty if it passes."""
+        is_stalled = time.monotonic() > self._started_s + _STALLED_S
+        not_live = f"a step has not ended for {_STALLED_S:g} s" if is_stalled else ""
+        not_ready = "" if self._has_resource else "cannot read the resource"
+        return {"/livez": not_live, "/readyz": not_live or not_ready}
 
     async def run(self) -> NoReturn:
         """Reconcile until cancelled."""
@@ -81,7 +92,12 @@ class ClusterController:
 
     async def reconcile(self) -> bool:
         """Take the next step if this controller is the active one; return whether none is left."""
-        self._cluster = await self._api.cluster(self._name)
+        self._started_s = time.monotonic()
+        try:
+            self._cluster, self._has_resource = await self._api.cluster(self._name), True
+        except KvorumError:
+            self._has_resource = False
+            raise
         if not await self._lock.acquire(self._cluster):
             return True
         await self._apply_chart_shards()
@@ -124,7 +140,7 @@ class ClusterController:
         restart = next_restart(fleet, serving, spec.max_unavailable)
         # One change at a time: a resize that has begun to move data or to retire nodes goes first.
         if restart is not None and not (observed.batches or report.retiring):
-            await self._restart(admin, restart, report)
+            await self._restart(admin, fleet, restart, report)
         elif (await self._resize(fleet, survey, report)).action == "finish":
             self._conclude(fleet, report)
 
@@ -164,14 +180,34 @@ class ClusterController:
             await self._sets.stop([one for one in survey.instances if one.shard in report.retiring])
         return step
 
-    async def _restart(self, admin: AsyncAdmin, restart: Restart, report: Report) -> None:
+    async def _restart(
+        self, admin: AsyncAdmin, fleet: Fleet, restart: Restart, report: Report
+    ) -> None:
         names = [pod.name for pod in restart.if_safe]
         checks = await admin.health(*names) if names else []
-        unsafe = {one.node: one.not_safe_to_stop[0] for one in checks if one.not_safe_to_stop}
+        # A rollout that changes the size of the arenas could otherwise never finish.
+        unsafe = {
+            one.node: reason
+            for one in checks
+            for reason in reversed(one.not_safe_to_stop)
+            if not reason.startswith(SMALLER_PEER)
+        }
         report.reason, report.message = "RollingOut", restart.text
         if unsafe:
             report.message += ": {} is not safe to stop: {}".format(*min(unsafe.items()))
-        await self._delete([*restart.now, *(p for p in restart.if_safe if p.name not in unsafe)])
+        await self._delete(restart.now)
+        safe = [pod for pod in restart.if_safe if pod.name not in unsafe]
+        if safe and not any(fleet.unavailable(z, range(s.replicas)) for z, s in fleet.sets.items()):
+            # The eviction fails if a node drain has just used the disruption budget, and otherwise
+            # uses it up, so that no drain can stop a pod in another zone.
+            await self._lock.renew()
+            try:
+                await self._api.evict_pod(safe[0].name)
+            except UnavailableError as error:
+                report.message += f": {error}"
+                return
+            _LOG.info("evicted an outdated pod: name=%s", safe.pop(0).name)
+        await self._delete(safe)
 
     def _conclude(self, fleet: Fleet, report: Report) -> None:
         late = fleet.describe_unavailable(range(self._cluster.spec.shards))

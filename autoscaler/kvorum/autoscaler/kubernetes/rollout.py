@@ -82,7 +82,7 @@ def next_restart(fleet: Fleet, serving: Collection[int], max_unavailable: int) -
     if len(disrupted) > 1 or zone not in waiting:
         return Restart(f"the rollout is waiting for {fleet.describe_unavailable(serving)}")
     pods = sorted(pod for pod in outdated if pod.zone == zone and not pod.is_terminating)
-    room = max(max_unavailable - len(fleet.unavailable(zone, serving)), 0)
+    room = 0 if disrupted else max_unavailable  # in batches, each of which starts with an eviction
     return Restart(
         f"restarting the pods in {zone}",
         now=tuple(pod for pod in pods if pod.is_started and not pod.is_ready),

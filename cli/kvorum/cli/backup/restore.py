@@ -37,14 +37,23 @@ _CALL_ENTRIES: Final = 256
 class RestoreRun:
     """One restore. A step that fails is retried for `retry_s`.
 
+    With `replace_tenants`, the tenants and their tokens become those of the backup.
+
     Attributes:
         counts: the entries that were "stored", already "present" or "expired", and the "tenants"
             and "namespaces" that were created.
     """
 
     def __init__(
-        self, admin: AsyncAdmin, storage: Storage, manifest: Manifest, retry_s: float
+        self,
+        admin: AsyncAdmin,
+        storage: Storage,
+        manifest: Manifest,
+        retry_s: float,
+        *,
+        replace_tenants: bool = False,
     ) -> None:
+        self._replaces_tenants = replace_tenants
         self.counts = Counter(
             dict.fromkeys(("tenants", "namespaces", "stored", "present", "expired"), 0)
         )
@@ -62,8 +71,11 @@ class RestoreRun:
         """
         backups = self._admin.backups
         saved = await asyncio.to_thread(read_catalog, self._storage, self._manifest)
-        check_compatible(saved, await self._retried(backups.catalog))
+        found = await self._retried(backups.catalog)
+        check_compatible(saved, found, replace_tenants=self._replaces_tenants)
         await asyncio.to_thread(verify, self._storage, self._manifest)
+        if self._replaces_tenants:
+            await self._retried(partial(self._replace_tenants, saved))
         await self._retried(partial(self._create, saved))
         current = _by_name(await self._retried(backups.catalog))
         numbers = {
@@ -81,6 +93,17 @@ class RestoreRun:
 
     async def _retried(self, step: Callable[[], Awaitable[T]]) -> T:
         return await retried(lambda _: step(), self._retry_s)
+
+    async def _replace_tenants(self, saved: backup_pb2.Catalog) -> None:
+        """Apply the rotations and removals that came after the cluster file was written."""
+        credentials, current = self._admin.credentials, await self._admin.backups.catalog()
+        tenants = {one.principal for one in current.tenants}
+        for tenant in saved.tenants:
+            if tokens := _tokens(tenant):
+                await credentials.put(Credential(tenant.principal, tokens))
+                self.counts["tenants"] += tenant.principal not in tenants
+        for name in tenants - {one.principal for one in saved.tenants}:
+            await credentials.remove_tenant(name)
 
     async def _create(self, saved: backup_pb2.Catalog) -> None:
         """Create the missing tenants and namespaces, without quotas until the data is in."""
@@ -146,19 +169,22 @@ class RestoreRun:
                     await self._admin.update(name, policy, tenant=tenant)
 
 
-def check_compatible(saved: backup_pb2.Catalog, current: backup_pb2.Catalog) -> None:
+def check_compatible(
+    saved: backup_pb2.Catalog, current: backup_pb2.Catalog, *, replace_tenants: bool = False
+) -> None:
     """Raise `ConflictError` unless a backup can be restored into a cluster."""
     if saved.key_check != current.key_check:
         raise ConflictError(
             f"this cluster has another key_secret than the backup of {saved.cluster}, so no client "
             "could find the restored blocks",
             field="key_secret",
-            hint="create the new cluster with `kvorum init --key-secret-from OLD_CLUSTER_FILE`",
+            hint="create the new cluster with `kvorum init --recover-from` or `--key-secret-from`",
         )
-    if exposed := _open(current) & {one.principal for one in saved.tenants} - _open(saved):
+    exposed = _open(current) & {one.principal for one in saved.tenants} - _open(saved)
+    if exposed and not replace_tenants:
         raise ConflictError(
             f"tenant {exposed.pop()} needs a token in the backup, but none in this cluster",
-            hint="run `kvorum tenant remove default` first",
+            hint="add --replace-tenants, or run `kvorum tenant remove default` first",
         )
     tenants = {one.principal for one in current.tenants}
     tenants |= {one.principal for one in saved.tenants if _tokens(one)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,6 +29,12 @@ class Storage(Protocol):
 
     def read(self, name: str, size_bytes_max: int) -> bytes | None:
         """Return at most `size_bytes_max` bytes of a file, or None if it does not exist."""
+
+    def folders(self) -> list[str]:
+        """Return the names of the subdirectories."""
+
+    def delete(self, first: str) -> None:
+        """Delete all files, starting with the one named `first`."""
 
 
 def open_storage(location: str) -> Storage:
@@ -84,6 +91,17 @@ class Directory:
             with path.open("rb") as file:
                 return file.read(min(size_bytes_max, path.stat().st_size))
 
+    def folders(self) -> list[str]:
+        """See `Storage`."""
+        with self._errors("list"):
+            return [path.name for path in self._path.glob("*/")]
+
+    def delete(self, first: str) -> None:
+        """See `Storage`."""
+        with self._errors("delete"):
+            (self._path / first).unlink(missing_ok=True)
+            shutil.rmtree(self._path)
+
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:
         try:
@@ -121,6 +139,19 @@ class Bucket:
             except FileNotFoundError:
                 return None
             return bytes(self._store.get_range(name, start=0, end=size)) if size else b""
+
+    def folders(self) -> list[str]:
+        """See `Storage`."""
+        with self._errors("list"):
+            prefixes = self._store.list_with_delimiter()["common_prefixes"]
+        return [prefix.strip("/").rpartition("/")[2] for prefix in prefixes]
+
+    def delete(self, first: str) -> None:
+        """See `Storage`."""
+        with self._errors("delete from"):
+            names = [one["path"] for chunk in self._store.list() for one in chunk]
+            for name in sorted(names, key=lambda name: name != first):
+                self._store.delete(name)
 
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:

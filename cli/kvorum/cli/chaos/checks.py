@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -12,6 +12,7 @@ from typing import Final, Self
 import grpc.aio
 
 from kvorum.cli.commands.check import judge as judged
+from kvorum.cli.commands.status import Health, health, idle_shards
 from kvorum.client import AsyncClient, NodeStatus, Tls
 from kvorum.client.history import Kind, Operation, Report, check, read_histories
 from kvorum.client.history.check import NEVER_WRITTEN
@@ -141,14 +142,17 @@ class ReplicaComparer:
         return member.name, tuple(answer.sums)
 
 
-class QueueMonitor:
-    """Samples the nodes' replication queues once a second.
+class StatusMonitor:
+    """Samples the cluster's health and the nodes' replication queues once a second.
 
     Attributes:
         fill: the highest fill ratio seen; None before the first sample.
+        healthy: the periods between consecutive samples whose health was ok.
     """
 
-    def __init__(self, watcher: AsyncClient) -> None:
+    def __init__(self, watcher: AsyncClient, now_s: Callable[[], float]) -> None:
+        self.healthy: list[tuple[float, float]] = []
+        self._now_s = now_s
         self.fill: float | None = None
         self._watcher = watcher
         self._overflowed: dict[tuple[str, int, str], int] = {}
@@ -160,9 +164,17 @@ class QueueMonitor:
 
     async def watch(self, over: asyncio.Event) -> None:
         """Sample until `over` is set."""
+        healthy_s: float | None = None
         while not over.is_set():
+            previous_s, healthy_s = healthy_s, None
             with contextlib.suppress(KvorumError):  # all nodes may be down
-                self._sample(await self._watcher.status())
+                topology, nodes = await self._watcher.topology(), await self._watcher.status()
+                self._sample(nodes)
+                if health(nodes, idle_shards(topology, nodes)) is Health.OK:
+                    healthy_s = self._now_s()
+                    self.healthy.append(
+                        (healthy_s if previous_s is None else previous_s, healthy_s)
+                    )
             await asyncio.sleep(_PERIOD_S)
 
     def _sample(self, nodes: Sequence[NodeStatus]) -> None:

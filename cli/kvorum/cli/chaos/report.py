@@ -33,6 +33,7 @@ ALWAYS: Final[Mapping[str, float]] = {
     "blocks_split": 0,
     "deletes_undone": 0,
     "pipe_fill": 1.0,
+    "refused_while_healthy_s": 10.0,
     "serves_again_s": 60.0,
     "replication_restored_s": 60.0,
     "digests_equal_s": 30.0,
@@ -43,6 +44,9 @@ TROUBLES_MAX: Final = 10
 _SHOWN: Final = (
     "stale_window_s",
     "strong_silence_s",
+    "refused_while_healthy_s",
+    "failed_requests",
+    "unknown_outcomes",
     "serves_again_s",
     "replication_restored_s",
     "digests_equal_s",

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.cli.chaos.checks import QueueMonitor, ReplicaComparer, check_histories, invented
+from kvorum.cli.chaos.checks import ReplicaComparer, StatusMonitor, check_histories, invented
 from kvorum.cli.chaos.report import ChaosReport
 from kvorum.cli.chaos.scenarios import SCENARIOS, FaultInjector, Scenario
 from kvorum.cli.chaos.target_cluster import LocalTargetCluster, TargetCluster, missing
 from kvorum.cli.chaos.target_release import ReleaseTarget
-from kvorum.cli.chaos.timeline import Outage, Phase, StrongResponse, Timeline
+from kvorum.cli.chaos.timeline import Attempt, Outage, Phase, StrongResponse, Timeline
 from kvorum.cli.chaos.workloads.clients import ClientFactory, RetryWindow, ZoneClients
 from kvorum.cli.chaos.workloads.conflicts import ConflictWorkload
 from kvorum.cli.chaos.workloads.eventual import (
@@ -38,7 +38,7 @@ from kvorum.cli.local.cluster import LocalSettings
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.cli.options import read_cluster_file
 from kvorum.client import AsyncAdmin, NamespacePolicy, Tls, environment
-from kvorum.core.errors import DeadlineError
+from kvorum.core.errors import DeadlineError, ErrorCode
 from kvorum.placement import DEFAULT_TENANT
 from kvorum.placement.credentials import ANONYMOUS, Credential, effective, token_digest
 
@@ -122,6 +122,7 @@ class ScenarioRun:
             factory, plan.directory, plan.seed, per_zone=1, rest_s=_STRONG_REST_S
         )
         self._strong.tally.on_done = self._answered
+        self._strong.tally.on_attempt = self._attempted
         self._prompts = EventualWorkload(
             factory, plan.directory, self._timeline, self._now_s, plan.seed
         )
@@ -138,7 +139,8 @@ class ScenarioRun:
         self._burst = BurstWorkload(self._writers, plan.blocks)
         policy = NamespacePolicy(tier="strong")
         self._watcher = factory.client(STRONG, policy, "", None, CONNECT_S)
-        self._queues = QueueMonitor(self._watcher)
+        self._monitor = StatusMonitor(self._watcher, self._now_s)
+        self._timeline.healthy = self._monitor.healthy
 
     async def run(self) -> ChaosReport:
         """Run the scenario.
@@ -166,6 +168,9 @@ class ScenarioRun:
     def _answered(self, zone: str) -> None:
         self._timeline.responses.append(StrongResponse(self._now_s(), zone))
 
+    def _attempted(self, stream: str, is_refused: bool) -> None:
+        self._timeline.attempts.append(Attempt(self._now_s(), stream, is_refused))
+
     @contextmanager
     def _down(self, names: Collection[str]) -> Iterator[None]:
         outage = Outage(frozenset(names), self._now_s())
@@ -184,13 +189,14 @@ class ScenarioRun:
     async def _work(self) -> ChaosReport:
         over, timeline = asyncio.Event(), self._timeline
         timeline.errors.clear()
+        timeline.attempts.clear()
         self._begun = time.monotonic()
         async with asyncio.TaskGroup() as group:
             strong = group.create_task(self._strong.run(over))
             others = [
                 group.create_task(self._prompts.run(over, self._plan.whole_s)),
                 group.create_task(self._conflicts.run(over, self._plan.whole_s)),
-                group.create_task(self._queues.watch(over)),
+                group.create_task(self._monitor.watch(over)),
             ]
             try:
                 restored_s = await self._inject()
@@ -228,8 +234,8 @@ class ScenarioRun:
             "blocks_split": conflicts.split,
             "deletes_undone": conflicts.returned,
             "values_unsettled": conflicts.unsettled,
-            "pipe_fill": self._queues.fill,
-            "pipe_overflows": self._queues.overflows,
+            "pipe_fill": self._monitor.fill,
+            "pipe_overflows": self._monitor.overflows,
         }
 
     async def _inject(self) -> float | None:
@@ -311,6 +317,9 @@ class ScenarioRun:
             "hit_ratio_dip": None if before is None or during is None else before - during,
             "stale_window_s": timeline.stale_window_s(),
             "strong_silence_s": timeline.silence_s(),
+            "refused_while_healthy_s": timeline.refused_while_healthy_s(),
+            "failed_requests": sum(one.is_refused for one in timeline.attempts),
+            "unknown_outcomes": tally.failed[ErrorCode.OUTCOME_UNKNOWN.name],
         }
         return ChaosReport(
             scenario=self._scenario.name,

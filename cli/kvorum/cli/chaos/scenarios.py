@@ -28,6 +28,7 @@ SLOW_SHARE: Final = 0.1
 _SLOW_TURN_S: Final = 0.1
 _FLAP_S: Final = 0.5
 _SKEW_S: Final = 3_600.0
+_LOW_DISK_BYTES: Final = 50 << 20
 _LEADER_S: Final = 60.0
 _READY_S: Final = 120.0
 _MIGRATION_S: Final = 600.0
@@ -113,6 +114,17 @@ async def all_at_once(fault: FaultInjector) -> None:
     with fault.down(names):
         async with fault.target.crashed(names):
             fault.confirm()
+
+
+async def cluster_restart(fault: FaultInjector) -> None:
+    """Shut all nodes down, and start them again after a while."""
+    names = fault.others(())
+    fault.begin()
+    with fault.down(names):
+        await asyncio.to_thread(fault.local.cluster.shut_down, names)
+        await fault.hold()
+        fault.confirm()
+        await fault.restart(names)
 
 
 async def rolling_restart(fault: FaultInjector) -> None:
@@ -233,17 +245,31 @@ async def flapping(fault: FaultInjector) -> None:
 
 async def disk_full(fault: FaultInjector) -> None:
     """Fill a node's disk, then free it and restart the node."""
-    disk, name = fault.local.disk, fault.local.victim
+    name = fault.rng.choice(fault.target.members).name
+    await _fill_disk(fault, name, 0)
+    with fault.down([name]):  # its replicas have halted if their ballast ran out
+        await fault.restart([name])
+
+
+async def leader_disk_low(fault: FaultInjector) -> None:
+    """Leave only 50 MiB free on the disk of the first shard's leader."""
+    await _fill_disk(fault, await leader_of(fault.watcher, "shard-0"), _LOW_DISK_BYTES)
+
+
+async def _fill_disk(fault: FaultInjector, name: str, leave_bytes: int) -> None:
+    def has_reacted(node: NodeStatus) -> bool:
+        leads = any(group.role == "leader" and not group.halted for group in node.groups)
+        return bool(node.counters.get("disk_low")) and not leads
+
+    disk = fault.local.disk(name)
     fault.begin()
     try:
-        await asyncio.to_thread(disk.fill)
+        await asyncio.to_thread(disk.fill, leave_bytes)
         await fault.hold()
-        if await _reports(fault, name, lambda node: any(group.halted for group in node.groups)):
+        if await _reports(fault, name, has_reacted):
             fault.confirm()
     finally:
         disk.free()
-    with fault.down([name]):
-        await fault.restart([name])
 
 
 async def clock_skew(fault: FaultInjector) -> None:
@@ -365,12 +391,14 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         _scenario(flapping, {**_QUICK, **_KEPT}, Capability.LINKS),
         _scenario(slow_node, {**_QUICK, **_KEPT}, Capability.SIGNALS),
         _scenario(disk_full, _QUICK, Capability.DISKS, Capability.RESTARTS),
+        _scenario(leader_disk_low, {**_QUICK, **_KEPT}, Capability.DISKS),
         _scenario(bit_flip, {**_HITS, **_KEPT}, Capability.MEMORY),
         _scenario(clock_skew, {**_QUICK, **_KEPT}, Capability.CLOCKS),
         _scenario(rolling_restart, {**_QUICK, **_KEPT}, Capability.RESTARTS),
-        _scenario(resize, {**_QUICK, **_KEPT}, Capability.RESTARTS),
+        _scenario(resize, {**_QUICK, **_KEPT, "failed_requests": 0}, Capability.RESTARTS),
         _scenario(address_change, {**_QUICK, **_KEPT}, Capability.RESTARTS),
         _scenario(all_at_once, {}, Capability.RESTARTS),
+        _scenario(cluster_restart, {}, Capability.RESTARTS),
     )
 }
 """All scenarios by name, in display order."""

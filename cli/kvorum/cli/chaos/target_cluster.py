@@ -39,7 +39,7 @@ class Capability(enum.StrEnum):
     LINKS = "links"
     """Intercepting traffic between nodes."""
     DISKS = "disks"
-    """Giving a node a small disk."""
+    """Giving each node a small disk."""
     CLOCKS = "clocks"
     """Skewing a node's clock."""
 
@@ -85,7 +85,7 @@ class LocalTargetCluster(TargetCluster):
     """A test cluster that is started for the run; a context manager.
 
     Apart from what `needs` requires, it is like one from `kvorum up`. One node, the victim, gets
-    the small disk and the skewed clock.
+    the skewed clock.
     """
 
     abilities = frozenset(Capability)
@@ -94,7 +94,7 @@ class LocalTargetCluster(TargetCluster):
         self._needs = needs
         self._stack = ExitStack()
         self._links: PartitionProxy | None = None
-        self._disk: SmallDisk | None = None
+        self._disks: dict[str, SmallDisk] = {}
         self._clock: ClockOffset | None = None
         self._victim = ""
         self.cluster = LocalCluster(replace(settings, wrap=self._wrapped))
@@ -106,8 +106,7 @@ class LocalTargetCluster(TargetCluster):
         with ExitStack() as stack:
             if Capability.LINKS in self._needs:
                 self._links = stack.enter_context(PartitionProxy(self._addresses))
-            if Capability.DISKS in self._needs:
-                self._disk = stack.enter_context(SmallDisk(directory / "disk", DISK_BYTES))
+            self._disk_stack = stack.enter_context(ExitStack())
             if Capability.CLOCKS in self._needs:
                 self._clock = ClockOffset(directory / "clock", create=True)
             stack.enter_context(self.cluster)
@@ -125,7 +124,7 @@ class LocalTargetCluster(TargetCluster):
 
     @property
     def victim(self) -> str:
-        """The node with the small disk and the skewed clock."""
+        """The node with the skewed clock."""
         return self._victim
 
     @property
@@ -133,10 +132,9 @@ class LocalTargetCluster(TargetCluster):
         """The proxies between the nodes."""
         return _require(self._links, Capability.LINKS)
 
-    @property
-    def disk(self) -> SmallDisk:
-        """The victim's disk."""
-        return _require(self._disk, Capability.DISKS)
+    def disk(self, name: str) -> SmallDisk:
+        """Return a node's disk."""
+        return _require(self._disks.get(name), Capability.DISKS)
 
     @property
     def clock(self) -> ClockOffset:
@@ -173,8 +171,12 @@ class LocalTargetCluster(TargetCluster):
                 str(self._clock.path),
             ]
             command = [*runner, *command]
-        if name == self._victim and self._disk is not None:
-            command = [*self._disk.prefix, *command, f"--state-dir={self._disk.directory / name}"]
+        if Capability.DISKS in self._needs and (directory := self.cluster.settings.directory):
+            if name not in self._disks:
+                disk = SmallDisk(directory / "disks" / name, DISK_BYTES)
+                self._disks[name] = self._disk_stack.enter_context(disk)
+            disk = self._disks[name]
+            command = [*disk.prefix, *command, f"--state-dir={disk.directory / 'state'}"]
         return command
 
 

@@ -49,6 +49,14 @@ class StrongResponse(NamedTuple):
     zone: str
 
 
+class Attempt(NamedTuple):
+    """The end of a request. `stream` names its kind and its client's zone."""
+
+    at_s: float
+    stream: str
+    is_refused: bool
+
+
 @dataclass(slots=True)
 class Outage:
     """A period in which some nodes were unavailable."""
@@ -68,6 +76,8 @@ class Timeline:
         confirmed: injections whose effect was observed.
         outages: node outages.
         responses: strong-tier responses.
+        attempts: requests on both tiers, in order.
+        healthy: the periods in which `kvorum status` would have reported "ok".
         fault_s: the start of the fault phase.
         healed_s: its end.
         end_s: when the clients stopped.
@@ -80,6 +90,8 @@ class Timeline:
     confirmed: int = 0
     outages: list[Outage] = field(default_factory=list)
     responses: list[StrongResponse] = field(default_factory=list)
+    attempts: list[Attempt] = field(default_factory=list)
+    healthy: list[tuple[float, float]] = field(default_factory=list)
     fault_s: float = math.inf
     healed_s: float = math.inf
     end_s: float = math.inf
@@ -122,6 +134,18 @@ class Timeline:
         times = [one.at_s for one in self.responses if self.fault_s <= one.at_s < self.end_s]
         edges = [self.fault_s, *sorted(times), self.end_s]
         return max(later - earlier for earlier, later in itertools.pairwise(edges))
+
+    def refused_while_healthy_s(self) -> float:
+        """Return the longest time for which one stream was refused although the health was ok."""
+        longest = 0.0
+        for stream in {one.stream for one in self.attempts}:
+            own = (one for one in self.attempts if one.stream == stream)
+            for is_refused, run in itertools.groupby(own, lambda one: one.is_refused):
+                if is_refused:
+                    times = [one.at_s for one in run]
+                    overlaps = (min(b, times[-1]) - max(a, times[0]) for a, b in self.healthy)
+                    longest = max(longest, sum(one for one in overlaps if one > 0))
+        return longest
 
     def serves_again_s(self, zones: Collection[str]) -> float | None:
         """Return the time from the fault's end until every zone got a response; None if never."""

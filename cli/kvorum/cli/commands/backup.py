@@ -7,6 +7,7 @@ from typing import Final
 import click
 import msgspec
 
+from kvorum.cli.backup import series
 from kvorum.cli.backup.export import BackupRun
 from kvorum.cli.backup.format import read_manifest, verify
 from kvorum.cli.backup.storage import open_storage
@@ -38,6 +39,12 @@ _THROTTLE_DEFAULT: Final = "128MiB"
     help="Read the surviving replicas without a quorum, and report what may be lost.",
 )
 @click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="COUNT",
+    help="Write to a new subdirectory of LOCATION, then delete all but this many backups there.",
+)
+@click.option(
     "--throttle",
     "bytes_per_s",
     type=SIZE,
@@ -49,11 +56,12 @@ _THROTTLE_DEFAULT: Final = "128MiB"
 @connection_options
 @observer_options
 @common_options
-def command(
+def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     location: str,
     only_verify: bool,
     from_survivors: bool,
+    keep: int | None,
     bytes_per_s: int,
     connection: Connection,
     as_json: bool,
@@ -67,16 +75,18 @@ def command(
     \b
       kvorum backup /backups/monday
       kvorum backup /backups/monday --verify
+      kvorum backup s3://bucket/kvorum --keep 7
       kvorum backup /backups/rescue --from-survivors    (two zones are lost for good)
     """  # noqa: D301  # click needs a real backspace character
     if only_verify and from_survivors:
         raise UsageError("--verify and --from-survivors exclude each other", field="--verify")
-    storage = open_storage(location)
     if only_verify:
+        storage = open_storage(series.newest(location))
         manifest = read_manifest(storage)
         verify(storage, manifest)
         summary = manifest.summary
     else:
+        storage = open_storage(series.next_location(location) if keep else location)
         summary = run_admin(
             connection,
             lambda admin: BackupRun(
@@ -88,6 +98,8 @@ def command(
                 from_survivors=from_survivors,
             ).run(),
         )
+        if keep and not summary.missing:  # older backups may have what this one lacks
+            series.prune(location, keep)
     head = f"{'verified the backup of' if only_verify else 'backed up'} {summary.contents()}"
     value = {**msgspec.to_builtins(summary), "losses": summary.losses()}
     print_result(as_json, value, "\n".join([head, *summary.losses()]))

@@ -9,7 +9,7 @@ import shlex
 import shutil
 import string
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +28,10 @@ from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
+_ZONES_MIN: Final = 3
+_FEW_ZONES: Final = """
+warning: with fewer than three zones, losing or restarting any node takes away its shard's majority,
+which stops the strong tier and all administration. Zones cannot be added later."""
 _UNPRICED: Final = """
 No cross-zone price is set, so every block is copied to another zone. Where a cloud charges for
 that, it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`."""
@@ -83,7 +87,16 @@ that, it costs more than the cache saves: see `kvorum plan`, and set it with `kv
     "old_file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Keep the key_secret of this cluster file, so that its backups can be restored.",
+    help="Keep the key_secret of this cluster file, so that its backups can be restored. "
+    "Clients need new certificates and tokens.",
+)
+@click.option(
+    "--recover-from",
+    "old_directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIRECTORY",
+    help="Replace the lost cluster of this directory. Its CA, tenants and key_secret are kept, so "
+    "that its clients keep working, and so are its members unless flags describe others.",
 )
 @click.option(
     "--cross-zone-price",
@@ -102,6 +115,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     tenants: tuple[str, ...],
     hosts: tuple[str, ...],
     old_file: Path | None,
+    old_directory: Path | None,
     cross_zone_price: float,
     lifetime_s: float,
     as_json: bool,
@@ -111,11 +125,18 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 
     Without --tenant, every client that has a certificate is the tenant "default".
     """
-    source = click.get_current_context().get_parameter_source
-    for flag in grid if listed else ():
-        if source(flag) is not click.core.ParameterSource.DEFAULT:
-            raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
+    for flag in filter(_is_given, grid if listed else ()):
+        raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
+    if old_directory and (tenants or old_file):
+        raise UsageError(
+            "--recover-from excludes --tenant and --key-secret-from", field="--recover-from"
+        )
+    old = old_directory and read_cluster_file(old_directory / "cluster.toml")
+    name = old.map.cluster if old and not _is_given("name") else name
     members = tuple(map(_member, listed)) or _grid(name, **grid)
+    keeps_members = old is not None and not any(map(_is_given, ("listed", "hosts", *grid)))
+    if old and not any(map(_is_given, ("listed", *grid))):
+        members = old.map.members
     names = [tenant for text in tenants for tenant in split_list(text)]
     tokens = {tenant: _new_token() for tenant in names}
     cluster = ClusterFile(
@@ -126,8 +147,17 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         tuple(Tenant(one, hashlib.sha256(tokens[one].encode()).hexdigest()) for one in tokens),
         cross_zone_price=cross_zone_price,
     )
+    if old:  # the new epoch and peer token keep nodes of the old cluster out
+        cluster = replace(
+            old,
+            map=replace(cluster.map, epoch=old.map.epoch + 1),
+            peer_token=cluster.peer_token,
+            cross_zone_price=cross_zone_price or old.cross_zone_price,
+        )
     _create_empty(directory)
     try:
+        if old_directory:
+            _copy_credentials(old_directory, directory, with_nodes=keeps_members)
         _write(directory, cluster, tokens, hosts, lifetime_s)
     except BaseException:
         for path in directory.iterdir():  # leave it empty, so that the command can be repeated
@@ -135,8 +165,15 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         raise
     result = _result(directory, cluster)
     print_result(as_json, result, _instructions(result))
-    if len(cluster.map.zones) > 1 and not cross_zone_price and not as_json:
+    if len(cluster.map.zones) < _ZONES_MIN:
+        click.echo(_FEW_ZONES, err=True)
+    if len(cluster.map.zones) > 1 and not cluster.cross_zone_price and not as_json:
         click.echo(_UNPRICED, err=True)
+
+
+def _is_given(flag: str) -> bool:
+    source = click.get_current_context().get_parameter_source(flag)
+    return source is not click.core.ParameterSource.DEFAULT
 
 
 def _new_token() -> str:
@@ -193,6 +230,20 @@ def _create_empty(directory: Path) -> None:
     )
 
 
+def _copy_credentials(source: Path, target: Path, *, with_nodes: bool) -> None:
+    """Copy the CA, the clients' certificates and tokens, and optionally the nodes' certificates."""
+    patterns = ("ca.*", "clients/*", "tenants/*", *(("nodes/*",) if with_nodes else ()))
+    try:
+        (source / "ca.pem").stat()
+        for path in (path for pattern in patterns for path in source.glob(pattern)):
+            copy = target / path.relative_to(source)
+            copy.parent.mkdir(mode=0o700, exist_ok=True)
+            shutil.copy(path, copy)
+    except OSError as error:
+        message = f"cannot copy {error.filename}: {error.strerror}"
+        raise FileError(message, field="--recover-from") from error
+
+
 def _write(
     directory: Path,
     cluster: ClusterFile,
@@ -203,11 +254,15 @@ def _write(
     from kvorum.cli.authority import write_files  # noqa: PLC0415  # loads cryptography
 
     authority = open_authority(directory)
-    authority.create(cluster.map.cluster)
+    if not (directory / "ca.pem").exists():  # files that exist were recovered
+        authority.create(cluster.map.cluster)
     for member in cluster.map.members:
-        authority.issue_node(member.name, (split_address(member.address)[0], *hosts), lifetime_s)
+        if not (directory / f"nodes/{member.name}.pem").exists():
+            host, _ = split_address(member.address)
+            authority.issue_node(member.name, (host, *hosts), lifetime_s)
     for client in dict.fromkeys((_ADMIN, *tokens)):
-        authority.issue_client(client, lifetime_s)
+        if not (directory / f"clients/{client}.pem").exists():
+            authority.issue_client(client, lifetime_s)
     texts = {
         "cluster.toml": cluster.render(),
         "admin.token": f"{cluster.admin_token}\n",

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import functools
 import sys
-from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -13,10 +11,11 @@ import click
 from kvorum.cli.errors import NotFoundError, UsageError
 from kvorum.cli.options import (
     Connection,
+    acting_options,
     common_options,
     connection_options,
-    observer_options,
     run_admin,
+    tenant_options,
 )
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
@@ -25,19 +24,6 @@ from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.limits import REPLICAS_MAX
 
 _RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
-
-
-def tenant_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--tenant` and the admin token's flags. Only with `--tenant` is that token used."""
-    as_operator = observer_options(function)
-
-    @click.option("--tenant", default="", help="Act for this tenant, with the admin token.")
-    @functools.wraps(as_operator)
-    def wrapped(**flags: object) -> None:
-        unused = {} if flags["tenant"] else {"admin_token": None, "cluster": None}
-        as_operator(**(flags | unused))
-
-    return wrapped
 
 
 @click.group("namespace")
@@ -170,6 +156,7 @@ def update(
     help="Only if this is the current generation; 0 for any.",
 )
 @connection_options
+@acting_options
 @common_options
 def invalidate(*, name: str, if_generation: int, connection: Connection, as_json: bool) -> None:
     """Make everything stored in NAME so far unreadable, for example after a weight update."""
@@ -185,6 +172,7 @@ def invalidate(*, name: str, if_generation: int, connection: Connection, as_json
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
 @connection_options
+@acting_options
 @common_options
 def delete(*, name: str, yes: bool, connection: Connection, as_json: bool) -> None:
     """Delete the namespace NAME with everything in it."""

@@ -7,6 +7,7 @@ import msgspec
 
 from kvorum.cli.backup.format import read_manifest
 from kvorum.cli.backup.restore import RestoreRun
+from kvorum.cli.backup.series import newest
 from kvorum.cli.backup.storage import open_storage
 from kvorum.cli.options import (
     Connection,
@@ -21,21 +22,29 @@ from kvorum.client import AsyncAdmin
 
 @click.command("restore")
 @click.argument("location")
+@click.option(
+    "--replace-tenants",
+    is_flag=True,
+    help="Give tenants the tokens that they have in the backup, and remove the other tenants.",
+)
 @connection_options
 @admin_options
 @common_options
-def command(*, location: str, connection: Connection, as_json: bool) -> None:
+def command(*, location: str, replace_tenants: bool, connection: Connection, as_json: bool) -> None:
     """Restore the backup at LOCATION, a directory or a URL such as s3://bucket/prefix.
 
     The cluster needs the key_secret of the one that was backed up; its shards may differ. The whole
     backup is verified first. Only what the cluster lacks is added, so an interrupted restore can
-    be run again. See docs/guides/backup.md.
+    be run again. Of a series written with `kvorum backup --keep`, the newest is restored. See
+    docs/guides/backup.md.
     """
-    storage = open_storage(location)
+    storage = open_storage(newest(location))
     manifest = read_manifest(storage)
 
     async def restore(admin: AsyncAdmin) -> dict[str, int]:
-        run = RestoreRun(admin, storage, manifest, connection.timeout_s)
+        run = RestoreRun(
+            admin, storage, manifest, connection.timeout_s, replace_tenants=replace_tenants
+        )
         await run.run()
         return dict(run.counts)
 

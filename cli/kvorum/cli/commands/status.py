@@ -30,6 +30,7 @@ from kvorum.cli.output import (
 from kvorum.cli.parameters import duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.edges import EdgeInfo
+from kvorum.core.conditions import active_conditions
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.core.zone_prices import GB, ZonePrices
@@ -62,7 +63,7 @@ class Health(enum.StrEnum):
     OK = "ok"
     """Every node is ready, and every group has a leader and all its voters."""
     DEGRADED = "degraded"
-    """Everything is served, but a node is down or not ready, or a group lacks a voter."""
+    """All shards respond, but a node is down, not ready or at a limit, or a group lacks a voter."""
     DOWN = "down"
     """A shard has no node that is up, or a group has no leader."""
 
@@ -79,8 +80,7 @@ def report(
     """
     ordered = sorted(nodes, key=lambda node: (node.info.zone, node.info.shard))
     shards = sorted({node.info.shard for node in nodes})
-    # Shard 0 hosts the control group, so it is needed even without slots.
-    idle = {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
+    idle = idle_shards(topology, nodes)
     latencies = node_latencies({node.info.name: node for node in nodes})
     return {
         "cluster": topology.cluster,
@@ -112,6 +112,12 @@ def report(
         "total": _sums(nodes),
         "cost": _cost(nodes, gib_price),
     }
+
+
+def idle_shards(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
+    """Return the shards without slots, except shard 0, which hosts the control group."""
+    shards = {node.info.shard for node in nodes}
+    return {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
 
 
 def cluster_prices(nodes: Iterable[NodeStatus]) -> ZonePrices | None:
@@ -156,6 +162,8 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
             yield Health.DEGRADED, f"node {name} is {state_of(node)}"
         elif node.counters.get("strong_disk_failed"):
             yield Health.DEGRADED, f"the payload disk of {name} failed"
+        elif conditions := active_conditions(node.counters):
+            yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
         elif not node.counters.get("ready", 1):  # older releases do not report it
             yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
 

@@ -15,7 +15,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
@@ -479,6 +479,10 @@ class LocalCluster:
         for name in names:
             self.kill(name)
         return names
+
+    def shut_down(self, names: Iterable[str]) -> None:
+        """Stop members with SIGTERM, all at once; `restart` starts one again."""
+        _end([self.process(name) for name in names], self.settings.drain_s)
 
     def restart(self, name: str) -> None:
         """Stop a member if it runs, start it again, and wait until it serves.

@@ -15,6 +15,7 @@ from kvorum.autoscaler.model import MissRatioCurve
 from kvorum.cli.plan.model import Model
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.node.memory_budget import chart_arena_bytes
 
 ZONES: Final = 3
 PLACEMENTS: Final = ("spread", "local")
@@ -38,14 +39,6 @@ def curve_of_rates(tokens_per_s: float, reuse: float, reuse_after_s: float) -> R
     hit_ratios = -reuse * np.expm1(-kept_s / reuse_after_s)
     tokens = tokens_per_s * ((1 - reuse) * kept_s + reuse_after_s * hit_ratios)
     return ReuseCurve(tokens.tolist(), hit_ratios.tolist())
-
-
-def chart_arena_bytes(limit_bytes: int) -> int:
-    """Return the arena that the Helm chart gives a pod with default settings and this limit."""
-    usable = limit_bytes - 250_000_000 - 64 * 3_000_000
-    arena = min((usable - 48 * _MIB) * 256 // 257, usable * 256 // 273) // _MIB * _MIB
-    left = max(arena - min(434 * _MIB, arena // 4), 64 * _MIB)
-    return min(arena, -(-left // _MIB) * _MIB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

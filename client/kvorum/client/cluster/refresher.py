@@ -71,6 +71,8 @@ T = TypeVar("T")
 
 _TOKEN_POLL_S: Final = 0.5
 _REFRESH_S: Final = 30.0
+_REBUILT_S: Final = 5.0
+"""Time after which an older map from all nodes means that the cluster was rebuilt."""
 _REDIRECTS_MAX: Final = 8
 """Retries after a slot has moved; the new owner may learn of the move slightly late."""
 _REDIRECT_WAIT_S: Final = 0.01
@@ -305,6 +307,7 @@ class MetadataRefresher:
         self._refresh_requested = asyncio.Event()
         self._attempted = asyncio.Condition()
         self._closed = False
+        self._older_since = math.inf
 
     def start(self) -> None:
         """Start the background task, unless it is running or the client is closed."""
@@ -463,7 +466,8 @@ class MetadataRefresher:
             known = self.meta
             try:
                 self._stats.topology_refreshes += 1
-                await self._install(await self._bootstrap.find(known))
+                found = await self._bootstrap.find(known)
+                await self._install(found, is_rebuilt=self._is_rebuilt(found))
                 self.error = None
                 # A lagging node keeps causing refreshes that change nothing, so back off.
                 if not was_requested or self.meta != known:
@@ -479,10 +483,21 @@ class MetadataRefresher:
             await asyncio.sleep(backoff.next_s())
             was_requested = await self._wait_for_refresh()
 
+    def _is_rebuilt(self, found: ClusterMetadata) -> bool:
+        """Return whether refreshes have contradicted the known map for `_REBUILT_S`."""
+        known, now = self.meta, time.monotonic()
+        is_older = (
+            known is not None and found.map.epoch <= known.map.epoch and found.map != known.map
+        )
+        self._older_since = min(self._older_since, now) if is_older else math.inf
+        return now >= self._older_since + _REBUILT_S
+
     async def _wait_for_refresh(self) -> bool:
         """Wait until a refresh is due; return whether it was requested."""
         if self.error is not None:
             return False
+        if self._older_since < math.inf:
+            return True
         try:
             async with asyncio.timeout(_REFRESH_S):
                 return await self._refresh_requested.wait()
@@ -522,11 +537,11 @@ class MetadataRefresher:
         offload = EdgeMap(share, tuple(edges.values())) if edges and share > 0 else None
         return replace(meta, edges=edges, offload=offload) if edges or meta.edges else meta
 
-    async def _install(self, meta: ClusterMetadata) -> None:
-        """Install metadata, but never an older map: nodes learn of new maps at different times."""
+    async def _install(self, meta: ClusterMetadata, *, is_rebuilt: bool = False) -> None:
+        """Install metadata, but keep a newer map: nodes learn of new maps at different times."""
         await self._update_connections(self._with_edges(meta).nodes)
         known = self.meta
-        if known is not None and known.map_digest == meta.map_digest:
+        if known is not None and known.map_digest == meta.map_digest and not is_rebuilt:
             newest = max(known.map, meta.map, key=lambda one: one.epoch)
             meta = replace(meta, map=newest, hot=known.hot, mirrors=known.mirrors)
             if meta.root == known.root:

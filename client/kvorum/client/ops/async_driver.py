@@ -305,6 +305,8 @@ class AsyncDriver:
                 call, [StoredBlock(at, StoreOutcome.REFUSED, error) for at in call.remaining()]
             )
             return [call.results[at] for at in sorted(call.results)]
+        if call.attempt is not None:
+            await self._store.resume(meta, call.attempt, call.results)
         self._keep_results(call, await self._put(meta, call, call.remaining()))
         attempt = 0
         while stale := [

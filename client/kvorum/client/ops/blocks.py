@@ -12,6 +12,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
@@ -20,13 +21,15 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
 from kvorum.client.cluster.metadata import ClusterMetadata, Prompt
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
+from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency
 from kvorum.client.results import BlockStat, Hit
 from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
@@ -36,6 +39,7 @@ T = TypeVar("T")
 
 _LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
 _MISSES: Final = attrgetter("misses")
+_DELETED: Final = attrgetter("deleted_blocks")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
 """Builds (method, request) from a node's stubs and the common request fields."""
@@ -112,7 +116,7 @@ class BlockOps:
             meta,
             blocks,
             lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
-            lambda response: response.deleted_blocks,
+            _DELETED,
             deadline,
             writes=True,
             hot_copies=True,
@@ -302,7 +306,11 @@ class BlockOps:
             for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
                 batch = positions[start : start + limits.BATCH_ITEMS_MAX]
                 names = [blocks[position] for position in batch]
-                call = partial(self._call_node, meta, blocks=names, build=build, items_of=items_of)
+                call: Callable[..., Any] = partial(
+                    self._call_node, meta, blocks=names, build=build, items_of=items_of
+                )
+                if writes:
+                    call = partial(self._delete_at, meta, names, deadline)
                 member, items = await _first_response(
                     self._hangs, replicas, call, deadline, writes=writes
                 )
@@ -310,6 +318,38 @@ class BlockOps:
                     item = items if isinstance(items, KvorumError) else items[at]
                     found[position] = _replica_responses([member], [item])
         return [found[position] for position in range(len(blocks))]
+
+    async def _delete_at(
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        final_deadline: float,
+        member: Member,
+        deadline: float,
+    ) -> Sequence[int]:
+        """Delete strong blocks through one node, resolving an unknown outcome if possible."""
+        ids, positions = self._rpc.write_ids, range(len(blocks))
+        with closing(WriteAttempt(ids, member, final_deadline)) as attempt:
+            write_id = attempt.next_id(positions)
+
+            def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
+                return link.cache.Delete, cache_pb2.DeleteRequest(**common, write_id=write_id)
+
+            try:
+                deadline = deadline if write_id else final_deadline
+                return await self._call_node(meta, member, blocks, build, _DELETED, deadline)
+            except KvorumError as error:
+                ids.observe(error)
+                unknown = grpc_write_error(error, error.__cause__, member.name)
+                if isinstance(error, _NotSentError) or not isinstance(unknown, OutcomeUnknownError):
+                    raise
+                cause = error.__cause__ if unknown is error else error
+            found = await OutcomeResolver(self._rpc, self._hangs).resolve(meta, attempt, positions)
+        if not found:
+            raise unknown from cause
+        if refusal := next((one.error for one in found.values() if one.error), None):
+            raise refusal
+        return [int(found[at].outcome == cache_pb2.PUT_OUTCOME_STORED) for at in positions]
 
     async def _call_node(
         self,
@@ -352,17 +392,15 @@ async def _first_response(
     """
     last: tuple[Member, KvorumError] | None = None
     for count, member in enumerate(hangs.hung_last(replicas), 1):
-        share = 1 if writes else len(replicas) - count + 1
+        share = len(replicas) - count + 1
         try:
             async with hangs.watch(member, replicas, abandon=not writes):
                 return member, await call(
                     member, deadline=share_deadline(deadline, share, time.monotonic())
                 )
+        except OutcomeUnknownError:
+            raise
         except KvorumError as error:
-            if writes and not isinstance(error, _NotSentError):
-                classified = grpc_write_error(error, error.__cause__, member.name)
-                if classified is not error:
-                    raise classified from error
             last = (member, error)
     if last is None:
         raise UnavailableError("the block's slot has no known replica")

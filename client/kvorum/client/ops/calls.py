@@ -24,6 +24,7 @@ from kvorum.client.ops.planner import LookupBudget, LookupPlan
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import (
@@ -135,6 +136,7 @@ class StoreCall(_Call):
     """One store of blocks `first_block` to `blocks`. Both dicts are keyed by chain position.
 
     `encoded` keeps all blocks as the caller's thread encoded them, for a retry on the event loop.
+    `attempt` is that thread's strong-tier write, which may have left unknown outcomes in `results`.
     """
 
     tokens: Prompt
@@ -148,6 +150,7 @@ class StoreCall(_Call):
     history_ops: dict[int, Operation] = field(default_factory=dict)
     extras: KeyExtras | None = None
     encoded: tuple[CodecPolicy, Source] | None = None
+    attempt: WriteAttempt | None = None
 
     def remaining(self) -> list[int]:
         """Return the positions of the blocks without a result, in order."""

@@ -420,6 +420,7 @@ class FetchRunner:
             planner.health.allows,
             meta.edges,
             independent=call.independent,
+            strong=meta.strong,
         )
         self._lock = threading.Lock()  # transfer threads also claim blocks
         self._running: dict[asyncio.Task[KvorumError | None], FetchAttempt] = {}

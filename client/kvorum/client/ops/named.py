@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -16,10 +17,12 @@ import grpc.aio
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.metadata import ClusterMetadata
 from kvorum.client.errors import had_no_effect
+from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.transport.exceptions import raise_if_cancelled
 from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
@@ -153,20 +156,23 @@ class NamedValueOps:
             ttl_ms=call.ttl_ms,
         )
 
-        async def pieces() -> AsyncIterator[named_pb2.PutNamedRequest]:
-            yield named_pb2.PutNamedRequest(open=opening, data=call.value[:_PIECE_BYTES])
+        async def pieces(write_id: str) -> AsyncIterator[named_pb2.PutNamedRequest]:
+            first = named_pb2.PutNamedRequest(open=opening, data=call.value[:_PIECE_BYTES])
+            first.open.write_id = write_id
+            yield first
             for at in range(_PIECE_BYTES, len(call.value), _PIECE_BYTES):
                 yield named_pb2.PutNamedRequest(data=call.value[at : at + _PIECE_BYTES])
 
-        async def attempt(member: Member, timeout_s: float) -> NamedWrite:
+        async def send(member: Member, timeout_s: float, write_id: str) -> NamedWrite:
             stream = self._stub(member).PutNamed(
-                pieces(), timeout=timeout_s, metadata=self._rpc.metadata
+                pieces(write_id), timeout=timeout_s, metadata=self._rpc.metadata
             )
             with prefer_server_status(stream):
                 response = await stream
+            self._rpc.write_ids.learn(response.answerer)
             return NamedWrite(response.applied, response.version)
 
-        return await self._call_replicas(meta, call.name, attempt, deadline, writes=True)
+        return await self._write(meta, call.name, send, deadline, is_put=True)
 
     async def delete(
         self, meta: ClusterMetadata, name: str, if_version: int, deadline: float
@@ -178,13 +184,47 @@ class NamedValueOps:
             if_version=if_version,
         )
 
-        async def attempt(member: Member, timeout_s: float) -> NamedWrite:
+        async def send(member: Member, timeout_s: float, write_id: str) -> NamedWrite:
+            request.write_id = write_id
             response = await self._stub(member).DeleteNamed(
                 request, timeout=timeout_s, metadata=self._rpc.metadata
             )
             return NamedWrite(response.applied, response.version)
 
-        return await self._call_replicas(meta, name, attempt, deadline, writes=True)
+        return await self._write(meta, name, send, deadline, is_put=False)
+
+    async def _write(
+        self,
+        meta: ClusterMetadata,
+        name: str,
+        send: Callable[[Member, float, str], Awaitable[NamedWrite]],
+        deadline: float,
+        *,
+        is_put: bool,
+    ) -> NamedWrite:
+        """Write with failover, which after an unknown outcome requires resolving it first."""
+        ids, resolver = self._rpc.write_ids, OutcomeResolver(self._rpc, self._hangs)
+
+        async def attempt(member: Member, timeout_s: float) -> NamedWrite:
+            with closing(WriteAttempt(ids, member, deadline)) as write:
+                try:
+                    return await send(member, timeout_s, write.next_id() if meta.strong else "")
+                except grpc.aio.AioRpcError as error:
+                    cause = from_rpc_error(error, member.name)
+                    if had_no_effect(cause, error):
+                        ids.observe(cause)
+                        raise
+                except asyncio.CancelledError:
+                    raise_if_cancelled()
+                    cause = UnavailableError(f"the channel to {member.name} was closed")
+                result = (await resolver.resolve(meta, write, (0,), named=True)).get(0)
+            if result is None:
+                raise OutcomeUnknownError(f"write outcome unknown: {cause}") from cause
+            if result.error is not None:
+                raise result.error
+            return NamedWrite(applied=True, version=result.group if is_put else 0)
+
+        return await self._with_failover(_replicas(meta, name), attempt, deadline, writes=True)
 
     async def get(
         self, meta: ClusterMetadata, name: str, consistency: Consistency, deadline: float
@@ -198,7 +238,7 @@ class NamedValueOps:
 
         attempt = partial(self._read, request)
         if meta.strong:
-            return await self._call_replicas(meta, name, attempt, deadline, writes=False)
+            return await self._with_failover(_replicas(meta, name), attempt, deadline, writes=False)
         return await self._nearest(_replicas(meta, name), attempt, deadline)
 
     async def _read(
@@ -392,17 +432,6 @@ class NamedValueOps:
     def _stub(self, member: Member) -> named_pb2_grpc.NamedServiceAsyncStub:
         return self._rpc.link(member).named
 
-    async def _call_replicas(
-        self,
-        meta: ClusterMetadata,
-        name: str,
-        attempt: Attempt[T],
-        deadline: float,
-        *,
-        writes: bool,
-    ) -> T:
-        return await self._with_failover(_replicas(meta, name), attempt, deadline, writes=writes)
-
     async def _with_failover(
         self, replicas: Sequence[Member], attempt: Attempt[T], deadline: float, *, writes: bool
     ) -> T:
@@ -420,14 +449,10 @@ class NamedValueOps:
                         return await attempt(member, max(share_s, 0.001))
                 except grpc.aio.AioRpcError as error:
                     last = from_rpc_error(error, member.name)
-                    if writes and not had_no_effect(last, error):
-                        raise OutcomeUnknownError(f"write outcome unknown: {last}") from error
-                except asyncio.CancelledError as error:
+                except asyncio.CancelledError:
                     raise_if_cancelled()
                     last = UnavailableError(f"the channel to {member.name} was closed")
-                    if writes:
-                        raise OutcomeUnknownError(str(last)) from error
-                except KvorumError as error:  # the value failed verification, or the node hangs
+                except KvorumError as error:
                     last = error
                 if last.code not in _FAILOVER_CODES and (
                     writes or not isinstance(last, _READ_FAILOVER_ERRORS)

@@ -525,9 +525,11 @@ class LookupPlan:
 
     def failover(self) -> list[str]:
         """Return the other replicas of the first missing block once one has missed or failed."""
-        if self._exhausted or not self.merge.needs_failover():
+        if not self.merge.needs_failover():
             return []
         nodes = self.merge.untried(self.sent_at)
+        if self._exhausted:  # the first request after a cache is no retry, and needs no budget
+            nodes = nodes[:1] if self.merge.lacks_first_choice(self.sent_at) else []
         self._planner.stats.failovers += len(nodes)
         return nodes
 
@@ -717,6 +719,15 @@ class _Block:
     reason: MissReason = MissReason.TIMEOUT
 
 
+_CONCLUSIVE: Final = (
+    MissReason.INVALIDATED,
+    MissReason.EXPIRED,
+    MissReason.NEVER_STORED,
+    MissReason.STALE_EPOCH,
+)
+_INCONCLUSIVE: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT)
+
+
 class FetchPlan:
     """Decides which replica to read each block of a fetch from, and when the fetch is over.
 
@@ -733,8 +744,10 @@ class FetchPlan:
         edges: Collection[str] = (),
         *,
         independent: bool = False,
+        strong: bool = False,
     ) -> None:
         self._edges = edges
+        self._strong = strong
         self._independent = independent
         self._blocks = [_Block(list(nodes)) for nodes in candidates]
         self._attempts_max = attempts_max
@@ -759,9 +772,14 @@ class FetchPlan:
             node = block.untried.pop(0)
             if node in self._silent or self._allows(node):
                 return node
-            block.reason = MissReason.NODE_DOWN
+            self._set_reason(block, MissReason.NODE_DOWN)
         block.untried.clear()
         return None
+
+    def _set_reason(self, block: _Block, reason: MissReason) -> None:
+        """On the strong tier a replica's miss holds for all, including those that then fail."""
+        if not (self._strong and block.reason in _CONCLUSIVE and reason in _INCONCLUSIVE):
+            block.reason = reason
 
     def hedge(self, positions: Iterable[int]) -> dict[str, list[int]]:
         """Return the alternative node for each slow position; `started` must follow."""
@@ -853,7 +871,7 @@ class FetchPlan:
         if outcome is True:
             return
         if isinstance(outcome, MissReason):
-            block.reason = outcome
+            self._set_reason(block, outcome)
 
     def give_up(self, positions: Iterable[int]) -> None:
         """Stop retrying these positions."""

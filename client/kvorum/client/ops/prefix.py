@@ -111,6 +111,11 @@ class PrefixMerge:
             return untried[:1]  # after a cache, the nearest replica is a first choice
         return untried
 
+    def lacks_first_choice(self, queried: Collection[str]) -> bool:
+        """Return whether at most a cache was queried for the first missing block."""
+        span = self._spans[self._at]
+        return all(node == span.cache or node not in queried for node in span.replicas)
+
     def needs_failover(self) -> bool:
         """Return whether a replica of the first missing block has responded or failed."""
         if self.complete:

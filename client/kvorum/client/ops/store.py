@@ -12,12 +12,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import count, groupby
 from typing import Final
 
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.hangs import HangDetector
+from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
@@ -26,6 +29,7 @@ from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.client.transport.messages import PutContext
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.errors import (
     ArenaFullError,
@@ -112,6 +116,7 @@ class StoreRunner:
         self._rpc, self._bulk = transports
         self._planner = planner
         self._hangs = hangs
+        self._resolver = OutcomeResolver(self._rpc, hangs)
 
     async def run(
         self,
@@ -206,21 +211,55 @@ class StoreRunner:
         for batch in self._batches(blocks):
             indices = [block.index for block in batch]
             try:
-                results = await self._put_bulk(member, indices, job)
-                if results is None:
-                    results = await self._put_grpc(member, indices, job)
+                results = await self._put(member, indices, job)
             except KvorumError as error:
                 for block in batch:
                     _fail(block, error)
                 return
             for block, result in zip(batch, results, strict=True):
                 _apply_result(block, result)
+                self._rpc.write_ids.observe(result.error)
+            if job.context.meta.strong and isinstance(
+                results[-1].error, UnavailableError | OutcomeUnknownError
+            ):
+                return
             if job.context.meta.strong and results[-1].outcome != REFUSED:
                 # Cutting off a node that makes progress would only leave unknown outcomes.
                 deadline = self._planner.store_deadline(
                     job.context.meta, job.final_deadline, len(job.candidates), time.monotonic()
                 )
                 job = replace(job, deadline=deadline)
+
+    async def _put(self, member: Member, indices: Sequence[int], job: _Job) -> Sequence[PutResult]:
+        """Send one batch, and resolve its unknown outcomes."""
+        attempt = WriteAttempt(self._rpc.write_ids, member, job.final_deadline)
+        job = replace(job, context=job.context._replace(attempt=attempt))
+        with closing(attempt):
+            try:
+                results = await self._put_bulk(member, indices, job)
+                if results is None:
+                    results = await self._put_grpc(member, indices, job)
+            except OutcomeUnknownError as error:
+                if not attempt.requests:
+                    raise
+                results = [PutResult(REFUSED, error)] * len(indices)
+            if not attempt.requests:
+                return results
+            by_index = dict(zip(indices, results, strict=True))
+            unknown = [at for at in indices if isinstance(by_index[at].error, OutcomeUnknownError)]
+            by_index |= await self._resolver.resolve(job.context.meta, attempt, unknown)
+            return list(by_index.values())
+
+    async def resume(
+        self, meta: ClusterMetadata, attempt: WriteAttempt, results: dict[int, StoredBlock]
+    ) -> None:
+        """Resolve the unknown outcomes of another thread's attempt; remove the results to retry."""
+        unknown = [at for at, one in results.items() if isinstance(one.error, OutcomeUnknownError)]
+        with closing(attempt):
+            for index, result in (await self._resolver.resolve(meta, attempt, unknown)).items():
+                del results[index]
+                if (stored := accepted_result(index, result)) is not None:
+                    results[index] = stored
 
     async def _put_bulk(
         self, member: Member, indices: Sequence[int], job: _Job

@@ -8,7 +8,7 @@ call and returns None, and `AsyncDriver` continues.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from kvorum.client.buffers.codec import with_decoding
 from kvorum.client.buffers.sources import Source
@@ -36,12 +36,14 @@ from kvorum.client.transport.bulk.shm import ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.messages import LookupQuery, LookupResponse
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
-from kvorum.core.errors import DeadlineError, KvorumError
+from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
+from kvorum.v1.bulk import REFUSED, PutResult
 
 
 class SyncDriver:
@@ -274,9 +276,15 @@ class SyncDriver:
         member, start = replicas[0], time.monotonic()
         deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
         is_hung = self._driver.hangs.checker(member, replicas, strong=meta.strong)
-        put = open_put(self._bulk, member, self._driver.put_context(meta, call), deadline, is_hung)
+        context = self._driver.put_context(meta, call)
+        if meta.strong:
+            call.attempt = WriteAttempt(self._driver.rpc.write_ids, member, call.deadline)
+            context = context._replace(attempt=call.attempt)
+        put = open_put(self._bulk, member, context, deadline, is_hung)
         try:
             results = put.run(chain, source, indices)
+        except OutcomeUnknownError as error:
+            results = [PutResult(REFUSED, error)] * len(indices)
         except KvorumError as error:
             call.record_error(member.name, error, in_transfer=True)
             return None
@@ -284,12 +292,21 @@ class SyncDriver:
             self._stats.count_stored_bytes(member.zone, put.sent)
         if source is not call.source or meta.codec is CodecPolicy.AUTO:
             self._driver.record_sent(call, source, indices, start)
-        for index, result in zip(indices, results or (), strict=False):
-            stored = final_result(index, result)
-            if stored is not None:
+        return self._finish_store(call, member, zip(indices, results or (), strict=False))
+
+    def _finish_store(
+        self, call: StoreCall, member: Member, results: Iterable[tuple[int, PutResult]]
+    ) -> list[StoredBlock] | None:
+        """Record the results; return None if a block must be retried or resolved."""
+        for index, result in results:
+            if (stored := final_result(index, result)) is not None:
                 call.results[index] = stored
-        if results is None or call.remaining():
+        if call.remaining():
             return None
+        if call.attempt is not None:
+            if any(one.error is not None for one in call.results.values()):
+                return None
+            call.attempt.close()
         _record_success(self._health.of(member.name))
         return list(call.results.values())
 

@@ -236,6 +236,7 @@ async def _put(
     try:
         response = await _send(rpc, member, opening, payload, state)
         rpc.health.record_response(member.name, response.answerer)
+        rpc.write_ids.learn(response.answerer)
         return put_results(response, len(opening.head.open.items), member.name)
     except grpc.aio.AioRpcError as error:
         raise rpc.record_failure(member.name, from_rpc_error(error, member.name)) from error
@@ -252,7 +253,9 @@ async def _put(
         raise
 
 
-def put_results(response: cache_pb2.PutResponse, count: int, node: str) -> list[PutResult]:
+def put_results(
+    response: cache_pb2.PutResponse | cache_pb2.ResolveWriteResponse, count: int, node: str
+) -> list[PutResult]:
     """Convert the response to a put of `count` items; raises `InternalError` for another count."""
     if len(response.results) != count:
         raise InternalError(

@@ -14,6 +14,7 @@ from kvorum.client.policy import Consistency
 from kvorum.client.results import NodeLease
 from kvorum.client.transport.bulk.shm import ShmLocations, StagingArea
 from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.keys import Chain, slot_of
@@ -145,6 +146,13 @@ class PutContext(NamedTuple):
     writer: str
     overwrite: bool
     first_block: int
+    attempt: WriteAttempt | None = None
+
+    def _writer(self, indices: Sequence[int]) -> str:
+        """Return a request's write ID if it can have one, else the name of the writer."""
+        if self.attempt is None or not self.meta.strong or self.meta.fingerprint.parts > 1:
+            return self.writer
+        return self.attempt.next_id(indices) or self.writer
 
     async def open_message(
         self, chain: Chain, source: Source, indices: Sequence[int]
@@ -154,15 +162,17 @@ class PutContext(NamedTuple):
         for index in indices:
             items.append(self._item(chain, source, index))
             await asyncio.sleep(0)  # checksumming must not delay concurrent lookups
-        return self._opening(items)
+        return self._opening(items, indices)
 
     def blocking_open_message(
         self, chain: Chain, source: Source, indices: Sequence[int]
     ) -> Frame[cache_pb2.PutRequest]:
         """Like `open_message`, for a thread."""
-        return self._opening([self._item(chain, source, index) for index in indices])
+        return self._opening([self._item(chain, source, index) for index in indices], indices)
 
-    def _opening(self, items: Sequence[cache_pb2.PutItem]) -> Frame[cache_pb2.PutRequest]:
+    def _opening(
+        self, items: Sequence[cache_pb2.PutItem], indices: Sequence[int]
+    ) -> Frame[cache_pb2.PutRequest]:
         condition = (
             cache_pb2.PUT_CONDITION_OVERWRITE
             if self.overwrite
@@ -173,7 +183,7 @@ class PutContext(NamedTuple):
             namespace=namespace_ref(self.meta.namespace, self.meta.fingerprint_digest),
             items=items,
             condition=condition,
-            writer=self.writer,
+            writer=self._writer(indices),
         )
         return Frame(cache_pb2.PutRequest(open=opening))
 
@@ -214,7 +224,9 @@ class PutContext(NamedTuple):
             items.append(_NEW(PutItem, item))
             runs.append(pieces)
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
-        return PutBatch(items, runs, self.writer, condition, handle, sent, not self.meta.strong)
+        return PutBatch(
+            items, runs, self._writer(indices), condition, handle, sent, not self.meta.strong
+        )
 
     def payload(
         self, source: Source, indices: Sequence[int]

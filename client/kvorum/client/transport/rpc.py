@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
 from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.options import Tls, call_metadata
+from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
 from kvorum.placement import Member
@@ -217,6 +218,7 @@ class RpcClient:
         self.health = health
         self.metadata = tuple(metadata)
         self.on_error = on_error
+        self.write_ids = WriteIds()
 
     def reload_token(self, path: Path) -> bool:
         """Use the token in a file for later calls, and return whether it is a new one."""
@@ -293,6 +295,8 @@ class RpcClient:
             raise UnavailableError(f"the channel to {node} was closed") from error
         if response is None:  # gRPC yields None for an unparsable message
             raise ChecksumError(f"unparsable response from {node}", field="response")
+        if (answerer := getattr(response, "answerer", None)) is not None:
+            self.write_ids.learn(answerer)
         return response
 
     def record_failure(self, node: str, error: KvorumError) -> KvorumError:

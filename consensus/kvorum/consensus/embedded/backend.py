@@ -182,7 +182,7 @@ async def start(
             limit=f"exactly {list(settings.peers)}",
         )
     loop = asyncio.get_running_loop()
-    disk = LocalDisk(folder, loop)
+    disk = LocalDisk(folder, loop, settings.ballast_bytes)
     rng = random.SystemRandom()
     links = StreamLinks(settings.group, settings.node, peers, rng)
     ports = Ports(LoopClock(loop), rng, disk, links)

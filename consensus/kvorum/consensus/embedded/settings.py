@@ -47,7 +47,8 @@ class EmbeddedSettings:
             kept, also in memory, for slightly lagging replicas.
         log_bytes_max: proposals are rejected while the log is larger.
         snapshot_bytes_max: maximum size of one snapshot.
-        disk_reserve_bytes: proposals are rejected while less disk space is free.
+        disk_reserve_bytes: proposals are rejected while less disk space is free, counting ballast.
+        ballast_bytes: disk space that is set aside for the log in advance.
     """
 
     cluster: str
@@ -73,6 +74,7 @@ class EmbeddedSettings:
     log_bytes_max: int = 1 << 30
     snapshot_bytes_max: int = 8 << 30
     disk_reserve_bytes: int = 64 << 20
+    ballast_bytes: int = 0
 
     @property
     def quorum(self) -> int:

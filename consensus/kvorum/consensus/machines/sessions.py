@@ -62,6 +62,14 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
+    def __contains__(self, client: bytes) -> bool:
+        return client in self._by_use
+
+    def is_half_full(self, client: bytes) -> bool:
+        """Whether a command of `client` would exceed half of the limit on sessions or results."""
+        is_crowded = client not in self and len(self) >= SESSIONS_MAX // 2
+        return is_crowded or self._result_bytes >= RESULT_BYTES_MAX // 2
+
     def expire(self, clock_ms: int) -> None:
         """Close the sessions that have been idle for `SESSION_MS`."""
         while self._by_use:

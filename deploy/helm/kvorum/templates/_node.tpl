@@ -15,12 +15,13 @@ docs/guides/kubernetes.md.
 {{- $mib := 1048576 -}}
 {{- $limit := include "kvorum.bytes" $values.resources.limits.memory | int64 -}}
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
+{{- $memory := (.root.Files.Get "files/settings.json" | fromJson).memory -}}
 {{- $calls := add ($settings.concurrent_gets_max | default $known.concurrent_gets_max.default) ($settings.concurrent_puts_max | default $known.concurrent_puts_max.default) -}}
 {{- /* The node's two processes, a `kvorum` command such as the preStop hook, and RPC buffers. */ -}}
-{{- $fixed := add 150000000 100000000 (mul $calls 3000000) (include "kvorum.bytes" ($settings.staging_max | default 0)) -}}
+{{- $fixed := add $memory.processes_bytes $memory.command_bytes (mul $calls $memory.call_bytes) (include "kvorum.bytes" ($settings.staging_max | default 0)) -}}
 {{- if include "kvorum.resp" . -}}
 {{- /* The node-wide buffers of the RESP port, and those of each connection. */ -}}
-{{- $fixed = add $fixed (mul 448 $mib) (mul ($settings.resp_connections_max | default $known.resp_connections_max.default) 1000000) -}}
+{{- $fixed = add $fixed $memory.resp_bytes (mul ($settings.resp_connections_max | default $known.resp_connections_max.default) $memory.resp_connection_bytes) -}}
 {{- end -}}
 {{- $index := include "kvorum.bytes" ($settings.index_max | default 0) | int64 -}}
 {{- /* Page tables take 1/256 of the arena. The default index takes 16/256, and at least 48 MiB. */ -}}
@@ -38,10 +39,10 @@ docs/guides/kubernetes.md.
 {{- $arena = include "kvorum.bytes" $settings.memory -}}
 {{- else -}}
 {{- /*
-The call area, and TLS and socket buffers for 1,024 bulk connections. They are allocated only under
-load, so they take at most a quarter of the arena, and nothing that its settings require.
+The other buffers, the clients and the strong tier's state. They are allocated only under load, so
+they take at most a quarter of the arena, and nothing that its settings require.
 */ -}}
-{{- $bulk := min (add (mul 66 $mib) (mul 1024 (add 240 128) 1024)) (div $arena 4) -}}
+{{- $bulk := min (add $memory.buffer_bytes $memory.resident_bytes (div $arena 64)) (div $arena 4) -}}
 {{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
 {{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
 {{- $left := max (sub $arena $bulk) (mul 64 $mib) $pinned (mul 4 $part) -}}
@@ -63,6 +64,7 @@ load, so they take at most a quarter of the arena, and nothing that its settings
   "bulk_port" 7412
   "http_listen" (printf "%s:9411" $all.listenHost)
   "memory" (include "kvorum.arena" .)
+  "memory_limit" (sub (include "kvorum.bytes" $values.resources.limits.memory) (.root.Files.Get "files/settings.json" | fromJson).memory.command_bytes)
   "metrics_token_file" "/etc/kvorum/metrics/token"
   "staging_max" 0
   "state_dir" "/tmp/state"

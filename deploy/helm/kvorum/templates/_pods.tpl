@@ -16,6 +16,7 @@ A pod's spec, with one container. Also takes:
   container    YAML of the container's own fields
   secrets      Secret names by the directory in /etc/kvorum at which they are mounted
   configMaps   the same for ConfigMaps
+  volumes      further volumes
   mounts       further volume mounts
   usesApi      whether the pod gets the token of the component's service account
   zone         the zone in which the pod must run
@@ -71,7 +72,7 @@ enableServiceLinks: false
   "securityContext" $all.podSecurityContext
   "tolerations" $values.tolerations
   "topologySpreadConstraints" $values.topologySpreadConstraints
-  "volumes" (concat $volumes ($values.extraVolumes | default list)) }}
+  "volumes" (concat $volumes (.volumes | default list) ($values.extraVolumes | default list)) }}
 {{- if $value }}
 {{ dict $key $value | toYaml }}
 {{- end }}

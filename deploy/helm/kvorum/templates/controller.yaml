@@ -20,6 +20,9 @@
   resources: [pods]
   verbs: [list, delete]
 - apiGroups: [""]
+  resources: [pods/eviction]
+  verbs: [create]
+- apiGroups: [""]
   resources: [events, secrets]
   verbs: [create]
 - apiGroups: [""]
@@ -45,8 +48,28 @@
   verbs: [get, update]
 {{- end -}}
 
+{{- define "kvorum.controllerContainer" -}}
+args: [controller, {{ include "kvorum.name" . | quote }}, --http-listen, {{ printf "%s:9411" .Values.listenHost | quote }}]
+ports:
+  - {name: probes, containerPort: 9411, protocol: TCP}
+startupProbe:
+  httpGet: {path: /livez, port: probes}
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 150
+livenessProbe:
+  httpGet: {path: /livez, port: probes}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /readyz, port: probes}
+  periodSeconds: 5
+  timeoutSeconds: 5
+{{- end -}}
+
 {{- $pod := dict "root" . "component" "controller" "usesApi" true -}}
-{{- $container := dict "args" (list "controller" (include "kvorum.name" .)) | toYaml -}}
+{{- $container := include "kvorum.controllerContainer" . -}}
 {{ include "kvorum.access" (merge (dict "rules" (include "kvorum.controllerRules" .)) $pod) }}
 ---
 apiVersion: apps/v1

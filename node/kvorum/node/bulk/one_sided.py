@@ -9,6 +9,7 @@ import logging
 import time
 from typing import Final
 
+from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.core.errors import TooLargeError
 from kvorum.node.data.settings import OneSidedAccess
 from kvorum.offload import transports
@@ -49,7 +50,8 @@ class ArenaRegistration:
             data = self._thread.call(register, time.monotonic() + REGISTER_S)
             _check_size(data)
         except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
-            _LOG.warning("one-sided reads are off: transport=%s: %s", self._name, error)
+            message = "one-sided reads are off: transport=%s: %s; %s"
+            _LOG.warning(message, self._name, error, LOCKED_MEMORY_HINT)
             self.close()
             return
         self.access = OneSidedAccess(self._name, data, arena.nbytes, len(board))

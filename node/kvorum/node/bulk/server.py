@@ -34,6 +34,7 @@ from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.data.settings import OneSidedAccess
 from kvorum.node.driver import Driver
+from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
@@ -389,7 +390,7 @@ class BulkServer:
         context.loop.call_later(SWEEP_S, resume)
 
     def _set_up(self, context: ServerContext, connection: socket.socket) -> None:
-        limit = self._settings.connections_max
+        limit = min(self._settings.connections_max, descriptor_limit() // 2)
         if len(self._connections) >= limit:
             context.counters.refused += 1
             self._reject(context, connection, limit)

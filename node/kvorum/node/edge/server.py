@@ -26,7 +26,9 @@ from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.edge.control import ControlLink, EdgeContext
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.status import EdgeStatus
+from kvorum.node.health.connections import connections_max
 from kvorum.node.health.probes import GrpcProbes, http_routes
+from kvorum.node.health.resources import Resources
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import SetDraining
@@ -108,7 +110,14 @@ class EdgeNode:
         self._http = HttpServer(config, access, self._routes)
         self._probes = GrpcProbes(())
         self._stopping = asyncio.Event()
-        self._workers = [self._control.view.run, self._mirror.run, self._http.run]
+        self._address = config.listen or own.address
+        self._resources = Resources(config, self._address, self._node.admission, self._certificates)
+        self._workers = [
+            self._control.view.run,
+            self._mirror.run,
+            self._http.run,
+            self._resources.run,
+        ]
         if self._certificates is not None:
             self._workers.append(self._certificates.run)
         if read_peer_token is not None:
@@ -151,7 +160,12 @@ class EdgeNode:
         self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
     ) -> None:
         status = EdgeStatus(
-            self._node, self._driver, self._mirror, self._control, lambda: child.private_bytes
+            self._node,
+            self._driver,
+            self._mirror,
+            self._control,
+            lambda: child.private_bytes,
+            self._resources,
         )
         self._routes |= http_routes(status.checks, status.fresh_checks)
         self._routes["/metrics"] = Route(status.metrics, Access.METRICS)
@@ -197,7 +211,9 @@ class EdgeNode:
         node, config, view = self._node, self._config, self._control.view
         own = node.lifecycle.identity.member
         interceptor = CallInterceptor(node.admission, config.call_s_max, lambda: view.revision > 0)
-        server = listening_server(interceptor, config.listen or own.address, self._certificates)
+        server = listening_server(
+            interceptor, self._address, self._certificates, connections_max(config)
+        )
         reads = CacheReads(node, view.policies)
         bulk = BulkService(node, split_address(own.address)[0], child.endpoints, node.admission)
         self._control.on_tokens_changed.append(bulk.limit_sessions)

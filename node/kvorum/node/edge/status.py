@@ -12,6 +12,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.edge.control import ControlLink, EdgeContext
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.health.checks import DATA_SILENCE_S_MAX, Checks
+from kvorum.node.health.resources import Resources
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.metrics.endpoint import scrape
@@ -76,14 +77,16 @@ EDGE_METRICS: Final = (
 class EdgeStatus:
     """Handlers of an edge's reports. `private_bytes` returns the data process's own memory."""
 
-    def __init__(
+    def __init__(  # each is a source of the reports
         self,
         node: EdgeContext,
         driver: RemoteDriver,
         mirror: EdgeMirror,
         control: ControlLink,
         private_bytes: Callable[[], int],
+        resources: Resources,
     ) -> None:
+        self._resources = resources
         self._node = node
         self._driver = driver
         self._mirror = mirror
@@ -102,7 +105,8 @@ class EdgeStatus:
             f"the edge has no lease: {self._control.problem or 'it has ended'}": not mirror.lease_s,
             "the edge receives no node's invalidations": not mirror.followed,
         }
-        return Checks((), tuple(reason for reason in failed if failed[reason]), ())
+        own = (reason for reason in failed if failed[reason])
+        return Checks((), (*own, *self._resources.not_ready()), ())
 
     async def fresh_checks(self) -> Checks:
         """Return `checks`, which is never cached."""

@@ -8,7 +8,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from kvorum.consensus import Status, Subscriber
 from kvorum.consensus.interface import Event
-from kvorum.consensus.machines import ControlMachine, Kind, Machine, Result
+from kvorum.consensus.machines import ControlMachine, Kind, Machine, Proposal, Result
 from kvorum.core.errors import UnavailableError
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import ClusterMap, Member
@@ -42,7 +42,13 @@ class Group(Protocol, Generic[M_co]):
         """This replica's estimate of log time, in which command deadlines are expressed."""
 
     async def submit(
-        self, kind: Kind, body: bytes, deadline_s: float, *, until_ms: int | None = None
+        self,
+        kind: Kind,
+        body: bytes,
+        deadline_s: float,
+        *,
+        until_ms: int | None = None,
+        write: Proposal | None = None,
     ) -> Result:
         """Apply a command exactly once and return its result.
 
@@ -56,10 +62,12 @@ class Group(Protocol, Generic[M_co]):
             deadline_s: timeout in seconds, above 0.
             until_ms: the last log time at which it may be applied; None derives it from
                 `deadline_s`.
+            write: a client's session and sequence number, to use instead of this node's. If a
+                command was already applied with them, its result is returned.
 
         Raises:
             UnavailableError: no leader was reachable; not applied.
-            OverloadedError: too many commands are pending; not applied.
+            OverloadedError: too many commands are pending, or the disks are full; not applied.
             TooLargeError, InvalidArgumentError: the command is invalid.
             OutcomeUnknownError: it may have been applied, or may be until `until_ms`.
         """

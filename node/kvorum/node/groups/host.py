@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +11,7 @@ from kvorum.consensus import Consensus
 from kvorum.consensus.embedded import backend
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService
+from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, IdentityError
 from kvorum.consensus.etcd import startup
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.consensus.machines import Change, ControlMachine, Machine, ShardMachine
@@ -40,6 +41,9 @@ _LOG: Final = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Timeout for one leadership transfer."""
+BALLAST_BYTES: Final = 20 << 20
+"""Disk space per group in which commands that add no data are logged while the disk is full."""
+_DISK_RESERVE_BYTES: Final = 256 << 10
 
 
 class _Addresses(Mapping[str, str]):
@@ -94,6 +98,8 @@ class Backends:
             node=self._config.name,
             voters=tuple(member.name for member in members),
             rejoin=self._config.rejoin,
+            disk_reserve_bytes=_DISK_RESERVE_BYTES,
+            ballast_bytes=BALLAST_BYTES,
         )
         addresses = _Addresses(settings.peers, self._channels)
         peers = PeerConfig(addresses, self._channels.credentials, self._channels.metadata)
@@ -228,19 +234,33 @@ class Groups:
             self._feed = ControlFeed(self._control)
 
     async def _open_group(self, name: str, shard: int, folder: str, machine: M) -> ReplicaGroup[M]:
-        consensus = await self._backends.start(name, shard, self._folder / folder, machine)
+        path = self._folder / folder
+        try:
+            consensus = await self._backends.start(name, shard, path, machine)
+        except (CorruptLogError, CorruptSnapshotError, IdentityError) as error:
+            raise type(error)(
+                f"cannot open group {name} in {path}: {error.message}",
+                field=error.field,
+                limit=error.limit,
+                hint=f"if the other members of the shard are ready, move {path} away and start "
+                "the node again, which copies the group from them; otherwise see 'Lose two "
+                "zones' in docs/guides/operations.md",
+            ) from error
         _LOG.info("group opened: group=%s applied=%d", name, machine.applied)
         return ReplicaGroup(name, consensus, machine, self.client)
 
-    async def hand_over(self) -> None:
-        """Transfer leadership of each group that this node leads to its most up-to-date peer."""
+    async def hand_over(self, candidates: Collection[str] | None = None) -> None:
+        """Transfer leadership of each group that this node leads to its most up-to-date peer.
+
+        `candidates` limits the choice of peers.
+        """
         for group in self.all():
             if not group.is_leader:
                 continue
             peers = {
                 name: peer.match_index
                 for name, peer in group.status().peers.items()
-                if peer.connected
+                if peer.connected and (candidates is None or name in candidates)
             }
             if not peers:
                 continue

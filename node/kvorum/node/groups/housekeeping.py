@@ -214,16 +214,17 @@ class Housekeeper:
         """Remove expired entries from one partition of each table.
 
         Each command costs every replica an fsync, so blocks are swept only if some are dead. Named
-        values are always swept, which also advances the log time that expires them.
+        values are swept regardless, which also advances the log time that expires them, unless
+        the disks are full.
         """
         part, machine = self._progress.part, shard.machine
         self._progress.part = (part + 1) % manifests.PARTS
         if machine.manifests.has_dead(part, machine.clock_ms):
             await shard.submit(Kind.SWEEP, sweep(BLOCKS_TABLE, part), _CALL_S)
-        if len(machine.named):
-            await shard.submit(
-                Kind.SWEEP, sweep(NAMED_TABLE, part % named_values.NAMED_PARTS), _CALL_S
-            )
+        part %= named_values.NAMED_PARTS
+        is_full = self._groups.shard.full_disks
+        if machine.named.dead(part, machine.clock_ms) if is_full else len(machine.named):
+            await shard.submit(Kind.SWEEP, sweep(NAMED_TABLE, part), _CALL_S)
 
     # Any leader
 

@@ -22,6 +22,7 @@ _DEFINITE = frozenset(
         ErrorCode.NOT_LEADER,
         ErrorCode.REPLICA_STOPPED,
         ErrorCode.OVERLOADED,
+        ErrorCode.ARENA_FULL,
         ErrorCode.TOO_LARGE,
         ErrorCode.INVALID_ARGUMENT,
         ErrorCode.MAP_MISMATCH,

@@ -10,7 +10,8 @@ import asyncio
 import heapq
 import itertools
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from kvorum.consensus import AppliedThrough, Consensus, Event, LeaderChanged, Status, Subscriber
@@ -26,8 +27,9 @@ from kvorum.consensus.machines import (
     check_command,
     restamped,
 )
-from kvorum.consensus.machines.command import CLIENT_BYTES
+from kvorum.consensus.machines.command import CLIENT_BYTES, header_of
 from kvorum.core.errors import (
+    ArenaFullError,
     DeadlineError,
     InvalidArgumentError,
     KvorumError,
@@ -37,6 +39,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.core.write_id import WRITE_ID_FIELD
 from kvorum.node.groups.peer_client import GroupClient
 from kvorum.node.runtime import ignore_exception, wait_for_event
 
@@ -59,6 +62,10 @@ ATTEMPT_S: Final = 2.0
 
 ROUND_S: Final = 1.0
 """Timeout for one read index request."""
+
+_INCONCLUSIVE: Final = (Outcome.SESSION_EXPIRED, Outcome.SEQUENCE_OLD, Outcome.WINDOW)
+"""Outcomes of a retry that say nothing about an earlier attempt."""
+_ADDS_DATA: Final = (Kind.COMMIT, Kind.PUT_NAMED, Kind.IMPORT, Kind.RECORD_USAGE)
 
 
 class Session:
@@ -84,51 +91,71 @@ class Session:
                 self._sequencer = None
         raise UnavailableError("a new session expired before its first command", field="group")
 
+    async def submit_as(
+        self,
+        write: Proposal,
+        request: tuple[Kind, bytes],
+        ends_s: float,
+        until_ms: int | None,
+        *,
+        is_open: bool,
+    ) -> Result:
+        """Apply a command in a client's session, which is opened if necessary."""
+        result = await self._apply(write, request, ends_s, until_ms) if is_open else None
+        if result is None:
+            await self._open_session(write.client, ends_s)
+            result = await self._apply(write, request, ends_s, until_ms)
+        if result is None:
+            raise UnavailableError("a new session expired before its first command", field="group")
+        if request[0] is not Kind.TICK and result == Result(Outcome.OK):  # the result of a TICK
+            raise UnavailableError("the client has cancelled the write", field="group")
+        return result
+
     async def _in_session(
         self, sequencer: Sequencer, request: tuple[Kind, bytes], ends_s: float, until_ms: int | None
+    ) -> Result | None:
+        proposal = sequencer.begin()
+        try:
+            return await self._apply(proposal, request, ends_s, until_ms)
+        finally:
+            sequencer.end(proposal.sequence)
+
+    async def _apply(
+        self, proposal: Proposal, request: tuple[Kind, bytes], ends_s: float, until_ms: int | None
     ) -> Result | None:
         """Return the result, or None if the session expired before the command was proposed."""
         if until_ms is None:
             left_s = ends_s - asyncio.get_running_loop().time()
             until_ms = self._now_ms() + min(max(round(left_s * 1000), 1), DEADLINE_MS_MAX)
-        proposal = sequencer.begin(until_ms)
-        try:
-            command = proposal.command(*request)
-            check_command(command)
-            attempts = ProposalRetrier(self._propose)
-            result = Result.decode(await attempts.run(command, ends_s))
-        finally:
-            sequencer.end(proposal.sequence)
-        if result.outcome is Outcome.SESSION_EXPIRED:
-            if attempts.in_doubt:
-                raise OutcomeUnknownError(
-                    "the session expired before the command's outcome was known"
-                )
-            return None
-        return _checked(result)
+        command = replace(proposal, deadline_ms=until_ms).command(*request)
+        check_command(command)
+        attempts = ProposalRetrier(self._propose)
+        result = Result.decode(await attempts.run(command, ends_s))
+        if attempts.in_doubt and result.outcome in _INCONCLUSIVE:
+            raise OutcomeUnknownError(
+                f"the session rejected a retry before the outcome was known: {result.outcome.name}"
+            )
+        return None if result.outcome is Outcome.SESSION_EXPIRED else _checked(result)
 
     async def _open(self, ends_s: float) -> Sequencer:
         async with self._opening:
-            if self._sequencer is not None:
-                return self._sequencer
-            client = secrets.token_bytes(CLIENT_BYTES)
-            proposal = Proposal(client=client, deadline_ms=self._now_ms() + OPENING_MS)
-            try:
-                result = Result.decode(
-                    await ProposalRetrier(self._propose).run(
-                        proposal.command(Kind.OPEN_SESSION), ends_s
-                    )
-                )
-            except OutcomeUnknownError as error:  # an unused session is harmless
-                raise UnavailableError("cannot open a session", field="group") from error
-            if result.outcome is not Outcome.OK:
-                raise OverloadedError(
-                    f"cannot open a session: {result.outcome.name}",
-                    field="session",
-                    retry_after_s=1.0,
-                )
-            self._sequencer = Sequencer(client)
+            if self._sequencer is None:
+                client = secrets.token_bytes(CLIENT_BYTES)
+                await self._open_session(client, ends_s)
+                self._sequencer = Sequencer(client)
             return self._sequencer
+
+    async def _open_session(self, client: bytes, ends_s: float) -> None:
+        proposal = Proposal(client=client, deadline_ms=self._now_ms() + OPENING_MS)
+        command = proposal.command(Kind.OPEN_SESSION)
+        try:
+            result = Result.decode(await ProposalRetrier(self._propose).run(command, ends_s))
+        except OutcomeUnknownError as error:  # an unused session is harmless
+            raise UnavailableError("cannot open a session", field="group") from error
+        if result.outcome is not Outcome.OK:
+            raise OverloadedError(
+                f"cannot open a session: {result.outcome.name}", field="session", retry_after_s=1.0
+            )
 
 
 class ProposalRetrier:
@@ -157,8 +184,8 @@ class ProposalRetrier:
             except OutcomeUnknownError as error:
                 self.in_doubt = True
                 last: Exception = error
-            except (UnavailableError, OverloadedError) as error:
-                if isinstance(error, OverloadedError) and not self.in_doubt:
+            except KvorumError as error:
+                if not (self.in_doubt or isinstance(error, UnavailableError)):
                     raise
                 last = error
             wait_s = backoff.next_s()
@@ -246,11 +273,17 @@ class CoalescedCall:
 
 
 class ReplicaGroup(Generic[M]):
-    """Implements `Group` on top of a `Consensus` replica."""
+    """Implements `Group` on top of a `Consensus` replica.
+
+    Attributes:
+        full_disks: the members whose disks are almost full, if the others are no majority. The
+            leader then rejects commands that add data, so that those that free space still fit.
+    """
 
     def __init__(self, name: str, consensus: Consensus, machine: M, client: GroupClient) -> None:
         self.name = name
         self.machine = machine
+        self.full_disks: Collection[str] = ()
         self._consensus = consensus
         self._client = client
         self._loop = asyncio.get_running_loop()
@@ -323,10 +356,24 @@ class ReplicaGroup(Generic[M]):
         await self._consensus.close()
 
     async def submit(
-        self, kind: Kind, body: bytes, deadline_s: float, *, until_ms: int | None = None
+        self,
+        kind: Kind,
+        body: bytes,
+        deadline_s: float,
+        *,
+        until_ms: int | None = None,
+        write: Proposal | None = None,
     ) -> Result:
         """See `Group.submit`."""
-        return await self._session.submit(kind, body, self._loop.time() + deadline_s, until_ms)
+        ends_s, sessions = self._loop.time() + deadline_s, self.machine.sessions
+        if write is None:
+            return await self._session.submit(kind, body, ends_s, until_ms)
+        if sessions.is_half_full(write.client):  # the other half is for the nodes
+            raise OverloadedError(
+                "too many clients use write IDs", field=WRITE_ID_FIELD, hint="retry without one"
+            )
+        is_open = write.client in sessions
+        return await self._session.submit_as(write, (kind, body), ends_s, until_ms, is_open=is_open)
 
     async def barrier(self, deadline_s: float) -> None:
         """See `Group.barrier`."""
@@ -379,6 +426,12 @@ class ReplicaGroup(Generic[M]):
             KvorumError: see `Consensus.propose`. Definite failures have the field "group".
         """
         check_command(command)
+        if self.full_disks and header_of(command).kind in _ADDS_DATA:
+            raise ArenaFullError(
+                f"the disk is almost full on {', '.join(self.full_disks)}",
+                field="state_dir",
+                hint="delete strong data, or free or add disk space",
+            )
         try:
             applied = await self._consensus.propose(restamped(command, self.now_ms), deadline_s)
         except DeadlineError as error:

@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvorum.core.conditions import SMALLER_PEER
+
 STARTING: Final = "the node is starting"
 """The only reason until the stores are open. Peers of other releases compare this text."""
 
@@ -46,12 +48,14 @@ class PeerFacts:
         not_ready: why it is not ready, which includes not responding; empty if it is ready.
         backlog_s: age of the oldest write that it has not acknowledged.
         missing_copies: copies that it did not receive and that repair has not sent yet.
+        arena_bytes: the size of its arena; 0 if unknown.
     """
 
     name: str
     not_ready: str = ""
     backlog_s: float = 0.0
     missing_copies: int = 0
+    arena_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +67,9 @@ class Facts:
         synced: whether it has received the control state and its shard's slots.
         is_needed: whether its shard serves slots or hosts the control group.
         disk_failure: the error that disabled the strong tier's payload store, if any.
+        host_problems: why the host's disk, certificates or descriptors stop clients.
+        arena_bytes: the size of the arena.
+        needed_bytes: the arena that a peer needs to hold its own blocks and its share of these.
         data_silent_s: time since the data process last responded.
         refills: blocks received so far from each peer that is still refilling this node.
         fetching_payloads: whether it is still fetching the strong payloads that it missed.
@@ -75,6 +82,9 @@ class Facts:
     synced: bool = True
     is_needed: bool = True
     disk_failure: str = ""
+    host_problems: tuple[str, ...] = ()
+    arena_bytes: int = 0
+    needed_bytes: int = 0
     data_silent_s: float = 0.0
     refills: Mapping[str, int] = field(default_factory=dict)
     fetching_payloads: bool = False
@@ -111,6 +121,7 @@ def _not_ready(facts: Facts) -> Iterator[str]:
         yield "the node is draining"
     if facts.disk_failure:
         yield f"the payload disk failed: {facts.disk_failure}"
+    yield from facts.host_problems
     yield from filter(None, map(_group_problem, facts.groups))
     if not facts.synced:
         yield "waiting for the control group's state"
@@ -146,3 +157,9 @@ def _not_safe_to_stop(facts: Facts) -> Iterator[str]:
             yield f"{peer.name} lacks up to {peer.missing_copies} copies until the next repair"
         elif peer.backlog_s > BACKLOG_S_MAX:
             yield f"replication to {peer.name} is {peer.backlog_s:.0f} s behind"
+    for peer in facts.peers:
+        if 0 < peer.arena_bytes < min(facts.arena_bytes, facts.needed_bytes):
+            yield (
+                f"{SMALLER_PEER}: {peer.name} has {peer.arena_bytes >> 20} MiB and would need "
+                f"{facts.needed_bytes >> 20} MiB"
+            )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
@@ -21,18 +22,22 @@ from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.health.checks import Checks, Facts, GroupFacts, PeerFacts, decide
 from kvorum.node.health.peers import ShardPeers
 from kvorum.node.health.probes import GrpcProbes
+from kvorum.node.health.resources import Resources
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.refill import Backfill, Refill
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.strong.tier import StrongHost
+from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
 _PUBLISH_S: Final = 0.25
 _POLL_S: Final = 1.0
 _BARRIER_S: Final = 2.0
+_USABLE_SHARE: Final = 0.9
+"""The share of an arena that blocks can fill without evictions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +54,7 @@ class HealthContext:
     strong: StrongHost
     replicator: Replicator
     anti_entropy: AntiEntropy
+    resources: Resources
 
 
 class HealthMonitor:
@@ -72,12 +78,13 @@ class HealthMonitor:
         self._probes = probes
         members = [stream.peer for stream in node.replicator.streams.values()]
         self._peers = ShardPeers(members, channels, node.lifecycle)
-        self._polls = CoalescedCall(self._peers.poll)
+        self._polls = CoalescedCall(self._poll)
         self._started = False
         self._caught_up: set[str] = set()
         self._has_payloads = False
         self._leaderless_since_ms: dict[str, int] = {}
         self._was_ready = False
+        self._needed_bytes = 0
 
     def checks(self) -> Checks:
         """Return the checks, with the peers' readiness as of the last second."""
@@ -88,13 +95,51 @@ class HealthMonitor:
         await self._polls.join()
         return self.checks()
 
+    def describe_host(self, response: node_health_pb2.GetHealthResponse) -> None:
+        """Add what peers and `kvorum doctor` need to know beyond the checks."""
+        response.disk_low = self._is_disk_low
+        response.arena_bytes = self._node.config.capacity_bytes
+        response.unix_ms = time.time_ns() // 1_000_000
+
+    @property
+    def _is_disk_low(self) -> bool:
+        return self._node.resources.conditions.get("disk_low", False)
+
+    async def _poll(self) -> int:
+        """Poll the peers, and estimate what they need if one has a smaller arena."""
+        ready, node = await self._peers.poll(), self._node
+        sizes = [one.arena_bytes for one in self._peers.reports.values()]
+        if any(0 < size < node.config.capacity_bytes for size in sizes):
+            # A peer is assigned as much as this node, and takes over a share of its sole copies.
+            policies = (entry.policy for entry in node.groups.view.namespaces.values())
+            growth = 1 / len(sizes) if any(one.replicas == 1 for one in policies) else 0
+            with contextlib.suppress(KvorumError):
+                used_bytes = (await node.driver.status()).used_bytes
+                self._needed_bytes = int(used_bytes * (1 + growth) / _USABLE_SHARE)
+        return ready
+
+    async def _handle_low_disks(self) -> None:
+        """Move leadership to a member with disk space, and stop growth if too few have any."""
+        node, reports = self._node, self._peers.reports
+        if node.groups.shard.embedded is None:  # etcd has the logs
+            return
+        is_low = {name: one.disk_low for name, one in reports.items()}
+        is_low[node.config.name] = self._is_disk_low
+        low = sorted(name for name in is_low if is_low[name])
+        has_majority = len(is_low) - len(low) > (len(self._peers.not_ready) + 1) // 2
+        for group in node.groups.all():
+            group.full_disks = () if has_majority else low
+        if self._is_disk_low:
+            await node.groups.hand_over([name for name in reports if not reports[name].not_ready])
+
     def counters(self) -> dict[str, int]:
-        """Return 1 or 0 for each check, and the copies that restarted peers still need."""
+        """Return 1 or 0 for each check and condition, and the copies that peers still need."""
         checks = self.checks()
         return {
             "live": int(not checks.not_live),
             "ready": int(not checks.not_ready),
             "safe_to_stop": int(not checks.not_safe_to_stop),
+            **{name: int(holds) for name, holds in self._node.resources.conditions.items()},
             "refill_unsent_blocks": self.backfill.unsent_blocks,
         }
 
@@ -111,7 +156,9 @@ class HealthMonitor:
             group.create_task(self._refill_arena(), name="refill")
             group.create_task(self._catch_up(), name="catching up")
             group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
-            group.create_task(_repeat(self._peers.poll, _POLL_S), name="peer readiness")
+            group.create_task(_repeat(self._poll, _POLL_S), name="peer readiness")
+            group.create_task(self._node.resources.run(), name="resources")
+            group.create_task(_repeat(self._handle_low_disks, _PUBLISH_S), name="low disks")
             if self._node.config.auto_readmit:
                 group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
 
@@ -171,6 +218,9 @@ class HealthMonitor:
             is_needed=groups.control is not None
             or node.lifecycle.identity.member.shard in node.served_slots.slots.counts(),
             disk_failure=str(node.strong.store.failure or ""),
+            host_problems=node.resources.not_ready(),
+            arena_bytes=node.config.capacity_bytes,
+            needed_bytes=self._needed_bytes,
             data_silent_s=node.driver.silent_s,
             refills=self._refill.pending if synced else {},
             fetching_payloads=caught_up and not self._has_payloads,
@@ -182,6 +232,7 @@ class HealthMonitor:
                     self._peers.not_ready[name],
                     stream.queue.lag(now_ms).ms / 1000,
                     node.anti_entropy.unrepaired(stream),
+                    getattr(self._peers.reports.get(name), "arena_bytes", 0),
                 )
                 for name, stream in node.replicator.streams.items()
             ),

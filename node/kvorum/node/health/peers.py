@@ -27,6 +27,7 @@ class ShardPeers:
     Attributes:
         not_ready: why each peer was not ready at the last poll; "" if it was.
         started: the peers that have responded with their stores open at least once.
+        reports: the responses to the last poll.
     """
 
     def __init__(
@@ -34,6 +35,7 @@ class ShardPeers:
     ) -> None:
         self.not_ready = {member.name: "it has not responded yet" for member in members}
         self.started: set[str] = set()
+        self.reports: dict[str, node_health_pb2.GetHealthResponse] = {}
         self._channels = channels
         self._lifecycle = lifecycle
         self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {
@@ -59,7 +61,9 @@ class ShardPeers:
         except ProtocolVersionError:
             response = node_health_pb2.GetHealthResponse()  # 0.1.0 is ready whenever it responds
         except KvorumError as error:
+            self.reports.pop(name, None)
             return f"it does not respond ({error.code.name})"
+        self.reports[name] = response
         if STARTING not in response.not_ready:
             self.started.add(name)
         return "; ".join(response.not_ready)

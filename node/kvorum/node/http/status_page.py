@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
+from kvorum.core.conditions import active_conditions
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.slot_map import ClusterMapStore
@@ -172,6 +173,8 @@ def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -
         state = "draining"
     elif not status.counters.get("ready", 1):  # older releases do not report it
         state = "not ready"
+    elif active_conditions(status.counters):
+        state = "at a limit"
     return {
         **identity,
         "state": state,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
+from kvorum.core.conditions import CONDITIONS
 from kvorum.core.errors import ErrorCode
 from kvorum.core.histogram import Histogram
 from kvorum.core.tuning import EVICTIONS
@@ -160,6 +161,15 @@ _NODE: Final = (
     _counter("live", "1 if /livez passes.", "live"),
     _counter("ready", "1 if /readyz passes.", "ready"),
     _counter("safe_to_stop", "1 if /safe-to-stop passes.", "safe_to_stop"),
+    _counters(
+        "condition",
+        "1 while the node refuses clients for this reason, or is about to.",
+        "condition",
+        **{name: name for name in CONDITIONS},
+    ),
+    _counter(
+        "strong_state_bytes", "Memory of strong manifests and named values.", "strong_state_bytes"
+    ),
     _metric(
         "draining",
         "1 if the node is draining.",

@@ -17,6 +17,7 @@ from kvorum.node.http.listener import accept, bind_near, listen
 from kvorum.node.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets, Outbox
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.session import AUTHENTICATION_S_MAX, Session, Shared
+from kvorum.node.runtime import descriptor_limit
 from kvorum.node.service.context import ServiceContext
 from kvorum.placement import split_address
 from kvorum.v1.tls_files import TlsFiles, TlsMaterial
@@ -91,7 +92,7 @@ class RespServer:
 
     def _make_room(self) -> bool:
         """Return whether another connection fits, at the cost of an unauthenticated one."""
-        if len(self._connections) < self._config.resp_connections_max:
+        if len(self._connections) < min(self._config.resp_connections_max, descriptor_limit() // 4):
             return True
         for task, session in self._connections.items():
             if session is None or session.tenant is None:

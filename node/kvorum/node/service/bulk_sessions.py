@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
-from kvorum.node.auth import presented_digest
 from kvorum.node.data.settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
@@ -83,7 +82,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             answerer=self._node.lifecycle.answerer(), boot_id=self._boot_id
         )
         if self._endpoints:
-            bearer = presented_digest(context.invocation_metadata())
+            bearer = self._node.authorizer.authenticator.digest(context.invocation_metadata())
             response.session, response.session_ttl_ms = await self._session(
                 request.session, tenant, bearer, self._caller_zone(context.invocation_metadata())
             )

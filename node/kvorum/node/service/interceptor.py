@@ -17,7 +17,7 @@ import asyncio
 import logging
 import re
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -75,6 +75,9 @@ _LONG_LIVED: Final = frozenset(
     }
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
+_FOR_CLIENTS: Final = re.compile(r"\.(Cache|Named|Bulk|Namespace)Service/|/(Get|Watch)Topology$")
+_FOR_OPERATORS: Final = re.compile(r"\.(NodeHealth|Membership)Service/|/GetNodeStatus$")
+_PROTECTED_MAX: Final = 4_096
 
 _MARGIN_S: Final = 0.02
 """Time reserved for sending the response."""
@@ -122,14 +125,28 @@ class Admission:
 
     Gets and puts count against `calls` and their own limit. `zone` is the node's own, and `zones`
     those of the cluster.
+
+    Attributes:
+        control: replaces `calls` for health, status and credentials, which clients must not block.
+        protected: the connections that recently carried calls of peers or operators.
     """
 
     def __init__(self, config: NodeConfig, zone: str = "", zones: Collection[str] = ()) -> None:
         self.stats = CallStats()
         self.caller_zone = partial(caller_zone, own=zone, zones=frozenset(zones))
         self.calls = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
+        self.control = ConcurrencyLimit("concurrent_calls_max", config.concurrent_calls_max)
+        self.protected: OrderedDict[str, None] = OrderedDict()
         self.gets = ConcurrencyLimit("concurrent_gets_max", config.concurrent_gets_max)
         self.puts = ConcurrencyLimit("concurrent_puts_max", config.concurrent_puts_max)
+
+    def protect(self, context: Context) -> None:
+        """Keep the connection of a call open when the node has too many."""
+        connection = context.peer()
+        self.protected[connection] = None
+        self.protected.move_to_end(connection)
+        if len(self.protected) > _PROTECTED_MAX:
+            self.protected.popitem(last=False)
 
     def with_traffic(self, counters: Mapping[str, int]) -> dict[str, int]:
         """Return the data process's counters, with the bytes of gRPC calls added."""
@@ -186,8 +203,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         serve = behavior_of(handler)
         limits, operation = self._limits(method), _operation(method)
         fail = partial(self._fail, abort)
+        protects = abort is _abort and not _FOR_CLIENTS.search(method)
+        protect = self._admission.protect if protects else lambda _: None
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
+            protect(context)
             with ExitStack() as stack:
                 if operation:
                     stack.callback(self._record_duration, operation, time.perf_counter())
@@ -263,6 +283,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         admission = self._admission
         if method in _LONG_LIVED:
             return ()
+        if _FOR_OPERATORS.search(method):
+            return (admission.control,)
         own = {_GET: admission.gets, _PUT: admission.puts}.get(method)
         return (admission.calls,) if own is None else (admission.calls, own)
 

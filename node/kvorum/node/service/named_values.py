@@ -228,7 +228,11 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 written = WriteResult(applied=True, version=version)
             else:
                 written = await self._host.tier.named_values.put(
-                    target, value, when, opening.ttl_ms, remaining_s()
+                    target._replace(write_id=opening.write_id),
+                    value,
+                    when,
+                    opening.ttl_ms,
+                    remaining_s(),
                 )
         finally:
             self._buffered_bytes -= opening.size_bytes
@@ -287,7 +291,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             written = WriteResult(await self._eventual.delete(target, request.ref.name), 0)
         else:
             written = await self._host.tier.named_values.delete(
-                target, request.if_version, remaining_s()
+                target._replace(write_id=request.write_id), request.if_version, remaining_s()
             )
         return named_pb2.DeleteNamedResponse(
             answerer=self._answerer(),

@@ -35,12 +35,14 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
         caller = self._node.authorizer.caller(request.context, context)
         # A peer's poll must not cause polls in turn.
         checks = self._monitor.checks() if caller.is_peer else await self._monitor.fresh_checks()
-        return node_health_pb2.GetHealthResponse(
+        response = node_health_pb2.GetHealthResponse(
             answerer=self._node.lifecycle.answerer(),
             not_live=checks.not_live,
             not_ready=checks.not_ready,
             not_safe_to_stop=checks.not_safe_to_stop,
         )
+        self._monitor.describe_host(response)
+        return response
 
     async def Refill(
         self, request: node_health_pb2.RefillRequest, context: Context

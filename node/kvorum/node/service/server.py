@@ -20,6 +20,7 @@ from kvorum.node.data_launcher import (
 from kvorum.node.edge.core_service import EdgeService
 from kvorum.node.edge.registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
+from kvorum.node.health.connections import connections_max
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.http import Route
@@ -99,6 +100,7 @@ _OPTIONS: Final = (
     # caller would stall for a window update on every message.
     ("grpc.http2.lookahead_bytes", 256 << 10),
     ("grpc.max_concurrent_streams", 1_024),
+    ("grpc.server_handshake_timeout_ms", 15_000),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
@@ -175,7 +177,7 @@ def make_server(
     """
     config, view = deps.config, deps.node.groups.view
     interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
-    server = listening_server(interceptor, address, deps.certificates)
+    server = listening_server(interceptor, address, deps.certificates, connections_max(config))
     streaming = _add_services(deps, frames.generic_only(server), child, interceptor)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
@@ -188,10 +190,14 @@ def make_server(
 
 
 def listening_server(
-    interceptor: CallInterceptor, address: str, certificates: NodeCertificates | None
+    interceptor: CallInterceptor,
+    address: str,
+    certificates: NodeCertificates | None,
+    connections: int,
 ) -> grpc.aio.Server:
     """Return an unstarted server without services, or raise `UnavailableError`."""
-    server = grpc.aio.server(interceptors=(interceptor,), options=_OPTIONS)
+    options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections))
+    server = grpc.aio.server(interceptors=(interceptor,), options=options)
     try:
         if certificates is not None:
             server.add_secure_port(address, certificates.server_credentials())
@@ -215,7 +221,12 @@ def _add_services(
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
     blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)
-    strong = StrongService(node, lambda: deps.strong.store, lambda: deps.strong.tier.context.peers)
+    strong = StrongService(
+        node,
+        lambda: deps.strong.store,
+        lambda: deps.strong.tier.context.peers,
+        lambda: deps.strong.tier.collector,
+    )
     passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
     cache = CacheService(node, config.part_bytes_max, blocks, deps.zone_copies)
@@ -229,6 +240,7 @@ def _add_services(
     calls = BulkCalls(child.driver, interceptor, with_payload)
     child.driver.on_call = calls.handle
     cache_pb2_grpc.add_CacheServiceServicer_to_server(cache, server)
+    strong_pb2_grpc.add_StrongServiceServicer_to_server(strong, server)
     replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, server)
     bulk_pb2_grpc.add_BulkServiceServicer_to_server(deps.bulk, server)
     membership_pb2_grpc.add_MembershipServiceServicer_to_server(
@@ -279,8 +291,9 @@ def _add_services(
         ),
         server,
     )
-    checks = NodeHealthService(node, deps.membership, deps.health)
-    node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(checks, server)
+    node_health_pb2_grpc.add_NodeHealthServiceServicer_to_server(
+        NodeHealthService(node, deps.membership, deps.health), server
+    )
     backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(node, deps.strong), server)
     moves = MoveService(node.authorizer, deps.migration.executor, deps.migration.throttle)
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from kvorum.consensus.machines import NamespaceEntry, ShardMachine
 from kvorum.consensus.machines.shard.commands import Ownership
@@ -16,6 +18,8 @@ from kvorum.node.strong.payload import PayloadId
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import Member
+
+_REFUSED_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +34,7 @@ class StrongContext:
         namespaces: returns all live namespaces.
         remote_peers: returns another shard's members, nearest first; empty for an unknown shard.
         tenant_quotas: returns the bytes allowed per node, by tenant.
+        refused: payloads whose write was refused, until `PayloadCollector` removes them.
     """
 
     group: Group[ShardMachine]
@@ -41,6 +46,7 @@ class StrongContext:
     namespaces: Callable[[], Iterable[NamespaceEntry]]
     remote_peers: Callable[[int], Sequence[PeerClient]] = lambda _: ()
     tenant_quotas: Callable[[], Mapping[str, int]] = dict
+    refused: deque[PayloadId] = field(default_factory=lambda: deque(maxlen=_REFUSED_MAX))
 
     @property
     def own_bit(self) -> int:

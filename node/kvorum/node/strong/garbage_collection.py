@@ -3,7 +3,8 @@
 One rule, `ShardMachine.may_collect`, covers payloads that were never committed, deleted, replaced,
 expired or invalidated. A commit may reference a payload until its deadline in log time, so no
 payload is removed before then. Evaluating the rule needs the payload's header from disk, so each
-cycle first marks the referenced payloads and checks only the rest.
+cycle first marks the referenced payloads and checks only the rest. The payloads of a refused write
+are removed earlier, because its coordinator knows that no commit will follow.
 
 Readers check the TTL themselves; expiry only reclaims space. Each delete names the expired version,
 so it cannot remove a newer one.
@@ -12,8 +13,10 @@ so it cannot remove a newer one.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Kind, NamespaceEntry
@@ -35,6 +38,8 @@ STEP_S: Final = 0.05
 """Length of a pause, so that a million payloads cost a twentieth of a core."""
 CYCLE_S: Final = 5.0
 """Pause between collection cycles."""
+DISCARD_S: Final = 0.5
+"""How long the payloads of a refused write are kept, so that slower zones finish staging first."""
 
 EXPIRY_CYCLE_S: Final = 1.0
 """Pause between expiry cycles."""
@@ -63,6 +68,24 @@ class PayloadCollector:
             except KvorumError as error:
                 _LOG.warning("payload collection failed: %s", error)
             await asyncio.sleep(self._cycle_s)
+
+    async def discard_refused(self) -> NoReturn:
+        """Remove the payloads of refused writes in all zones, until cancelled."""
+        refused = self._context.refused
+        while True:
+            count = len(refused)
+            await asyncio.sleep(DISCARD_S)
+            for start in range(0, count, limits.BATCH_ITEMS_MAX):
+                ids = [refused.popleft() for _ in range(min(count - start, limits.BATCH_ITEMS_MAX))]
+                for remove in (self.discard, *(peer.discard for peer in self._context.peers)):
+                    with contextlib.suppress(KvorumError):  # a later cycle collects them
+                        await remove(ids)
+
+    async def discard(self, ids: Sequence[PayloadId]) -> None:
+        """Remove local payloads that no commit will reference, without waiting for the deadline."""
+        heads = await self._context.store.read_headers(ids)
+        expired = [replace(head, deadline_ms=0) for head in heads if head is not None]
+        await self._context.store.remove([head.id for head in expired if self._may_collect(head)])
 
     async def cycle(self) -> int:
         """Run one mark-and-sweep cycle and return the number of payloads removed."""

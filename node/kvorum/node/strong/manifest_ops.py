@@ -16,7 +16,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome, Result, ShardMachine
+from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome, Proposal, Result, ShardMachine
+from kvorum.consensus.machines.command import CLIENT_BYTES
+from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard.commands import (
     Condition,
     DeleteItem,
@@ -37,6 +39,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import blocks_per_segment, slot_of
+from kvorum.core.write_id import parse_write_id
 from kvorum.node.engine.events import Miss
 from kvorum.node.service.proto_conversion import miss_value
 from kvorum.node.strong.context import StrongContext
@@ -65,7 +68,7 @@ _ITEM_ERRORS: Final[dict[Outcome, tuple[type[KvorumError], str, float | None]]] 
         STALE_RETRY_S,
     ),
     Outcome.QUOTA: (QuotaError, "namespace quota exceeded", None),
-    Outcome.CAPACITY: (OverloadedError, "the shard has reached its block limit", None),
+    Outcome.CAPACITY: (QuotaError, "the shard has reached its block limit", None),
     Outcome.FORBIDDEN: (UnavailableError, "too few zones hold the payload", STALE_RETRY_S),
 }
 
@@ -141,6 +144,30 @@ def item_error(result: ItemResult, field: str) -> KvorumError:
     return kind(message, field=field, retry_after_s=retry_after_s)
 
 
+def write_of(entry: NamespaceEntry, write_id: str) -> Proposal | None:
+    """Return the session and sequence number for a write ID, which tenants never share."""
+    if not write_id:
+        return None
+    client, sequence, lowest = parse_write_id(write_id)
+    session = hashlib.sha256(f"{entry.tenant}/{client}".encode()).digest()[:CLIENT_BYTES]
+    return Proposal(client=session, sequence=sequence, lowest=lowest)
+
+
+async def resolve(
+    context: StrongContext, write: Proposal | None, left_s: float, *, named: bool
+) -> list[ItemResult]:
+    """Return the results of a write; none if it was not applied, in which case it never will be.
+
+    A `TICK` with the write's sequence number either gets the recorded result, or takes its place.
+    """
+    result = await context.group.submit(Kind.TICK, b"", left_s, write=write)
+    if result.outcome is not Outcome.OK or not result.body:
+        return []
+    if named:
+        return [ItemResult(Outcome.OK, Reader(result.body).u64())]
+    return decode_item_results(result.body)
+
+
 async def read_barrier(context: StrongContext, slots: Collection[int], end: float) -> None:
     """Pass a read barrier, waiting until `end` for any of `slots` that is being imported.
 
@@ -171,6 +198,8 @@ async def submit_items(
     slots: Mapping[int, int],
     attempt: Callable[[Sequence[int], float], Awaitable[Sequence[ItemResult]]],
     end: float,
+    *,
+    once: bool = False,
 ) -> dict[int, ItemResult | KvorumError]:
     """Submit a batch, retrying the items that a slot migration blocks.
 
@@ -179,6 +208,7 @@ async def submit_items(
         slots: each item's slot, by item index.
         attempt: submits the given items with a timeout in seconds.
         end: the monotonic deadline.
+        once: wait first and submit one command, because a write ID has only one result.
 
     Returns:
         Each item's result, or the error of the attempt that contained it. Items still blocked at
@@ -186,6 +216,8 @@ async def submit_items(
     """
     found: dict[int, ItemResult | KvorumError] = {}
     waiting = list(slots)
+    if once and not await wait_writable(context, set(slots.values()), end):
+        return dict.fromkeys(waiting, ItemResult(Outcome.HELD))
     while waiting:
         try:
             results = await attempt(waiting, max(end - time.monotonic(), 0.001))
@@ -195,7 +227,7 @@ async def submit_items(
         answered = dict(zip(waiting, results, strict=True))
         found.update(answered)
         waiting = [index for index, one in answered.items() if one.outcome is Outcome.HELD]
-        if not await wait_writable(context, {slots[index] for index in waiting}, end):
+        if once or not await wait_writable(context, {slots[index] for index in waiting}, end):
             break
     return found
 
@@ -206,14 +238,18 @@ async def submit(
     slot: int,
     left_s: float,
     until_ms: int | None = None,
+    *,
+    write: Proposal | None = None,
 ) -> Result:
     """Like `Group.submit` for one slot, but waits while a migration blocks its writes."""
     end = time.monotonic() + left_s
     while True:
         if not await wait_writable(context, (slot,), end):
             return Result(Outcome.HELD)
-        result = await context.group.submit(*command, end - time.monotonic(), until_ms=until_ms)
-        if result.outcome is not Outcome.HELD:
+        result = await context.group.submit(
+            *command, end - time.monotonic(), until_ms=until_ms, write=write
+        )
+        if write is not None or result.outcome is not Outcome.HELD:
             return result
 
 
@@ -300,6 +336,7 @@ async def delete(
     entry: NamespaceEntry,
     refs: Sequence[common_pb2.BlockRef],
     deadline_s: float,
+    write: Proposal | None = None,
 ) -> list[int]:
     """Delete blocks; return 1 for each that existed, else 0.
 
@@ -312,11 +349,13 @@ async def delete(
 
     async def attempt(waiting: Sequence[int], left_s: float) -> list[ItemResult]:
         body = encode_delete(epoch, [items[index] for index in waiting])
-        result = await context.group.submit(Kind.DELETE, body, left_s)
+        result = await context.group.submit(Kind.DELETE, body, left_s, write=write)
         return item_results(result, len(waiting))
 
     slots = dict(enumerate(ref.slot for ref in refs))
-    results = await submit_items(context, slots, attempt, time.monotonic() + deadline_s)
+    results = await submit_items(
+        context, slots, attempt, time.monotonic() + deadline_s, once=write is not None
+    )
     counts = []
     for index in slots:
         result_or_error = results[index]

@@ -18,6 +18,8 @@ from kvorum.consensus.machines.shard.commands import Condition, NamedDelete, Nam
 from kvorum.consensus.machines.shard.manifests import Manifest, manifest_of
 from kvorum.consensus.machines.shard.named_values import (
     INLINE_BYTES_MAX,
+    NAMED_BYTES_MAX,
+    NAMED_MAX,
     NAMED_SIZE_MAX,
     NamedValue,
     Reference,
@@ -29,8 +31,9 @@ from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     InternalError,
+    KvorumError,
     NotOwnerError,
-    OverloadedError,
+    QuotaError,
     TooLargeError,
     UnavailableError,
 )
@@ -38,9 +41,9 @@ from kvorum.node.groups.group import ChangeNotifier, KeepaliveTimer
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.fanout import Fanout, PayloadChunk
 from kvorum.node.strong.get import PayloadReader
-from kvorum.node.strong.manifest_ops import batch_error, submit
+from kvorum.node.strong.manifest_ops import batch_error, submit, write_of
 from kvorum.node.strong.payload import Payload, PayloadId
-from kvorum.node.strong.put import STAGE_MS, new_write_id
+from kvorum.node.strong.put import STAGE_MS, is_refusal, new_write_id
 from kvorum.node.strong.quotas import StrongQuotas
 
 _FRAME_BYTES: Final = limits.FRAME_BYTES
@@ -96,6 +99,9 @@ async def stage_value(
         zones = fanout.zones(0)
         if zones.bit_count() < context.zones_min:
             raise fanout.error(0)
+    except KvorumError:
+        context.refused.append(payload.id)
+        raise
     finally:
         fanout.close()
     reference = Reference(payload.id.write_id, fanout.digests[0], value.nbytes, zones)
@@ -141,11 +147,12 @@ def named_payload(kind: int, record: bytes) -> Manifest | None:
 
 
 class ValueName(NamedTuple):
-    """Identifies a named value in the strong namespace `entry`."""
+    """Identifies a named value in the strong namespace `entry`, and optionally a write of it."""
 
     entry: NamespaceEntry
     name: str
     slot: int
+    write_id: str = ""
 
 
 class WriteResult(NamedTuple):
@@ -199,6 +206,10 @@ class NamedValueStore:
         grown = value.nbytes + (len(name.name.encode()) if old is None else -old.size_bytes)
         if old is not None and when[0] is Condition.IF_ABSENT:
             grown = 0  # it will fail its condition instead
+        is_inline = value.nbytes <= INLINE_BYTES_MAX
+        adds_state = old is None or (is_inline and value.nbytes > len(old.data) and grown != 0)
+        if adds_state and (full := self._quotas.state_error()):
+            raise full
         with self._quotas.reserve(name.entry, grown):
             return await self._put(name, value, when, ttl_ms, end - time.monotonic())
 
@@ -210,7 +221,7 @@ class NamedValueStore:
         ttl_ms: int,
         left_s: float,
     ) -> WriteResult:
-        until_ms = None
+        until_ms, write = None, write_of(name.entry, name.write_id)
         epoch = self._context.ownership.epoch
         data: bytes | Reference = b""
         if value.nbytes <= INLINE_BYTES_MAX:
@@ -224,7 +235,15 @@ class NamedValueStore:
             epoch, entry.number, entry.generation, name.slot, name.name, data, *when, ttl_ms
         ).encode()
         command = Kind.PUT_NAMED, body
-        return _write_result(await submit(self._context, command, name.slot, left_s, until_ms))
+        refused = [PayloadId(data.write_id, 0)] if isinstance(data, Reference) else []
+        try:
+            result = await submit(self._context, command, name.slot, left_s, until_ms, write=write)
+        except KvorumError as error:
+            self._context.refused.extend(refused if is_refusal(error) else ())
+            raise
+        if result.outcome is not Outcome.OK:
+            self._context.refused.extend(refused)
+        return _write_result(result)
 
     async def delete(self, name: ValueName, if_version: int, left_s: float) -> WriteResult:
         """Delete a value if it has `if_version`, or unconditionally if that is 0.
@@ -238,9 +257,8 @@ class NamedValueStore:
         body = NamedDelete(
             epoch, name.entry.number, name.slot, name.name, condition, if_version
         ).encode()
-        return _write_result(
-            await submit(self._context, (Kind.DELETE_NAMED, body), name.slot, left_s)
-        )
+        command, write = (Kind.DELETE_NAMED, body), write_of(name.entry, name.write_id)
+        return _write_result(await submit(self._context, command, name.slot, left_s, write=write))
 
     def find(self, name: ValueName) -> NamedValue | None:
         """Return this replica's value, which is linearizable right after a read barrier.
@@ -321,8 +339,11 @@ def _write_result(result: Result) -> WriteResult:
                 retry_after_s=0.5,
             )
         case Outcome.CAPACITY:
-            raise OverloadedError(
-                "the shard has reached its limit of named values", field="ref.name"
+            raise QuotaError(
+                "the shard has reached its limit of named values",
+                field="ref.name",
+                limit=f"{NAMED_MAX} values of {NAMED_BYTES_MAX} bytes in total",
+                hint="delete named values, or add a shard",
             )
         case Outcome.FORBIDDEN:
             raise InternalError("a named value was submitted before enough zones held it")

@@ -13,13 +13,13 @@ from typing import Any, Final, TypeAlias
 import grpc.aio
 
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.ipc.messages import PullSource
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import Member
-from kvorum.v1 import strong_pb2
+from kvorum.v1 import strong_pb2, strong_pb2_grpc
 from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, decode_fetch_response, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
@@ -51,6 +51,9 @@ class PeerClient:
         self._metadata = channels.metadata
         channel = channels.open(member)
         self._stage = stage_frames(channel)
+        self._stub: strong_pb2_grpc.StrongServiceAsyncStub = strong_pb2_grpc.StrongServiceStub(
+            channel
+        )
         self._idle: list[tuple[StageStream, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
         bulk = self._bulk = channels.bulk(member)
@@ -94,6 +97,18 @@ class PeerClient:
                 if frame.payload.nbytes:
                     yield frame.payload
                 frame = await self._next(call)
+
+    async def discard(self, ids: Sequence[PayloadId]) -> None:
+        """Make the member remove the payloads of refused writes, or raise `KvorumError`."""
+        write_ids, parts = zip(*ids, strict=True)
+        request = strong_pb2.DiscardRequest(
+            context=self.request_context, write_ids=write_ids, parts=parts
+        )
+        try:
+            with rpc_errors(self.member.name):
+                await self._stub.Discard(request, timeout=CHUNK_TIMEOUT_S, metadata=self._metadata)
+        except asyncio.CancelledError as error:
+            raise channel_closed(self.member.name, error) from error
 
     def pull_source(self) -> PullSource | None:
         """See `PeerBulk.pull_source`."""

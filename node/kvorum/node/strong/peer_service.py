@@ -13,6 +13,7 @@ from kvorum.core.validation import check_count, check_range
 from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.interceptor import ConcurrencyLimit, Context
 from kvorum.node.service.proto_conversion import check_payload
+from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.payload import Payload, PayloadId, head_bytes
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
@@ -33,7 +34,7 @@ IDLE_S_MAX: Final = 60.0
 class StrongService(strong_pb2_grpc.StrongServiceServicer):
     """Handlers of `StrongService`. `store` raises `UnavailableError` until the store is open.
 
-    `peers` returns the other members of the shard.
+    `peers` returns the other members of the shard, and `collector` this node's.
     """
 
     def __init__(
@@ -41,7 +42,9 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         node: ServiceContext,
         store: Callable[[], PayloadStore],
         peers: Callable[[], Sequence[PeerClient]] = tuple,
+        collector: Callable[[], PayloadCollector] | None = None,
     ) -> None:
+        self._collector = collector
         self._peers = peers
         self._node = node
         self._open_store = store
@@ -132,15 +135,24 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             )
         return await sender.pull(self._open_store(), payloads, locations, hashed=False)
 
+    async def Discard(  # noqa: N802
+        self, request: strong_pb2.DiscardRequest, context: Context
+    ) -> strong_pb2.DiscardResponse:
+        """Remove the payloads of refused writes."""
+        self._node.authorizer.peer(request.context, context)
+        check_count(request.write_ids, limits.BATCH_ITEMS_MAX, "write_ids")
+        ids = list(map(_payload_id, request.write_ids, request.parts))
+        if self._collector is not None:
+            await self._collector().discard(ids)
+        return strong_pb2.DiscardResponse()
+
     async def Fetch(  # type: ignore[override]  # frames, not messages  # noqa: N802
         self, request: strong_pb2.FetchRequest, context: Context
     ) -> None:
         """Stream one payload. A corrupt copy is removed and reported to the caller."""
         with self._fetches.enter():
             self._node.authorizer.peer(request.context, context)
-            check_range(len(request.write_id), WRITE_ID_BYTES, WRITE_ID_BYTES, "write_id")
-            check_range(request.part, 0, limits.PARTS_MAX - 1, "part")
-            payload_id = PayloadId(request.write_id, request.part)
+            payload_id = _payload_id(request.write_id, request.part)
             store = self._open_store()
             if (entry := store.find(payload_id)) is None:
                 raise ChecksumError("payload not found", field="write_id")
@@ -257,6 +269,12 @@ class _StageReceiver:
         for index, (incoming, _) in self._incoming.items():
             if index not in self._finishing:
                 self._store.abort(incoming)
+
+
+def _payload_id(write_id: bytes, part: int) -> PayloadId:
+    check_range(len(write_id), WRITE_ID_BYTES, WRITE_ID_BYTES, "write_id")
+    check_range(part, 0, limits.PARTS_MAX - 1, "part")
+    return PayloadId(write_id, part)
 
 
 async def _next(

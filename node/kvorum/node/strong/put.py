@@ -25,14 +25,18 @@ from kvorum.consensus.machines.shard.commands import (
     ItemResult,
     encode_commit,
 )
-from kvorum.consensus.machines.shard.manifests import WRITE_ID_BYTES, Manifest
+from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES, Manifest
 from kvorum.core.errors import (
+    InternalError,
     InvalidArgumentError,
     KvorumError,
+    OutcomeUnknownError,
     OverloadedError,
     QuotaError,
     UnavailableError,
 )
+from kvorum.core.limits import KEY_BYTES
+from kvorum.core.write_id import is_write_id
 from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.service.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
@@ -63,6 +67,12 @@ _CONDITIONS: Final = {
     cache_pb2.PUT_CONDITION_OVERWRITE: Condition.OVERWRITE,
     cache_pb2.PUT_CONDITION_IF_GROUP: Condition.IF_VERSION,
 }
+
+_PLACEHOLDER: Final = CommitItem(
+    0, bytes(KEY_BYTES), Condition.IF_ABSENT, 0, bytes(DIGEST_BYTES), 0, 1,
+    0, 0, 0, 0, bytes(WRITE_ID_BYTES)
+)  # fmt: skip
+"""Keeps the results under a write ID in request order. It has no zones, so it is rejected."""
 
 
 class GroupKey(NamedTuple):
@@ -152,6 +162,12 @@ class PartGroups:
             del self._groups[oldest]
 
 
+def is_refusal(result: object) -> bool:
+    """Return whether a write with this result was not applied and never will be."""
+    is_error = isinstance(result, KvorumError)
+    return is_error and not isinstance(result, OutcomeUnknownError | InternalError)
+
+
 def new_write_id() -> bytes:
     """Return a unique write ID."""
     return os.urandom(WRITE_ID_BYTES)
@@ -205,6 +221,8 @@ class StrongPut:
         self._end = end
         self._epoch = self._machine.ownership.epoch
         self._deadline_ms = context.group.now_ms + STAGE_MS
+        has_id = is_write_id(opening.writer) and all(item.parts == 1 for item in opening.items)
+        self._write = manifest_ops.write_of(entry, opening.writer if has_id else "")
         self._present: list[int] = []
         self._staging: dict[int, _StagingItem] = {}
         for index, ours in enumerate(owned):
@@ -232,6 +250,10 @@ class StrongPut:
         grown = max(self._growth(item.block.key, sum(item.frame_sizes)), 0)
         if grown and grown > self._room_bytes:
             self.results[index] = self._quotas.error(self._entry)
+            return
+        is_new = self._machine.block(self._entry.number, item.block.key) is None
+        if is_new and (full := self._quotas.state_error()):
+            self.results[index] = full
             return
         self._room_bytes -= grown
         key = GroupKey(
@@ -313,6 +335,8 @@ class StrongPut:
             for index in self._staging
             if index not in self.results and (item := self._staged(index)) is not None
         }
+        # Another call may still complete a group that this one has not.
+        complete = {*items, *(index for index, one in self._staging.items() if one.group is None)}
         with ExitStack() as reservations:
             for index, item in list(items.items()):
                 grown = self._growth(item.key, item.size_bytes)
@@ -323,6 +347,11 @@ class StrongPut:
                     del items[index]
             if items:
                 await self._commit(items)
+        for index in complete:
+            if is_refusal(self.results[index]):
+                payload = self._staging[index].payload
+                parts = range(payload.parts)
+                self._context.refused.extend(payload.id._replace(part=part) for part in parts)
         if self._present:
             await self._check_present()
 
@@ -383,16 +412,21 @@ class StrongPut:
         )
 
     async def _commit(self, items: dict[int, CommitItem]) -> None:
+        group, write = self._context.group, self._write
         until_ms = min(self._staging[index].payload.deadline_ms for index in items)
 
         async def attempt(waiting: Sequence[int], left_s: float) -> list[ItemResult]:
-            body = encode_commit(self._epoch, [items[index] for index in waiting])
-            result = await self._context.group.submit(Kind.COMMIT, body, left_s, until_ms=until_ms)
-            return manifest_ops.item_results(result, len(waiting))
+            rows = waiting if write is None else range(max(waiting) + 1)
+            body = encode_commit(self._epoch, [items.get(index, _PLACEHOLDER) for index in rows])
+            result = await group.submit(Kind.COMMIT, body, left_s, until_ms=until_ms, write=write)
+            results = dict(zip(rows, manifest_ops.item_results(result, len(rows)), strict=True))
+            return [results[index] for index in waiting]
 
         slots = {index: item.slot for index, item in items.items()}
         end = self._end - (self._end - time.monotonic()) * (1 - COMMIT_SHARE)
-        item_results = await manifest_ops.submit_items(self._context, slots, attempt, end)
+        item_results = await manifest_ops.submit_items(
+            self._context, slots, attempt, end, once=write is not None
+        )
         for index, item_result in item_results.items():
             if isinstance(item_result, KvorumError):
                 self.results[index] = item_result

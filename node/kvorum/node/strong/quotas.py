@@ -11,17 +11,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines import NamespaceEntry, ShardMachine
-from kvorum.consensus.machines.shard.manifests import Usage
+from kvorum.consensus.machines.shard.manifests import MANIFESTS_MAX, Usage
+from kvorum.consensus.machines.shard.named_values import (
+    INLINE_BYTES_MAX,
+    NAMED_BYTES_MAX,
+    NAMED_MAX,
+)
 from kvorum.core.errors import KvorumError, QuotaError
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import SetQuota
 from kvorum.node.groups.group import Group
+from kvorum.node.memory_budget import BLOCK_BYTES, VALUE_BYTES
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -35,6 +42,12 @@ def strong_usage(machine: ShardMachine, entry: NamespaceEntry) -> Usage:
     return blocks._replace(size_bytes=blocks.size_bytes + named_bytes)
 
 
+def state_bytes(machine: ShardMachine) -> int:
+    """Return the memory that a shard's manifests and named values take."""
+    named = machine.named.stored_bytes + len(machine.named) * VALUE_BYTES
+    return named + len(machine.manifests) * BLOCK_BYTES
+
+
 class StrongQuotas:
     """Admits strong-tier writes.
 
@@ -42,6 +55,7 @@ class StrongQuotas:
         group: the shard's group.
         namespaces: returns all live namespaces.
         quotas: bytes per node by tenant; read at every check.
+        state_bytes_max: the limit on `state_bytes`.
     """
 
     def __init__(
@@ -49,11 +63,35 @@ class StrongQuotas:
         group: Group[ShardMachine],
         namespaces: Callable[[], Iterable[NamespaceEntry]],
         quotas: Callable[[], Mapping[str, int]],
+        state_bytes_max: float = math.inf,
     ) -> None:
+        self._state_bytes_max = state_bytes_max
         self._group = group
         self._namespaces = namespaces
         self._quotas = quotas
         self._reserved = Counter[int]()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the shard's state has no room for another block or named value."""
+        machine = self._group.machine
+        return (
+            self.state_error() is not None
+            or len(machine.manifests) >= MANIFESTS_MAX
+            or len(machine.named) >= NAMED_MAX
+            or machine.named.stored_bytes + 2 * INLINE_BYTES_MAX > NAMED_BYTES_MAX
+        )
+
+    def state_error(self) -> QuotaError | None:
+        """Return the error for a write that adds to the state, if that is at its limit."""
+        if state_bytes(self._group.machine) < self._state_bytes_max:
+            return None
+        return QuotaError(
+            "the strong tier's state has reached its share of the node's memory",
+            field="memory_limit",
+            limit=f"{self._state_bytes_max} bytes",
+            hint="delete strong data, raise memory_limit or add a shard",
+        )
 
     async def refresh(self, entry: NamespaceEntry, timeout_s: float) -> None:
         """If a quota applies, wait until the usage includes every acknowledged write."""

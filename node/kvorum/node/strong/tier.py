@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, NoReturn
 
 from kvorum.consensus import AppliedThrough, Event
-from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines import NamespaceEntry, Outcome
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.write_id import parse_write_id
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import AsyncDriver
@@ -22,6 +24,7 @@ from kvorum.node.engine.events import NamespaceId
 from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import members_of
+from kvorum.node.memory_budget import limits_of
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.garbage_collection import ExpirySweeper, PayloadCollector
@@ -30,7 +33,7 @@ from kvorum.node.strong.named_values import NamedValueStore
 from kvorum.node.strong.payload import PayloadId
 from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
-from kvorum.node.strong.quotas import StrongQuotas
+from kvorum.node.strong.quotas import StrongQuotas, state_bytes
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
 from kvorum.node.strong.store.paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong.store.payload_store import PayloadStore
@@ -44,6 +47,11 @@ BACKGROUND_PUTS_MAX: Final = 16
 BARRIER_SHARE: Final = 0.8
 """Share of a call's timeout for its read barrier, so that an error still reaches the client."""
 _REPLICA: Final = common_pb2.READ_CONSISTENCY_REPLICA
+_RESOLVED: Final = {
+    Outcome.OK: cache_pb2.PUT_OUTCOME_STORED,
+    Outcome.ALREADY_STORED: cache_pb2.PUT_OUTCOME_ALREADY_STORED,
+    Outcome.NOT_FOUND: cache_pb2.PUT_OUTCOME_ALREADY_STORED,
+}
 
 Results = Sequence[Stored | KvorumError]
 
@@ -57,10 +65,18 @@ class StrongTier:
         current_s: the monotonic time at which it last applied an entry while it had a leader.
     """
 
-    def __init__(self, context: StrongContext, shard: int, scrub_bytes_per_s: int = 0) -> None:
+    def __init__(
+        self,
+        context: StrongContext,
+        shard: int,
+        scrub_bytes_per_s: int = 0,
+        state_bytes_max: float = math.inf,
+    ) -> None:
         self.context = context
         self.reader = PayloadReader(context, self._on_lost)
-        self.quotas = StrongQuotas(context.group, context.namespaces, context.tenant_quotas)
+        self.quotas = StrongQuotas(
+            context.group, context.namespaces, context.tenant_quotas, state_bytes_max
+        )
         self.named_values = NamedValueStore(context, self.reader, self.quotas)
         self.current_s: float | None = None
         self._shard = shard
@@ -68,7 +84,7 @@ class StrongTier:
         self._confirmer = ZoneConfirmer(context)
         self._repair = PayloadRepair(context, self.reader, self._confirmer)
         self.migration_fetcher = MigrationFetcher(context, self._repair)
-        self._collector = PayloadCollector(context)
+        self.collector = PayloadCollector(context)
         self._expiry = ExpirySweeper(context)
         self._scrubber = None
         if scrub_bytes_per_s:
@@ -81,7 +97,8 @@ class StrongTier:
         """Run the background tasks until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._collector.run(), name="strong collector")
+                tasks.create_task(self.collector.run(), name="strong collector")
+                tasks.create_task(self.collector.discard_refused(), name="strong discards")
                 tasks.create_task(self._confirmer.run(), name="strong confirmer")
                 tasks.create_task(self._expiry.run(), name="strong expiry")
                 if self._scrubber is not None:
@@ -121,10 +138,12 @@ class StrongTier:
             "strong_payload_bytes": store.used_bytes,
             "strong_payload_bytes_max": store.capacity_bytes,
             "strong_payloads_corrupt": store.corrupt,
-            "strong_payloads_collected": self._collector.collected,
+            "strong_payloads_collected": self.collector.collected,
             "strong_payloads_fetched": self._repair.fetched,
             "strong_blocks_expired": self._expiry.expired,
             "strong_disk_failed": int(store.failure is not None),
+            "strong_full": int(store.is_full or self.quotas.is_full),
+            "strong_state_bytes": state_bytes(self.context.group.machine),
             "strong_remote_bytes": self.reader.remote_bytes,
         }
 
@@ -214,12 +233,28 @@ class StrongTier:
             put.close()
 
     async def delete(
-        self, entry: NamespaceEntry, refs: Sequence[common_pb2.BlockRef], left_s: float
+        self,
+        entry: NamespaceEntry,
+        refs: Sequence[common_pb2.BlockRef],
+        left_s: float,
+        write_id: str = "",
     ) -> list[int]:
         """Delete blocks; see `manifest_ops.delete`."""
-        return await manifest_ops.delete(
-            self.context, entry, refs, max(left_s * BARRIER_SHARE, 0.001)
-        )
+        left_s, write = max(left_s * BARRIER_SHARE, 0.001), manifest_ops.write_of(entry, write_id)
+        return await manifest_ops.delete(self.context, entry, refs, left_s, write)
+
+    async def resolve(
+        self, entry: NamespaceEntry, write_id: str, left_s: float, *, named: bool
+    ) -> Results:
+        """Return the results of an earlier write; see `manifest_ops.resolve`."""
+        parse_write_id(write_id)  # it is not optional here
+        write, left_s = manifest_ops.write_of(entry, write_id), left_s * BARRIER_SHARE
+        return [
+            Stored(_RESOLVED[item.outcome], item.version, item.zones)
+            if item.outcome in _RESOLVED
+            else UnavailableError(f"the write was not applied: {item.outcome.name}")
+            for item in await manifest_ops.resolve(self.context, write, left_s, named=named)
+        ]
 
     def put_result(self, result: Stored | KvorumError) -> cache_pb2.PutResult:
         """Convert one item's result to protobuf."""
@@ -304,7 +339,12 @@ class StrongHost:
             self._remote_peers,
             lambda: view.quotas,
         )
-        self._tier = StrongTier(context, self._member.shard, self._config.scrub_max)
+        self._tier = StrongTier(
+            context,
+            self._member.shard,
+            self._config.scrub_max,
+            limits_of(self._config).strong_state_bytes,
+        )
 
     def _remote_peers(self, shard: int) -> Sequence[PeerClient]:
         """Return the members of another shard, nearest first."""

@@ -133,3 +133,45 @@ async def test_groups_that_do_not_fit_the_cluster_are_refused(cloud):
         with pytest.raises(InvalidArgumentError, match=text) as caught:
             await cloud.actuator(**changes).check(MAP)
         assert caught.value.field == field
+
+
+async def shards_of(cloud):
+    return sorted(one.shard for one in await cloud.actuator().instances())
+
+
+async def test_an_instance_in_standby_keeps_its_shard(cloud):
+    cloud.tag_all("0")
+    ids = [one["InstanceId"] for one in cloud.group("a")["Instances"]]
+    group = {"AutoScalingGroupName": cloud.names["a"], "InstanceIds": ids}
+    cloud.scaling.enter_standby(**group, ShouldDecrementDesiredCapacity=True)
+    for _ in range(2):
+        await cloud.actuator().provide({0}, ZONES)
+    assert (cloud.group("a")["DesiredCapacity"], await shards_of(cloud)) == (0, [0, 0])
+
+
+async def test_a_cancelled_scale_out_leaves_no_idle_instance(cloud):
+    cloud.tag_all("0")
+    before, actuator = cloud.ids(), cloud.actuator()
+    for shards in ({0, 1, 2}, {0}):
+        await actuator.provide(shards, ZONES)
+    assert cloud.ids() == before
+
+
+async def test_a_tag_that_is_not_visible_yet_is_not_given_again(cloud):
+    cloud.tag_all("0")
+    actuator, old = cloud.actuator(), cloud.ids()
+
+    def hide_new_tags(parsed, **_):
+        parsed["Tags"] = [tag for tag in parsed["Tags"] if tag["ResourceId"] in old]
+
+    actuator._ec2.meta.events.register("after-call.*.DescribeTags", hide_new_tags)
+    for shards in ({0, 2}, {0, 2}, {0, 1, 2}, {0, 1, 2}):
+        await actuator.provide(shards, ZONES)
+    assert await shards_of(cloud) == [0, 0, 1, 1, 2, 2]
+
+
+async def test_edges_shrink_to_the_minimum_of_their_group(cloud):
+    name = cloud.names["edge"]
+    cloud.scaling.update_auto_scaling_group(AutoScalingGroupName=name, MinSize=1, DesiredCapacity=3)
+    await cloud.actuator().scale_edges(0)
+    assert cloud.group("edge")["DesiredCapacity"] == 1

@@ -6,6 +6,7 @@ import msgspec
 
 from kvorum.autoscaler.kubernetes.api import ConflictError
 from kvorum.autoscaler.kubernetes.objects import Cluster, Lease, Pod, StatefulSet, Versioned
+from kvorum.core.errors import UnavailableError
 
 
 def pod(zone, shard, revision="v1", **flags):
@@ -32,6 +33,7 @@ class FakeKubernetes:
         self.running = [pod(zone, shard) for zone in zones for shard in range(replicas)]
         self.secrets, self.events, self.deleted = {}, [], []
         self.held = Lease("", "")
+        self.allows_eviction = True
 
     @property
     def current(self):
@@ -73,6 +75,13 @@ class FakeKubernetes:
         return [p for p in self.running if p.shard < self.sets[f"kvorum-{p.zone}"].replicas]
 
     async def delete_pod(self, name):
+        self.deleted.append(name)
+
+    async def evict_pod(self, name):
+        if not self.allows_eviction:
+            raise UnavailableError(
+                "Cannot evict pod as it would violate the pod's disruption budget"
+            )
         self.deleted.append(name)
 
     async def secret(self, name):

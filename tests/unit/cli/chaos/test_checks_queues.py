@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.cli.chaos import checks
+from kvorum.cli.commands.status import Health
 from kvorum.client import AsyncClient, PeerLag
 from kvorum.core.errors import UnavailableError
 
@@ -34,9 +35,16 @@ def test_the_fullest_moment_counts(monkeypatch: pytest.MonkeyPatch) -> None:
             SimpleNamespace(info=SimpleNamespace(name="a", incarnation=incarnation), peers=[peer])
         ]
 
-    seen = checks.QueueMonitor(cast("AsyncClient", SimpleNamespace(status=status)))
+    async def topology() -> None: ...
+
+    healths = iter((Health.OK, Health.OK, Health.DEGRADED))
+    monkeypatch.setattr(checks, "idle_shards", lambda *_: ())
+    monkeypatch.setattr(checks, "health", lambda *_: next(healths))
+    watcher = SimpleNamespace(status=status, topology=topology)
+    seen = checks.StatusMonitor(cast("AsyncClient", watcher), lambda: 3.0 - len(looks))
     asyncio.run(seen.watch(over))
     assert (seen.fill, seen.overflows) == (0.9, 6)
+    assert seen.healthy == [(1.0, 1.0), (2.0, 2.0)]  # the failed sample separates them
 
 
 def test_a_queue_of_unknown_bounds_is_not_full() -> None:

@@ -12,7 +12,8 @@ from kvorum.cli.chaos.timeline import ReadSample, StrongResponse, Timeline
 
 MEASURED: Mapping[str, float | None] = {
     **CHECKED, **ALWAYS, "stale_window_s": 0.25, "strong_silence_s": 1.0, "blocks_lost": 0,
-    "blocks_stored": 9, "values_unsettled": 0, "pipe_overflows": 0,
+    "blocks_stored": 9, "values_unsettled": 0, "pipe_overflows": 0, "failed_requests": 0,
+    "unknown_outcomes": 0,
 }  # fmt: skip
 
 

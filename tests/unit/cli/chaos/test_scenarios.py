@@ -10,7 +10,7 @@ def test_all_scenarios_are_there_and_say_what_they_do() -> None:
     assert set(SCENARIOS) == {
         "zone-kill", "leader-kill", "pause", "partition", "one-way-partition", "flapping",
         "slow-node", "disk-full", "bit-flip", "clock-skew", "rolling-restart", "all-at-once",
-        "resize", "address-change",
+        "resize", "address-change", "leader-disk-low", "cluster-restart",
     }  # fmt: skip
     assert all(scenario.summary for scenario in SCENARIOS.values())
 

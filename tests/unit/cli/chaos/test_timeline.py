@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.cli.chaos.timeline import Outage, Phase, ReadSample, StrongResponse, Timeline
+from kvorum.cli.chaos.timeline import Attempt, Outage, Phase, ReadSample, StrongResponse, Timeline
 
 
 def timeline() -> Timeline:
@@ -55,3 +55,12 @@ def test_all_zones_serve_again_when_the_last_one_does() -> None:
     assert kept.serves_again_s(("a", "b")) is None
     kept.responses.append(StrongResponse(24.0, "b"))
     assert kept.serves_again_s(("a", "b")) == pytest.approx(4.0)
+
+
+def test_refusals_count_only_while_the_health_is_ok() -> None:
+    kept = timeline()
+    for at_s in range(30):
+        kept.attempts += [Attempt(at_s, "store", 5 <= at_s <= 25), Attempt(at_s, "get", at_s % 2)]
+    assert kept.refused_while_healthy_s() == 0
+    kept.healthy = [(0.0, 8.0), (20.0, 30.0)]
+    assert kept.refused_while_healthy_s() == 8

@@ -124,3 +124,30 @@ def test_cross_zone_price_is_written_or_pointed_out(capsys):
     assert kvorum("init d") == 0
     assert "No cross-zone price" in capsys.readouterr().err
     assert "cross_zone_price" not in Path("d/cluster.toml").read_text()
+
+
+def test_fewer_than_three_zones_get_a_warning(capsys) -> None:
+    for zones in (1, 2, 3):
+        assert kvorum(f"init c{zones} --zones {zones} --json") == 0
+        assert ("majority" in capsys.readouterr().err) == (zones < 3)
+
+
+def test_recovery_keeps_what_clients_have_and_locks_old_nodes_out() -> None:
+    assert kvorum("init old --name prod --shards 2 --tenant alpha --cross-zone-price 0.02") == 0
+    assert kvorum("init c --recover-from old --address {name}.new:7411") == 0
+    old, new = (ClusterFile.parse(Path(x, "cluster.toml").read_text()) for x in ("old", "c"))
+    for name in ("ca.pem", "clients/alpha.pem", "tenants/alpha.token", "admin.token"):
+        assert Path("c", name).read_bytes() == Path("old", name).read_bytes()
+    assert (new.key_secret, new.tenants, new.cross_zone_price) == (
+        old.key_secret,
+        old.tenants,
+        0.02,
+    )
+    assert new.peer_token != old.peer_token
+    assert not checks.problems(material("nodes/prod-a-0"), ["prod-a-0.new"])
+    Path("old/ca.key").unlink()  # kept elsewhere
+    assert kvorum("init same --recover-from old") == 0
+    same = ClusterFile.parse(Path("same/cluster.toml").read_text())
+    assert same.map.members == old.map.members
+    assert same.digest() != old.digest()
+    assert kvorum("init other --recover-from old --shards 3") == 2

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from kvorum.client.cluster.health import HealthTracker
-from kvorum.client.ops.planner import LookupBudget, LookupPlan, RequestPlanner, StorePlan
+from kvorum.client.ops.planner import FetchPlan, LookupBudget, LookupPlan, RequestPlanner, StorePlan
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.messages import LookupQuery
-from kvorum.core.errors import DeadlineError, DrainingError, NamespaceNotFoundError
+from kvorum.core.errors import (
+    DeadlineError,
+    DrainingError,
+    NamespaceNotFoundError,
+    UnavailableError,
+)
+from kvorum.core.miss_reason import MissReason
+from kvorum.placement import Member
 from tests.unit.client.ops.test_lookup import meta
 
 META = meta(None, 2)
@@ -81,3 +89,25 @@ def test_parts_retry_the_same_node_a_bounded_number_of_times():
     waits = [plan.same_node_wait_s(REPLICAS[0], error, retry) for retry in range(6)]
     assert waits == [0.03, 0.06, 0.12, 0.25, 0.5, math.inf]
     assert plan.same_node_wait_s(REPLICAS[0], None, 0) == math.inf
+
+
+def test_a_lookup_without_retries_still_queries_the_core_after_an_edge_misses():
+    edge = Member("edge-0", "edge", 0, "127.0.0.1:9")
+    query = LookupQuery.of(replace(META, edges={edge.name: edge}), CHAIN, 0.0)
+    plan = LookupPlan(planner_with(), query, CHAIN, cache_of=lambda _: edge)
+    plan.sent(edge.name, 0.0)
+    plan._exhausted = True  # as after a slow node of an earlier segment
+    plan.completed(edge.name, UnavailableError("connection refused"))
+    assert plan.failover() == [FIRST]
+    plan.sent(FIRST, 0.0)
+    plan.completed(FIRST, UnavailableError("connection refused"))
+    assert plan.failover() == []
+
+
+@pytest.mark.parametrize(("strong", "reason"), [(True, "INVALIDATED"), (False, "NODE_DOWN")])
+def test_a_dead_replica_does_not_hide_a_strong_miss(strong, reason):
+    plan = FetchPlan([[FIRST, SECOND]], 3, lambda node: node == FIRST, strong=strong)
+    plan.started(FIRST, plan.assign(0.0)[FIRST])
+    plan.done(0, None, MissReason.INVALIDATED)
+    assert not plan.assign(0.0)
+    assert plan.prefix() == (0, MissReason[reason])

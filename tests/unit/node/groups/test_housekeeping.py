@@ -29,6 +29,7 @@ class Leader:
 
     name = "shard-0"
     is_leader = True
+    full_disks = ()
 
     def __init__(self, log: Shard) -> None:
         self.term = 1

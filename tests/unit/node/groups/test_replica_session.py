@@ -174,3 +174,12 @@ async def test_many_commands_share_one_session() -> None:
     outcomes = await asyncio.gather(*(net.submit(Kind.SET_QUOTA, body) for body in bodies))
     assert set(outcomes) == {Outcome.OK}
     assert (net.changes, len(net.machine.sessions)) == (200, 1)
+
+
+async def test_a_refusal_after_a_lost_response_is_not_definite() -> None:
+    def rejects(_net: Net, _command: bytes) -> bytes:
+        raise InvalidArgumentError("wrong map")
+
+    net = Net(passes, answer_lost, *[rejects] * 100)
+    with pytest.raises(OutcomeUnknownError):
+        await net.submit(Kind.TICK, b"", 0.1)

@@ -36,7 +36,9 @@ class Rig:
         node: Any = SimpleNamespace(
             authorizer=SimpleNamespace(
                 tenant_or_peer=lambda *_: self.tenant,
-                authenticator=SimpleNamespace(expires_ms=lambda _digest, _tenant, ms: ms),
+                authenticator=SimpleNamespace(
+                    expires_ms=lambda _digest, _tenant, ms: ms, digest=lambda _: ""
+                ),
             ),
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
             driver=SimpleNamespace(clock=Clock(self.time), tell=tell),

@@ -6,6 +6,8 @@ A separate process holds the mount namespace open, so the node finds its files a
 from __future__ import annotations
 
 import errno
+import os
+import shutil
 import subprocess
 from pathlib import Path
 from types import TracebackType
@@ -66,9 +68,14 @@ class SmallDisk:
             "nsenter", "--target", str(self._pid), "--user", "--mount", "--preserve-credentials",
         ]  # fmt: skip
 
-    def fill(self) -> None:
-        """Fill the disk."""
-        fill(self._inside / _FILLER)
+    def fill(self, leave_bytes: int = 0) -> None:
+        """Fill the disk, except for `leave_bytes`."""
+        path = self._inside / _FILLER
+        if not leave_bytes:
+            fill(path)
+            return
+        with path.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(path).free - leave_bytes)
 
     def free(self) -> None:
         """Remove what `fill` wrote."""

@@ -20,7 +20,7 @@ LOOKUP_S: Final = 2.0
 """Long, because the audit checks presence and not latency."""
 FETCH_S: Final = 5.0
 RETRY_S: Final = 0.2
-_ABSENT: Final = frozenset(
+ABSENT: Final = frozenset(
     {MissReason.NEVER_STORED, MissReason.EVICTED, MissReason.EXPIRED, MissReason.INVALIDATED}
 )
 """Miss reasons that mean the block is absent, as opposed to a node failure."""
@@ -146,6 +146,6 @@ class RetryingReader:
         """Return whether any node has the prompt's first block."""
         while True:
             hit = await self.client.lookup(tokens, budget_s=LOOKUP_S)
-            if hit or hit.reason in _ABSENT or self.retry_window.is_over:
+            if hit or hit.reason in ABSENT or self.retry_window.is_over:
                 return bool(hit)
             await asyncio.sleep(RETRY_S)

@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.chaos.timeline import ReadSample, Timeline
+from kvorum.cli.chaos.timeline import Attempt, ReadSample, Timeline
 from kvorum.cli.chaos.workloads.clients import (
+    ABSENT,
     ClientFactory,
     RetryingReader,
     RetryWindow,
@@ -134,9 +135,11 @@ class EventualWorkload:
         """Fetch and verify a hit; return how many blocks arrived."""
         if len(hit.blocks) < _BLOCKS and hit.reason is not None:
             self._timeline.errors[f"miss: {hit.reason.name}"] += 1
+        self._record("lookup", client, is_refused=hit.reason not in (None, *ABSENT))
         if not hit:
             return 0
         fetched = await client.fetch(hit, deadline_s=_FETCH_S)
+        self._record("fetch", client, is_refused=fetched.reason not in (None, *ABSENT))
         if fetched.reason is not None:
             self._timeline.errors[f"fetch: {fetched.reason.name}"] += 1
         blocks = fetched.blocks if fetched else []
@@ -150,7 +153,12 @@ class EventualWorkload:
         result = await client.store(tokens_of(number), data, first_block=first, deadline_s=_CALL_S)
         errors = [block.error for block in result.blocks if block.error is not None]
         self._timeline.errors.update(f"store: {error.code.name}" for error in errors)
+        self._record("store", client, is_refused=bool(errors))
         return not errors
+
+    def _record(self, kind: str, client: AsyncClient, *, is_refused: bool) -> None:
+        stream = f"eventual {kind} of client {self._clients.index(client)}"
+        self._timeline.attempts.append(Attempt(self._now_s(), stream, is_refused))
 
     async def audit(self, timeout_s: float) -> int:
         """Return how many acknowledged blocks are missing without having been evicted."""

@@ -14,15 +14,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import numpy as np
 
-from kvorum.cli.chaos.workloads.clients import ClientFactory
+from kvorum.cli.chaos.workloads.clients import ABSENT, ClientFactory
 from kvorum.cli.files.block_format import BLOCK_TOKENS
 from kvorum.client import AsyncNamedValues, MissReason, NamespacePolicy
 from kvorum.client.history import Kind, Outcome, Recorder
 from kvorum.core.errors import ChecksumError, InternalError, KvorumError
+
+T = TypeVar("T")
 
 NAMESPACE: Final = "strong"
 VALUES: Final = 6
@@ -30,10 +32,6 @@ BLOCKS: Final = 4
 CALL_S: Final = 4.0
 AUDIT_S: Final = 240.0
 """Longer than a restart on a busy machine; recovery time has its own criterion."""
-_ABSENT: Final = frozenset(
-    {MissReason.NEVER_STORED, MissReason.EVICTED, MissReason.EXPIRED, MissReason.INVALIDATED}
-)
-"""Miss reasons that mean the block is absent, as opposed to a node failure."""
 
 ROUND_S: Final = 8.0
 LANES: Final = 2
@@ -49,6 +47,7 @@ class StrongCounters:
         wrong: payloads that failed their checksum at the client.
         defects: descriptions of failed audits.
         on_done: called with the client's zone for each completed operation.
+        on_attempt: called with each request's kind and zone, and whether it failed.
     """
 
     done: Counter[str] = field(default_factory=Counter)
@@ -56,6 +55,7 @@ class StrongCounters:
     wrong: int = 0
     defects: list[str] = field(default_factory=list)
     on_done: Callable[[str], None] = lambda _: None
+    on_attempt: Callable[[str, bool], None] = lambda *_: None
 
     def count(self, kind: str, zone: str) -> None:
         """Count an operation that ended."""
@@ -112,6 +112,18 @@ class StrongClient:
             self._tally.failed[error.code.name] += 1
             await asyncio.sleep(0.05)  # back off
 
+    async def _tracked(self, kind: str, request: Awaitable[T]) -> T:
+        try:
+            result = await request
+        except KvorumError:
+            self._record(kind, is_refused=True)
+            raise
+        self._record(kind, is_refused=False)
+        return result
+
+    def _record(self, kind: str, *, is_refused: bool) -> None:
+        self._tally.on_attempt(f"strong {kind} in {self._zone}", is_refused)
+
     async def _on_value(self, number: int) -> str:
         draw, name = self._rng, f"{number}/{self._rng.randrange(VALUES)}"
         kind = draw.choices(
@@ -120,22 +132,22 @@ class StrongClient:
         )[0]
         known = self._versions.get(name, 0)
         if kind == "get" or (kind.endswith("version") and not known):
-            found = await self._values.get(name)
+            found = await self._tracked("get", self._values.get(name))
             self._versions[name] = 0 if found is None else found.version
             return "get value"
         if kind.startswith("delete"):
             version = known if kind == "delete_if_version" else None
-            written = await self._values.delete(name, if_version=version)
+            written = await self._tracked("delete", self._values.delete(name, if_version=version))
             self._versions[name] = 0 if written.applied else written.version
             return kind
         size = draw.choice((0, 16, 200, 4_000, 40_000))
-        written = await self._values.put(
+        put = self._values.put(
             name,
             draw.randbytes(16) + bytes(size),
             if_absent=kind == "put_if_absent",
             if_version=known if kind == "put_if_version" else None,
         )
-        self._versions[name] = written.version
+        self._versions[name] = (await self._tracked("put", put)).version
         return kind
 
     async def _on_block(self, number: int) -> str:
@@ -146,11 +158,12 @@ class StrongClient:
         if share < 0.6:
             return "get block" if await self._read(tokens) else ""
         if share < 0.65:
-            await self._client.delete(tokens)
+            await self._tracked("delete", self._client.delete(tokens))
             return "delete block"
         data = draw.randbytes(16) + bytes(draw.choice((1_000, 20_000, 300_000)))
         overwrite = share < 0.85
         result = await self._client.store(tokens, [data], overwrite=overwrite, deadline_s=CALL_S)
+        self._record("store", is_refused=bool(result.errors))
         for block in result.blocks:
             if block.error is not None:
                 raise block.error
@@ -160,14 +173,18 @@ class StrongClient:
         """Read a block, recording a definite miss; return whether the result is definite."""
         begun_ns = self._misses.now_ns()
         hit = await self._client.lookup(tokens, budget_s=CALL_S)
+        self._record("lookup", is_refused=not hit and hit.reason not in ABSENT)
         if hit:
             fetched = await self._client.fetch(hit, deadline_s=CALL_S)
             if fetched.reason is MissReason.CHECKSUM:
                 self._tally.wrong += 1
-            if not fetched.tokens and fetched.reason is not None:
+            # Other clients overwrite and delete blocks between the lookup and the fetch.
+            is_refused = fetched.reason not in (None, *ABSENT)
+            self._record("fetch", is_refused=is_refused)
+            if is_refused and fetched.reason is not None:
                 self._tally.failed[f"fetch: {fetched.reason.name}"] += 1
             return bool(fetched.tokens)
-        if hit.reason not in _ABSENT:
+        if hit.reason not in ABSENT:
             self._tally.failed[f"lookup: {hit.reason.name if hit.reason else None}"] += 1
             await asyncio.sleep(0.05)
             return False

@@ -11,7 +11,13 @@ import click
 from kvorum.cli.errors import ConflictError, NotFoundError
 from kvorum.cli.files.block_format import FINGERPRINT
 from kvorum.cli.files.local_io import open_source, open_target
-from kvorum.cli.options import Connection, common_options, connection_options, run_admin
+from kvorum.cli.options import (
+    Connection,
+    acting_options,
+    common_options,
+    connection_options,
+    run_admin,
+)
 from kvorum.cli.output import Table, format_size, print_json, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
@@ -32,7 +38,7 @@ def _options(function: FunctionT) -> FunctionT:
         show_default=True,
         help="A strong-tier namespace; put creates it if needed.",
     )
-    return connection_options(common_options(decorate(function)))
+    return connection_options(acting_options(common_options(decorate(function))))
 
 
 @click.group("named")

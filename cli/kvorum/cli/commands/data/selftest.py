@@ -48,7 +48,7 @@ def command(*, wait_s: float, connection: Connection, as_json: bool) -> None:
     """
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
     try:
-        nodes, shards = run_admin(connection, lambda admin: _run(admin, connection, wait_s))
+        nodes, shards = run_admin(connection, lambda admin: run(admin, connection, wait_s))
     finally:
         signal.signal(signal.SIGTERM, before)
     lines = [
@@ -59,7 +59,7 @@ def command(*, wait_s: float, connection: Connection, as_json: bool) -> None:
     print_result(as_json, {"nodes": nodes, "shards": shards}, "\n".join(lines))
 
 
-async def _run(
+async def run(
     admin: AsyncAdmin, connection: Connection, wait_s: float
 ) -> tuple[int, dict[str, list[int]]]:
     """Return the number of nodes, and the shards that were verified on each tier."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.checksum import FrameSums
+from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.core.errors import InternalError, UnavailableError
 from kvorum.core.runs import split_rows
 from kvorum.offload import transports
@@ -157,7 +158,11 @@ class RemoteArena:
 
     def _warn(self, why: object) -> None:
         _LOG.warning(
-            "one-sided reads are off: node=%s transport=%s: %s", self._node, self.name, why
+            "one-sided reads are off: node=%s transport=%s: %s; %s",
+            self._node,
+            self.name,
+            why,
+            LOCKED_MEMORY_HINT,
         )
 
 

@@ -27,6 +27,7 @@ from kvorum.consensus.embedded.ports import (
     Truncate,
     Unlink,
 )
+from kvorum.consensus.embedded.storage import ballast
 from kvorum.consensus.errors import DiskFailedError, DiskFullError
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -40,11 +41,13 @@ _T = TypeVar("_T")
 class LocalDisk:
     """One replica's directory, which is locked, and created if its parent exists.
 
+    It sets `ballast_bytes` aside for the log and for recovery. Snapshots cannot use them.
+
     Raises:
         DiskFailedError: the directory is unusable or locked by another process.
     """
 
-    def __init__(self, path: Path, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, path: Path, loop: asyncio.AbstractEventLoop, ballast_bytes: int = 0) -> None:
         self._path = path
         self._loop = loop
         self._loop_thread = threading.get_ident()
@@ -62,6 +65,7 @@ class LocalDisk:
         except OSError as error:
             os.close(self._folder)
             raise DiskFailedError(f"{path} is in use by another process", field="disk") from error
+        self._ballast = ballast.Ballast(path, ballast_bytes)
         self._lanes = {
             lane: ThreadPoolExecutor(1, thread_name_prefix=f"kvorum-{lane.value}") for lane in Lane
         }
@@ -69,7 +73,8 @@ class LocalDisk:
     def names(self) -> list[str]:
         """See `Disk`."""
         with _translated(self._path):
-            return sorted(entry.name for entry in os.scandir(self._path) if entry.is_file())
+            files = {entry.name for entry in os.scandir(self._path) if entry.is_file()}
+        return sorted(files - {ballast.NAME})
 
     def size(self, name: str) -> int:
         """See `Disk`."""
@@ -90,14 +95,30 @@ class LocalDisk:
 
     def run(self, operations: Sequence[Operation]) -> None:
         """See `Disk`."""
+        self._run(Lane.LOG, operations)
+
+    def _run(self, lane: Lane, operations: Sequence[Operation]) -> None:
         for operation in operations:
             with _translated(self._path / getattr(operation, "name", "")):
-                self._do(operation)
+                self._do(lane, operation)
+        if lane is Lane.LOG:
+            self._ballast.refill()
 
-    def _do(self, operation: Operation) -> None:
+    def _with_room(self, lane: Lane, call: Callable[..., _T], *arguments: object) -> _T:
+        """Make a call that can be repeated, releasing ballast while the disk is full."""
+        while True:
+            try:
+                return call(*arguments)
+            except OSError as error:
+                if error.errno not in _FULL or lane is not Lane.LOG or not self._ballast.release():
+                    raise
+
+    def _do(self, lane: Lane, operation: Operation) -> None:
         match operation:
             case Append(name, data):
-                _write_all(self._open(name), data)
+                file, rest = self._with_room(lane, self._open, name), memoryview(data)
+                while rest:
+                    rest = rest[self._with_room(lane, os.write, file, rest) :]
             case Sync(name):
                 os.fdatasync(self._open(name))
             case Truncate(name, size_bytes):
@@ -105,7 +126,7 @@ class LocalDisk:
                 os.fsync(self._open(name))
             case Rename(source, target):
                 self._close_file(target)
-                (self._path / source).rename(self._path / target)
+                self._with_room(lane, (self._path / source).rename, self._path / target)
                 if source in self._files:
                     self._files[target] = self._files.pop(source)
             case Unlink(name):
@@ -146,7 +167,7 @@ class LocalDisk:
             if lane in self._failures:
                 return self._failures[lane]
             try:
-                self.run(operations)
+                self._run(lane, operations)
             except (DiskFullError, DiskFailedError) as error:
                 if lane is Lane.LOG or isinstance(error, DiskFailedError):
                     self._failures[lane] = error
@@ -187,7 +208,7 @@ class LocalDisk:
         """See `Disk`."""
         with _translated(self._path):
             found = os.statvfs(self._path)
-        return found.f_bavail * found.f_frsize
+        return found.f_bavail * found.f_frsize + self._ballast.size_bytes
 
     def close(self) -> None:
         """Release the directory in the background once running operations finish."""
@@ -215,12 +236,6 @@ def _sync_folder(path: Path) -> None:
         os.fsync(folder)
     finally:
         os.close(folder)
-
-
-def _write_all(file: int, data: bytes) -> None:
-    rest = memoryview(data)
-    while rest:
-        rest = rest[os.write(file, rest) :]
 
 
 @contextmanager

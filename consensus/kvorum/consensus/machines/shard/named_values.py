@@ -203,10 +203,14 @@ class NamedValues:
                 count -= 1
             at += 1
 
+    def dead(self, part: int, clock_ms: int) -> list[tuple[bytes, NamedValue]]:
+        """Return a partition's unreadable entries."""
+        found = ((key, named_of(record)) for key, record in self._records.part(part))
+        return [one for one in found if not self._is_readable(*one, clock_ms)]
+
     def sweep(self, part: int, clock_ms: int) -> list[tuple[bytes, NamedValue]]:
         """Remove a partition's unreadable entries and return them."""
-        found = ((key, named_of(record)) for key, record in self._records.part(part))
-        dead = [one for one in found if not self._is_readable(*one, clock_ms)]
+        dead = self.dead(part, clock_ms)
         for key, _ in dead:
             self.remove(key)
         return dead

@@ -6,7 +6,7 @@ const TIMEOUT_MS = 12000;
 const RECENT_SAMPLES = 12; // one minute
 const GAP_S = 7.5; // samples further apart are not joined
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
-const TONES = { up: "good", slow: "warn", draining: "warn", "not ready": "warn", down: "bad" };
+const TONES = { up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", down: "bad" };
 
 function el(tag, className, ...children) {
   const element = document.createElement(tag);
@@ -61,7 +61,8 @@ function chart(samples, lines, format, top) {
     const decade = 10 ** Math.floor(Math.log10(highest));
     top = decade * [1, 2, 4, 6, 8, 10].find((step) => step * decade >= highest * 0.999);
   }
-  const [width, height, left, right, upper, lower] = [580, 150, 54, 572, 8, 128];
+  const width = Math.min(580, window.innerWidth - 50); // or the text would shrink with the chart
+  const [height, left, right, upper, lower] = [150, 54, width - 8, 8, 128];
   const end = samples.at(-1).unix_s;
   const start = Math.min(samples[0].unix_s, end - 60);
   const x = (time) => left + ((right - left) * (time - start)) / (end - start);
@@ -95,6 +96,7 @@ function nodeCard(node, leaders) {
     .map(([group]) => badge(group === "control" ? "control leader" : "leader", "info"));
   const tone = TONES[node.state];
   const card = el("div", `node ${tone}`, el("div", "", el("strong", "", node.name), ...roles, badge(node.state, tone)));
+  card.dataset.zone = `zone ${node.zone}`;
   if (node.state === "down") {
     card.append(el("div", "muted", `no response from ${node.address}`));
     return card;

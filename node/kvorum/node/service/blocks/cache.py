@@ -283,7 +283,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
             _check_digest(request.namespace.fingerprint_digest, record)
             return cache_pb2.DeleteResponse(
                 answerer=self._strong.answerer(),
-                deleted_blocks=await self._strong.delete(request.blocks, record, context),
+                deleted_blocks=await self._strong.delete(request, record, context),
             )
         event = Delete(
             namespace,
@@ -294,6 +294,18 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         return cache_pb2.DeleteResponse(
             answerer=self._node.lifecycle.answerer(), deleted_blocks=await self._driver.tell(event)
         )
+
+    async def ResolveWrite(
+        self, request: cache_pb2.ResolveWriteRequest, context: Context
+    ) -> cache_pb2.ResolveWriteResponse:
+        """Return the outcome of a strong-tier write."""
+        namespace = self._node.authorizer.namespace(request.context, request.namespace, context)
+        record = self._driver.namespace(namespace)
+        if not self._strong.is_strong(record):
+            raise InvalidArgumentError(
+                f"namespace {namespace.name!r} is on the eventual tier", field="namespace"
+            )
+        return await self._strong.resolve(request, record, context)
 
     async def Touch(
         self, request: cache_pb2.TouchRequest, context: Context

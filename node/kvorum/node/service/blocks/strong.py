@@ -152,10 +152,21 @@ class StrongBlocks:
         )
 
     async def delete(
-        self, refs: Sequence[common_pb2.BlockRef], record: NamespaceRecord, context: Context
+        self, request: cache_pb2.DeleteRequest, record: NamespaceRecord, context: Context
     ) -> list[int]:
         """Delete blocks; return 1 for each that existed, else 0."""
-        return await self._host.tier.delete(self.entry(record), refs, self.left_s(context))
+        entry, left_s = self.entry(record), self.left_s(context)
+        return await self._host.tier.delete(entry, request.blocks, left_s, request.write_id)
+
+    async def resolve(
+        self, request: cache_pb2.ResolveWriteRequest, record: NamespaceRecord, context: Context
+    ) -> cache_pb2.ResolveWriteResponse:
+        """Return the outcome of an earlier write."""
+        entry, tier, left_s = self.entry(record), self._host.tier, self.left_s(context)
+        results = await tier.resolve(entry, request.write_id, left_s, named=request.named)
+        return cache_pb2.ResolveWriteResponse(
+            answerer=self.answerer(), results=map(tier.put_result, results)
+        )
 
     async def stats(
         self,

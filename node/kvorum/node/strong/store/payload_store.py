@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import shutil
+import time
 from collections import Counter
 from collections.abc import (
     AsyncIterator,
@@ -76,6 +78,10 @@ _CONCURRENT_BATCHES: Final = 2
 CHUNK_BYTES: Final = 1 << 20
 """Maximum chunk size of a read."""
 _THREADS: Final = 4
+DISK_RESERVE_BYTES: Final = 96 << 20
+"""Free disk space that payloads leave for the logs."""
+_FREE_SPACE_S: Final = 0.1
+_FULL_S: Final = 30.0
 
 T = TypeVar("T")
 
@@ -117,6 +123,7 @@ class PayloadStore:
     def __init__(self, segments: Segments, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
+        self._free_bytes, self._measured_s, self._refused_s = 0, -math.inf, -math.inf
         self.corrupt = 0
         self.failure: PayloadDiskError | None = None
         self.index = PayloadIndex()
@@ -204,7 +211,15 @@ class PayloadStore:
         """
         self._check_disk()
         incoming = IncomingPayload(payload)
+        if not self._disk_has_room(incoming.disk_bytes):
+            self._refused_s = time.monotonic()
+            raise ArenaFullError(
+                "the disk is almost full",
+                field="state_dir",
+                limit=f"{DISK_RESERVE_BYTES} bytes free",
+            )
         if self.used_bytes + incoming.disk_bytes > self.capacity_bytes:
+            self._refused_s = time.monotonic()
             raise ArenaFullError(
                 f"payload store is full: {self.used_bytes} bytes used, {incoming.disk_bytes} "
                 "requested",
@@ -212,7 +227,20 @@ class PayloadStore:
                 limit=f"{self.capacity_bytes} bytes",
             )
         self.used_bytes += incoming.disk_bytes
+        self._free_bytes -= incoming.disk_bytes
         return incoming
+
+    def _disk_has_room(self, size_bytes: int) -> bool:
+        if time.monotonic() >= self._measured_s + _FREE_SPACE_S:
+            with disk_errors("read the free space"):
+                self._free_bytes = shutil.disk_usage(self._segments.path).free
+            self._measured_s = time.monotonic()
+        return self._free_bytes - size_bytes >= DISK_RESERVE_BYTES
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a payload was recently rejected for lack of space."""
+        return time.monotonic() < self._refused_s + _FULL_S
 
     async def write(
         self,

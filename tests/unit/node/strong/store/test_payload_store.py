@@ -423,6 +423,7 @@ def test_running_out_of_descriptors_is_not_a_disk_failure(
 def test_a_restart_keeps_the_default_capacity(tmp_path: Path, monkeypatch) -> None:
     volume = SimpleNamespace(free=CAPACITY)
     monkeypatch.setattr("shutil.disk_usage", lambda _: volume)
+    monkeypatch.setattr("kvorum.node.strong.store.payload_store.DISK_RESERVE_BYTES", 0)
 
     async def scenario() -> None:
         for _ in range(2):

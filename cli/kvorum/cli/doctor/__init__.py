@@ -1,0 +1,1 @@
+"""`kvorum doctor`: finds what keeps a worker's host from using a cluster."""

@@ -1,0 +1,131 @@
+"""`kvorum doctor`: runs all checks and prints each failure with its remedy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import click
+
+from kvorum.cli.commands.data import selftest
+from kvorum.cli.doctor import host
+from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor.nodes import check_node, reach
+from kvorum.cli.errors import CommandError, ExitCode
+from kvorum.cli.options import Connection, common_options, connection_options, run_admin
+from kvorum.cli.output import print_result
+from kvorum.client import ClientSettings, Tls
+from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.stats import ClientStats
+from kvorum.client.transport.options import call_metadata
+from kvorum.client.transport.rpc import ChannelPool, RpcClient
+from kvorum.core.errors import KvorumError
+from kvorum.placement import ClusterMap, Member
+
+_NODES_AT_ONCE: Final = 8
+
+
+@click.command("doctor")
+@connection_options
+@common_options
+def command(*, connection: Connection, as_json: bool) -> int:
+    """Check that a worker on this host can use the cluster, and say what to fix.
+
+    Run it with the worker's environment. It checks DNS, both ports of every node, certificates,
+    the token, versions, clocks, the zone, the C module and the limits on descriptors and memory.
+    If nothing fails, it ends with `kvorum selftest`. Exits with 1 if a check fails.
+    """
+    found, nodes = list[Finding](), 0
+    try:
+        tls = connection.tls()
+    except (KvorumError, CommandError) as error:
+        remedy = "check --tls-ca, --tls-cert and --tls-key"
+        found.append(Finding("certificates", "fail", error.message, remedy))
+    else:
+        found += host.certificates(tls.current()) if tls else ()
+        if not _has_failed(found):
+            nodes = asyncio.run(_check_cluster(connection, tls, found))
+    found += host.limits(nodes)
+    if not _has_failed(found):
+        found.append(_selftest(connection))
+    found = list(dict.fromkeys(found))
+    value = {"passed": not _has_failed(found), "checks": [one._asdict() for one in found]}
+    print_result(as_json, value, "\n".join(_lines(found)))
+    return ExitCode.FAILURE if _has_failed(found) else ExitCode.OK
+
+
+def _has_failed(found: Sequence[Finding]) -> bool:
+    return any(one.status == "fail" for one in found)
+
+
+async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Finding]) -> int:
+    """Add the findings about the endpoints and all nodes; return the number of nodes."""
+    timeout_s, slots = connection.timeout_s, asyncio.Semaphore(_NODES_AT_ONCE)
+    seeds = await asyncio.gather(
+        *(reach("endpoints", x, tls, timeout_s) for x in connection.endpoints)
+    )
+    found += seeds
+    if all(one.status == "fail" for one in seeds):
+        return 0
+    health = HealthTracker(ClientSettings(), ClientStats())
+    rpc = RpcClient(ChannelPool(tls, 1), health, call_metadata(connection.token), lambda _: None)
+
+    async def check(member: Member, *, is_edge: bool) -> list[Finding]:
+        async with slots:
+            return [one async for one in check_node(rpc, member, timeout_s, is_edge=is_edge)]
+
+    try:
+        discovery = MapDiscovery(connection.endpoints, rpc, timeout_s, loopback_only=tls is None)
+        topology = await discovery.fetch_topology(None)
+        cluster_map, edges = (
+            discovery.validated_map(topology),
+            discovery.validated_edges(topology.offload),
+        )
+        nodes = (*cluster_map.members, *edges)
+        for of_node in await asyncio.gather(*(check(one, is_edge=one in edges) for one in nodes)):
+            found += of_node
+    except KvorumError as error:
+        remedy = (
+            error.hint or "check that --endpoint names gRPC ports of the nodes, and the TLS flags"
+        )
+        found.append(Finding("cluster map", "fail", error.message, remedy))
+        return 0
+    finally:
+        await rpc.pool.close()
+    found.append(_zone(connection.zone, cluster_map))
+    return len(nodes)
+
+
+def _zone(zone: str | None, cluster_map: ClusterMap) -> Finding:
+    zones = cluster_map.zones
+    return finding(
+        "zone",
+        f"this host is in {zone or 'no zone'}, and the cluster in {', '.join(zones)}",
+        passes=zone in zones or len(zones) == 1,
+        remedy="set KVORUM_ZONE to this host's zone, or its traffic crosses zones",
+        is_fatal=bool(zone),
+    )
+
+
+def _selftest(connection: Connection) -> Finding:
+    try:
+        run_admin(connection, lambda admin: selftest.run(admin, connection, 0.0))
+    except (KvorumError, CommandError) as error:
+        remedy = error.hint or "see the problems in `kvorum status`"
+        return Finding("selftest", "fail", error.message, remedy)
+    return Finding("selftest", "ok", "stored and fetched on every shard and both tiers")
+
+
+def _lines(found: Sequence[Finding]) -> Iterator[str]:
+    """Yield every problem, and one line for each check without any."""
+    for check in dict.fromkeys(one.check for one in found):
+        own = [one for one in found if one.check == check]
+        problems = [one for one in own if one.status != "ok"]
+        for one in problems:
+            yield f"{one.status.upper():<5}{check}: {one.detail}"
+        yield from dict.fromkeys(f"     remedy: {one.remedy}" for one in problems)
+        if not problems:
+            more = f" (and {len(own) - 1} more)" if len(own) > 1 else ""
+            yield f"ok   {check}: {own[0].detail}{more}"

@@ -1,0 +1,125 @@
+"""The checks of one node, as seen from this host."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator
+from importlib.metadata import version
+from typing import Final
+
+from kvorum.cli.doctor.host import Finding, finding
+from kvorum.client import Tls
+from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core.errors import (
+    KvorumError,
+    PermissionDeniedError,
+    ProtocolVersionError,
+    UnauthenticatedError,
+)
+from kvorum.core.parsing.values import split_address
+from kvorum.placement import Member
+from kvorum.v1 import bulk_pb2, cluster_pb2, node_health_pb2
+
+CLOCK_OFFSET_S_MAX: Final = 1.0
+_ALERT_S: Final = 0.3
+"""With TLS 1.3, a server rejects a client's certificate after the handshake."""
+_DNS: Final = (
+    "fix the name or the resolver; with hostNetwork, set dnsPolicy ClusterFirstWithHostNet"
+)
+_BLOCKED: Final = (
+    "check that the node runs, and open the port in firewalls and network policies; a pod with "
+    "hostNetwork needs an ipBlock in networkPolicy.clients"
+)
+_REJECTED: Final = "pass a tenant's current token in --token, KVORUM_TOKEN or KVORUM_TOKEN_FILE"
+
+
+async def reach(check: str, address: str, tls: Tls | None, timeout_s: float) -> Finding:
+    """Resolve an address, connect to it and complete a TLS handshake."""
+    host, port = split_address(address)
+    try:
+        await asyncio.to_thread(_connect, host, port, tls, timeout_s)
+    except socket.gaierror as error:
+        return Finding("DNS", "fail", f"cannot resolve {host}: {error.strerror}", _DNS)
+    except ssl.SSLCertVerificationError as error:
+        remedy = (
+            "pass the cluster's CA in --tls-ca, or fix the node's certificate: `kvorum certs renew`"
+        )
+        return Finding("certificates", "fail", f"{address}: {error.verify_message}", remedy)
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError) as error:
+        remedy = "pass a valid certificate from the cluster's CA, or no TLS flags if it has no TLS"
+        return Finding("certificates", "fail", f"{address} ended the handshake: {error}", remedy)
+    except OSError as error:
+        return Finding(check, "fail", f"{address}: {error.strerror or error}", _BLOCKED)
+    return Finding(check, "ok", address)
+
+
+def _connect(host: str, port: int, tls: Tls | None, timeout_s: float) -> None:
+    with socket.create_connection((host, port), timeout_s) as plain:
+        if tls is not None:
+            context = tls.current().context(any_strength=True)
+            context.set_alpn_protocols(["h2"])
+            with context.wrap_socket(plain, server_hostname=tls.server_name or host) as secure:
+                secure.settimeout(_ALERT_S)
+                with contextlib.suppress(TimeoutError):
+                    if not secure.recv(1):
+                        raise ConnectionResetError("connection closed")
+
+
+async def check_node(
+    rpc: RpcClient, member: Member, timeout_s: float, *, is_edge: bool = False
+) -> AsyncIterator[Finding]:
+    """Check a node's ports, the token, its version, clock and readiness, until one is unusable."""
+    tls, link, name = rpc.pool.tls, rpc.link(member), member.name
+    yield (port := await reach("gRPC port", member.address, tls, timeout_s))
+    if port.status == "fail":
+        return
+    context = request_context(b"")
+    try:
+        hello = bulk_pb2.BulkServiceHelloRequest(context=context)
+        session = await rpc.unary_untracked(name, link.bulk.Hello, hello, timeout_s)
+        yield Finding("token", "ok", f"accepted by {name}")
+        for one in session.endpoints:
+            if one.transport == bulk_pb2.BULK_TRANSPORT_TCP:
+                yield await reach("bulk port", one.address, tls if one.tls else None, timeout_s)
+        request = cluster_pb2.GetNodeStatusRequest(context=context)
+        status = await rpc.unary_untracked(name, link.cluster.GetNodeStatus, request, timeout_s)
+        yield finding(
+            "versions",
+            f"{name} has {status.version} and this client {version('kvorum')}",
+            passes=status.version == version("kvorum"),
+            remedy="releases work together, but only with the older one's features: upgrade it",
+            is_fatal=False,
+        )
+        with contextlib.suppress(ProtocolVersionError):  # 0.1.0 has no health checks
+            for found in () if is_edge else await _health(rpc, member, timeout_s):
+                yield found
+    except (UnauthenticatedError, PermissionDeniedError) as error:
+        yield Finding("token", "fail", error.message, _REJECTED)
+    except KvorumError as error:
+        yield Finding("requests", "fail", f"{name}: {error}", "read the node's log")
+
+
+async def _health(rpc: RpcClient, member: Member, timeout_s: float) -> list[Finding]:
+    request = node_health_pb2.GetHealthRequest(context=request_context(b""))
+    name, sent_s = member.name, time.time()
+    health = await rpc.unary_untracked(name, rpc.link(member).health.GetHealth, request, timeout_s)
+    # The node read its clock at some point during the call.
+    offset_s = health.unix_ms / 1000 - min(max(health.unix_ms / 1000, sent_s), time.time())
+    clock = finding(
+        "clock",
+        f"{name} differs from this host by {offset_s:+.3f} s",
+        passes=abs(offset_s) <= CLOCK_OFFSET_S_MAX,
+        remedy="synchronize both with NTP: certificates, tokens and TTLs depend on the time",
+        is_fatal=False,
+    )
+    ready = finding(
+        "readiness",
+        f"{name}: {'; '.join(health.not_ready) or 'ready'}",
+        passes=not health.not_ready,
+        remedy="see the reasons in docs/design/health.md",
+    )
+    return [clock, ready] if health.unix_ms else [ready]

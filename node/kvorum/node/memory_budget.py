@@ -1,0 +1,132 @@
+"""The most memory that a node uses; see "Sizing" in docs/guides/operations.md.
+
+The node's check at startup, the Helm chart and `kvorum plan` take their numbers from here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.config import NodeConfig
+from kvorum.node.engine.settings import default_index_bytes
+
+_LOG: Final = logging.getLogger(__name__)
+_MIB: Final = 1 << 20
+
+PROCESSES_BYTES: Final = 150_000_000
+CALL_BYTES: Final = 3_000_000
+"""For each gRPC call with payload."""
+BUFFER_BYTES: Final = 96 * CALL_BYTES + (128 + 88 + 66 + 368) * _MIB
+"""Strong transfers, named values in transit, recent log entries, the call area, bulk sockets."""
+RESP_BYTES: Final = 448 * _MIB
+RESP_CONNECTION_BYTES: Final = 1_000_000
+CLIENT_BYTES: Final = 256 << 10
+BLOCK_BYTES: Final = 360
+"""For each strong block."""
+VALUE_BYTES: Final = 250
+"""For each strong named value, in addition to its name and its inline data."""
+STATE_COPIES: Final = 2
+"""A replica holds its old strong state until it has loaded a snapshot."""
+RESIDENT_BYTES: Final = 576 * _MIB
+"""What the chart sets aside for clients and strong state, in addition to 1/64 of the arena."""
+COMMAND_BYTES: Final = 100_000_000
+"""What the chart sets aside for the preStop hook or one `kubectl exec`."""
+
+_CLIENT_SHARE: Final = 4 / 9
+_RESIDENT_BYTES_MIN: Final = 16 * _MIB
+_PROCESSES_BYTES_MIN: Final = 64 * _MIB
+
+
+class Limits(NamedTuple):
+    """The limits that follow from `memory_limit`; infinite without it."""
+
+    clients: float
+    strong_state_bytes: float
+
+
+def _fixed_bytes(config: NodeConfig) -> int:
+    """Return the processes, the arena with its page tables, the index, staging and RESP."""
+    arena = config.capacity_bytes
+    index = config.index_max or default_index_bytes(arena)
+    resp = RESP_BYTES + config.resp_connections_max * RESP_CONNECTION_BYTES
+    total = PROCESSES_BYTES + arena * 257 // 256 + index + config.staging_max
+    return total + (0 if config.resp_port == "off" else resp)
+
+
+def _buffer_bytes(config: NodeConfig) -> int:
+    return BUFFER_BYTES + CALL_BYTES * (config.concurrent_gets_max + config.concurrent_puts_max)
+
+
+def bound_bytes(config: NodeConfig, clients: int = 0, strong_state_bytes: int = 0) -> int:
+    """Return the most memory that a node uses with that many clients and that much strong state."""
+    resident = clients * CLIENT_BYTES + STATE_COPIES * strong_state_bytes
+    return _fixed_bytes(config) + _buffer_bytes(config) + resident
+
+
+def limits_of(config: NodeConfig) -> Limits:
+    """Divide what `memory_limit` leaves between clients and strong state.
+
+    If it is too low for all buffers, they get half of it: buffers are rarely all in use.
+    """
+    if not config.memory_limit:
+        return Limits(math.inf, math.inf)
+    left = config.memory_limit - _fixed_bytes(config)
+    resident = max(
+        left - _buffer_bytes(config), min(left // 2, RESIDENT_BYTES), _RESIDENT_BYTES_MIN
+    )
+    for_clients = int(resident * _CLIENT_SHARE)
+    return Limits(for_clients // CLIENT_BYTES, (resident - for_clients) // STATE_COPIES)
+
+
+def chart_arena_bytes(limit_bytes: int) -> int:
+    """Return the arena that the Helm chart gives a pod with default settings and this limit."""
+    calls = _buffer_bytes(NodeConfig(name="default")) - BUFFER_BYTES
+    usable = limit_bytes - PROCESSES_BYTES - COMMAND_BYTES - calls
+    arena = min((usable - 48 * _MIB) * 256 // 257, usable * 256 // 273) // _MIB * _MIB
+    left = max(arena - min(BUFFER_BYTES + RESIDENT_BYTES + arena // 64, arena // 4), 64 * _MIB)
+    return min(arena, -(-left // _MIB) * _MIB)
+
+
+def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:
+    """Compare a node's bound with `memory_limit` and with the limit of its container.
+
+    It only warns if a limit is below the bound, because many nodes never reach that. `root`
+    contains `proc` and `sys`.
+
+    Raises:
+        InvalidArgumentError: the arena and the processes cannot fit.
+    """
+    limit = min((config.memory_limit or math.inf, *cgroup_limits(root)))
+    resident = (int(one) if config.memory_limit else 0 for one in limits_of(config))
+    bound, arena = bound_bytes(config, *resident), config.capacity_bytes
+    if arena + _PROCESSES_BYTES_MIN > limit:
+        raise InvalidArgumentError(
+            f"an arena of {arena} bytes does not fit in memory_limit or the cgroup's limit",
+            field="memory",
+            limit=f"{limit} bytes for the whole node",
+            hint=f"lower memory, or raise the limit to {bound} bytes",
+        )
+    if bound > limit:
+        _LOG.warning("node may exceed its memory limit: bound=%d limit=%d", bound, limit)
+
+
+def cgroup_limits(root: Path = Path("/")) -> Iterator[int]:
+    """Yield the memory limits of this process's cgroup and of its visible ancestors."""
+    try:
+        lines = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    for _, controllers, path in (line.split(":", 2) for line in lines):
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        name = "memory.limit_in_bytes" if controllers else "memory.max"  # version 1 or 2
+        own = Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            with contextlib.suppress(OSError, ValueError):  # "max" means no limit
+                yield int((root / "sys/fs/cgroup" / controllers / group / name).read_text())

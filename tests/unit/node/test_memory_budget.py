@@ -1,0 +1,64 @@
+"""The memory formula, the limits that follow from it, and the check at startup."""
+
+import math
+from pathlib import Path
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.config import NodeConfig
+from kvorum.node.memory_budget import (
+    BUFFER_BYTES,
+    COMMAND_BYTES,
+    bound_bytes,
+    chart_arena_bytes,
+    check_memory_limit,
+    limits_of,
+)
+
+MIB = 1 << 20
+GUIDES = Path(__file__).parents[3] / "docs/guides"
+
+
+def in_pod(limit_mib):
+    limit = limit_mib * MIB
+    arena = chart_arena_bytes(limit)
+    return NodeConfig(name="n", memory=arena, staging_max=0, memory_limit=limit - COMMAND_BYTES)
+
+
+@pytest.mark.parametrize("limit_mib", [7_400, 8_192, 65_536, 1 << 20])
+def test_a_pod_holds_every_consumer_at_its_limit(limit_mib):
+    config = in_pod(limit_mib)
+    assert 0 <= config.memory_limit - bound_bytes(config, *limits_of(config)) < MIB
+
+
+def test_the_guides_state_the_figures_of_the_formula():
+    configs = [in_pod(limit) for limit in (640, 2_048, 8_192, 65_536)]
+    guide = (GUIDES / "kubernetes.md").read_text()
+    assert " | ".join(f"{one.memory // MIB:,} MiB" for one in configs) in guide
+    assert " | ".join(f"{limits_of(one).clients:,}" for one in configs) in guide
+    assert " | ".join(f"{limits_of(one).strong_state_bytes // MIB} MiB" for one in configs) in guide
+    guide = (GUIDES / "operations.md").read_text()
+    assert f"| {round(BUFFER_BYTES / MIB)} MiB |" in guide
+    assert f"{bound_bytes(NodeConfig(name='n')) // MIB:,} MiB" in guide
+
+
+def test_nothing_is_limited_without_memory_limit():
+    assert limits_of(NodeConfig(name="n")) == (math.inf, math.inf)
+
+
+@pytest.mark.parametrize(
+    ("line", "file"),
+    [("0::/pod/box", "pod/memory.max"), ("9:memory:/hidden", "memory/memory.limit_in_bytes")],
+)
+def test_the_container_memory_limit_is_checked(tmp_path, caplog, line, file):
+    for name, text in {"proc/self/cgroup": line, f"sys/fs/cgroup/{file}": str(2 << 30)}.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    check_memory_limit(NodeConfig(name="n"), tmp_path)
+    assert not caplog.text
+    check_memory_limit(NodeConfig(name="n", memory=900 * MIB), tmp_path)
+    assert "may exceed" in caplog.text
+    for settings in ({"memory": 2 << 30}, {"memory_limit": 512 * MIB}):
+        with pytest.raises(InvalidArgumentError, match="does not fit"):
+            check_memory_limit(NodeConfig(name="n", **settings), tmp_path)
