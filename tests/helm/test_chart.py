@@ -13,12 +13,10 @@ from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration
-from kvorum.node.bulk.server import UNSENT_BYTES_MAX
-from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
 from kvorum.node.engine.settings import default_index_bytes
-from kvorum.node.ipc.calls import AREA_BYTES
+from kvorum.node.memory_budget import BUFFER_BYTES, COMMAND_BYTES, RESIDENT_BYTES
 from tests.helm.support import (
     NEEDS_HELM,
     PRODUCTION,
@@ -143,12 +141,11 @@ def test_the_arena_takes_what_the_limit_leaves(quantity, limit, settings):
     buffers = 3_000_000 * (config.concurrent_gets_max + config.concurrent_puts_max)
     page_tables, processes = config.memory // 256, 250_000_000
     used = config.memory + index + config.staging_max + buffers + page_tables + processes
-    bulk = min(
-        AREA_BYTES + BulkSettings().connections_max * ((240 << 10) + UNSENT_BYTES_MAX),
-        config.memory // 3,
-    )
-    # The index and the page tables are sized before the arena is reduced by `bulk`.
-    assert limit - 2 * MIB - bulk * 17 // 256 < used + bulk <= limit + 2 * MIB
+    others = BUFFER_BYTES + RESIDENT_BYTES
+    rest = min(others + (config.memory + others) // 63, config.memory // 3)
+    # The index and the page tables are sized before the arena is reduced by `rest`.
+    assert limit - 2 * MIB - rest * 17 // 256 < used + rest <= limit + 2 * MIB
+    assert config.memory_limit == limit - COMMAND_BYTES
     resources = pods(objects)[FIRST]["spec"]["containers"][0]["resources"]
     assert resources["requests"]["memory"] == resources["limits"]["memory"] == quantity
 
@@ -286,7 +283,7 @@ def test_the_resp_port_reaches_only_the_cache_pods_and_is_off_by_default(default
     config = load_config({}, environment(objects[FIRST]))
     without = load_config({}, environment(everything[FIRST]))
     assert config.resp_port == "6379"
-    assert without.memory - config.memory > 1.2 * GIB
+    assert without.memory - config.memory > GIB
     assert objects["StatefulSet/kv-kvorum-edge"] == everything["StatefulSet/kv-kvorum-edge"]
     service, pod = objects["Service/kv-kvorum-resp"]["spec"], pods(objects)[FIRST]
     assert service["selector"].items() <= pod["metadata"]["labels"].items()

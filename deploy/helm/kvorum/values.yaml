@@ -39,7 +39,7 @@ node:
     requests:
       cpu: 2
     limits:
-      # Also the request. The arena gets what the processes and the index leave.
+      # Also the request. The arena gets what the other uses leave; see docs/guides/kubernetes.md#size.
       memory: 8Gi
   # Node settings by their names in docs/reference/configuration.md, such as {eviction: prefix-lru}.
   # If your cloud charges for traffic between zones, set {cross_zone_price: 0.02}; see docs/guides/sizing.md.

@@ -5,8 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.machines.change_feed import CHANGE_BYTES_MAX
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.bulk.server import UNSENT_BYTES_MAX
+from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.config import NodeConfig
+from kvorum.node.ipc.calls import AREA_BYTES
 from kvorum.node.memory_budget import (
     BUFFER_BYTES,
     COMMAND_BYTES,
@@ -15,6 +20,8 @@ from kvorum.node.memory_budget import (
     check_memory_limit,
     limits_of,
 )
+from kvorum.node.service.named_values import BUFFERED_BYTES_MAX
+from kvorum.node.strong.peer_service import FETCHES_MAX, STAGES_MAX
 
 MIB = 1 << 20
 GUIDES = Path(__file__).parents[3] / "docs/guides"
@@ -41,6 +48,17 @@ def test_the_guides_state_the_figures_of_the_formula():
     guide = (GUIDES / "operations.md").read_text()
     assert f"| {round(BUFFER_BYTES / MIB)} MiB |" in guide
     assert f"{bound_bytes(NodeConfig(name='n')) // MIB:,} MiB" in guide
+
+
+def test_the_buffers_follow_the_limits_of_their_components():
+    log = EmbeddedSettings("c", "g", "n", ("n",))
+    assert (
+        (STAGES_MAX + FETCHES_MAX) * 3_000_000
+        + 2 * BUFFERED_BYTES_MAX  # a value is copied once
+        + (log.snapshot_log_bytes + log.keep_bytes + CHANGE_BYTES_MAX)
+        + AREA_BYTES
+        + BulkSettings().connections_max * ((240 << 10) + UNSENT_BYTES_MAX)
+    ) // MIB == BUFFER_BYTES // MIB
 
 
 def test_nothing_is_limited_without_memory_limit():

@@ -543,6 +543,8 @@ class LookupPlan:
         """Return when to call `hedge`; infinity if no replica is left."""
         if self._deferred:
             return max(map(self._slow_at, self._awaited_caches()))
+        if self._awaits_only_edge():
+            return max(map(self._slow_at, awaited))
         if self._exhausted or not self.merge.untried(self.sent_at):
             return math.inf
         last = max(awaited, key=lambda node: self.sent_at[node])
@@ -560,6 +562,9 @@ class LookupPlan:
             self._merge_deferred()
             return self.failover()
         planner = self._planner
+        if self._awaits_only_edge():
+            planner.stats.failovers += 1
+            return self.merge.untried(self.sent_at)[:1]
         counts = {node: self._health.of(node).lookups.count for node in self.pending}
         if self._counts:
             if counts.items().isdisjoint(self._counts.items()) and not planner.retries.spend():
@@ -571,6 +576,16 @@ class LookupPlan:
             return []
         self._counts = {}
         return self.merge.untried(self.sent_at)[:1]
+
+    def _awaits_only_edge(self) -> bool:
+        """Whether the core has not been queried yet, which earlier segments must not prevent."""
+        awaited = self.merge.awaited(self.pending)
+        is_edge = bool(awaited) and all(node in self._edges for node in awaited)
+        return (
+            is_edge
+            and bool(self.merge.untried(self.sent_at))
+            and self.merge.lacks_first_choice(self.sent_at)
+        )
 
     def _try_hedge(self, slow: Collection[str]) -> bool:
         """Falling back from edges is free: it is the load that the core would have without them."""

@@ -91,12 +91,13 @@ def test_parts_retry_the_same_node_a_bounded_number_of_times():
     assert plan.same_node_wait_s(REPLICAS[0], None, 0) == math.inf
 
 
-def test_a_lookup_without_retries_still_queries_the_core_after_an_edge_misses():
+def test_a_lookup_without_retries_still_queries_the_core_after_an_edge():
     edge = Member("edge-0", "edge", 0, "127.0.0.1:9")
     query = LookupQuery.of(replace(META, edges={edge.name: edge}), CHAIN, 0.0)
     plan = LookupPlan(planner_with(), query, CHAIN, cache_of=lambda _: edge)
     plan.sent(edge.name, 0.0)
     plan._exhausted = True  # as after a slow node of an earlier segment
+    assert (plan.hedge_at([edge.name]), plan.hedge()) == (plan.edge_wait_s, [FIRST])
     plan.completed(edge.name, UnavailableError("connection refused"))
     assert plan.failover() == [FIRST]
     plan.sent(FIRST, 0.0)
