@@ -18,6 +18,8 @@ _EXPIRY_WARNING_S: Final = 14 * 86_400
 _DESCRIPTORS_BASE: Final = 128
 _DESCRIPTORS_PER_NODE: Final = 16
 _MEMORY_BYTES_MIN: Final = 512 << 20
+_UNLIMITED: Final = 1 << 60
+"""Version 1 of cgroups reports no limit as a huge number."""
 
 
 class Finding(NamedTuple):
@@ -101,5 +103,5 @@ def _limit(kind: int) -> float:
 
 def _describe(limit_bytes: float) -> str:
     return (
-        "no limit" if limit_bytes == math.inf else f"the limit is {format_size(int(limit_bytes))}"
+        "no limit" if limit_bytes >= _UNLIMITED else f"the limit is {format_size(int(limit_bytes))}"
     )

@@ -21,6 +21,7 @@ from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     DeadlineError,
@@ -56,7 +57,7 @@ def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
         )
 
     link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=refuse))
-    rpc = SimpleNamespace(link=lambda _: link, metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(
         map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True
@@ -101,7 +102,7 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
 ) -> None:
     answers = iter([first, b"right"])
     link = SimpleNamespace(named=SimpleNamespace(GetNamed=lambda *_, **__: Answers(next(answers))))
-    rpc = SimpleNamespace(link=lambda _: link, metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     meta = SimpleNamespace(
         map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1)),
         map_digest=bytes(32),
@@ -149,7 +150,7 @@ def first_change_after(failures):
             pass
 
     link = SimpleNamespace(named=SimpleNamespace(WatchNamed=Call))
-    rpc = SimpleNamespace(link=lambda _: link, metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
 
@@ -187,7 +188,7 @@ def test_a_write_that_ends_in_an_internal_error_has_an_unknown_outcome():
         await fail_with(InternalError("handler failed"))
 
     link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=fail))
-    ops = named_ops(SimpleNamespace(link=lambda _: link, metadata=()))
+    ops = named_ops(SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=()))
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(
         map=cluster_map, map_digest=bytes(32), namespace="n", zone="a", strong=True
