@@ -83,8 +83,9 @@ async def test_a_new_installation_keeps_the_size_that_its_volumes_had(admin):
 async def test_a_rollout_goes_first_and_spares_a_node_that_is_not_safe_to_stop(admin):
     api = FakeKubernetes("a", 2, shards=3)
     api.running = [pod("a", 0, "v0"), pod("a", 1, "v0", is_started=False, is_ready=False)]
-    status = await reconcile(api, admin)
-    assert "kvorum-a-0 is not safe to stop" in status.message
+    assert "waiting for kvorum-a-1" in (await reconcile(api, admin)).message
+    api.running = [pod("a", 0, "v0"), pod("a", 1)]
+    assert "kvorum-a-0 is not safe to stop" in (await reconcile(api, admin)).message
     assert (api.deleted, api.sets["kvorum-a"].replicas) == (["kvorum-a-1"], 2)
 
 

@@ -22,7 +22,6 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
 from kvorum.cli.main import run
 from kvorum.client import AsyncClient, Client, ClientSettings, NamedValues, NamespacePolicy, Tls
-from kvorum.core.errors import OutcomeUnknownError
 from tests.integration.cli.test_init import NodeProcess
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
@@ -170,7 +169,7 @@ def test_a_delete_reaches_the_node_and_spares_a_later_store(
 
 
 @pytest.mark.parametrize("transport", ["shm", "grpc"])
-def test_a_strong_store_ends_and_the_next_avoids_the_node(
+def test_a_strong_store_continues_at_another_node(
     nodes: LocalCluster, space: dict[str, Any], transport: str
 ) -> None:
     space["policy"] = NamespacePolicy(tier="strong")
@@ -179,9 +178,8 @@ def test_a_strong_store_ends_and_the_next_avoids_the_node(
         eventually(lambda: not client.store(old.tokens, old.kv).refused, "the tier is up")
         with hung(nodes):
             (block,) = client.store(new.tokens, new.kv).blocks
-            was_not_sent = block.error is None and "a" not in block.zones
-            assert was_not_sent or isinstance(block.error, OutcomeUnknownError)
-            eventually(lambda: not client.store(new.tokens, new.kv).refused, "there is a leader")
+            assert block.error is None
+            assert "a" not in block.zones
 
 
 def test_strong_reads_fail_over(nodes: LocalCluster, space: dict[str, Any]) -> None:

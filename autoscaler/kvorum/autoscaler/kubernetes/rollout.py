@@ -83,8 +83,9 @@ def next_restart(fleet: Fleet, serving: Collection[int], max_unavailable: int) -
         return Restart(f"the rollout is waiting for {fleet.describe_unavailable(serving)}")
     pods = sorted(pod for pod in outdated if pod.zone == zone and not pod.is_terminating)
     room = 0 if disrupted else max_unavailable  # in batches, each of which starts with an eviction
+    late = f": waiting for {fleet.describe_unavailable(serving)}" if disrupted else ""
     return Restart(
-        f"restarting the pods in {zone}",
+        f"restarting the pods in {zone}{late}",
         now=tuple(pod for pod in pods if pod.is_started and not pod.is_ready),
         if_safe=tuple(pod for pod in pods if pod.is_ready)[:room],
     )
