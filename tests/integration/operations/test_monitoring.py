@@ -57,7 +57,7 @@ def worker(observed):
     """Serve prompts on both tiers in a thread; yield the address of the clients' metrics."""
     registry, done = prometheus_client.CollectorRegistry(), threading.Event()
     metrics = ClientMetrics(registry)
-    lengths = itertools.cycle((*PROMPT_TOKENS, 1 << 20))
+    lengths = itertools.cycle((*PROMPT_TOKENS, max(PROMPT_TOKENS) + 1))
 
     def serve(*clients):
         for step in itertools.count():
@@ -67,7 +67,9 @@ def worker(observed):
             for client in clients:
                 if not load(client, prompt.tokens):
                     client.store(prompt.tokens, prompt.kv)
-            metrics.record_request(0.2, next(lengths), 16, cached_tokens=128, ttft_s=0.1)
+            length = next(lengths)
+            load(clients[0], [0] * length)
+            metrics.record_request(0.2, length, 16, cached_tokens=128, ttft_s=0.1)
             metrics.record_skipped_fetch(128)
 
     with observed.client("chat") as chat, observed.client("kept", tier=Tier.STRONG) as kept:
