@@ -60,6 +60,7 @@ class SignalEstimator:
     def __init__(self, settings: SignalSettings) -> None:
         self._settings = settings
         self._tracker = RateTracker(settings.stale_s)
+        self._edges: dict[str, Interval] = {}
         self._average_qps: tuple[float, float] | None = None  # with its time
         self._under_replicated_since_s = math.inf
 
@@ -72,7 +73,10 @@ class SignalEstimator:
         of_edges = _responses(cluster.edges, _EDGE_PREFIX)
         intervals = self._tracker.update(now_s, responses | of_edges)
         nodes = {name: one for name, one in intervals.items() if name in responses}
-        edges = [one for name, one in intervals.items() if name not in responses]
+        # A registered edge is serving clients, so its last rates stand in for a late report.
+        known, names = self._edges | intervals, (_EDGE_PREFIX + name for name in cluster.edges)
+        self._edges = {name: known[name] for name in names if name in known}
+        edges = self._edges.values()
         signals: Signals = dict.fromkeys(_NAMES) | _gauges(reports)
         problems = [
             *_node_problems(needed, cluster.nodes),

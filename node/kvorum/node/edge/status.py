@@ -77,7 +77,7 @@ EDGE_METRICS: Final = (
 class EdgeStatus:
     """Handlers of an edge's reports. `private_bytes` returns the data process's own memory."""
 
-    def __init__(  # each is a source of the reports
+    def __init__(
         self,
         node: EdgeContext,
         driver: RemoteDriver,

@@ -1,5 +1,7 @@
 """`StrongService`: receives payloads from other members and serves payloads to them."""
 
+# ruff: noqa: N802  # gRPC names the methods of its services
+
 from __future__ import annotations
 
 import asyncio
@@ -59,7 +61,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         for waiting in self._idle:
             waiting.reschedule(0)
 
-    async def Stage(  # type: ignore[override]  # frames, not messages  # noqa: N802
+    async def Stage(  # type: ignore[override]  # frames, not messages
         self, requests: AsyncIterator[Frame[strong_pb2.StageRequest]], context: Context
     ) -> None:
         """Serve a sequence of stagings on one stream."""
@@ -135,7 +137,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             )
         return await sender.pull(self._open_store(), payloads, locations, hashed=False)
 
-    async def Discard(  # noqa: N802
+    async def Discard(
         self, request: strong_pb2.DiscardRequest, context: Context
     ) -> strong_pb2.DiscardResponse:
         """Remove the payloads of refused writes."""
@@ -146,7 +148,7 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
             await self._collector().discard(ids)
         return strong_pb2.DiscardResponse()
 
-    async def Fetch(  # type: ignore[override]  # frames, not messages  # noqa: N802
+    async def Fetch(  # type: ignore[override]  # frames, not messages
         self, request: strong_pb2.FetchRequest, context: Context
     ) -> None:
         """Stream one payload. A corrupt copy is removed and reported to the caller."""

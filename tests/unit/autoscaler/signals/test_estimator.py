@@ -90,6 +90,15 @@ def test_demand_depends_on_neither_shards_nor_offload(shards, offload):
     assert reading.signals["edge_share"] == pytest.approx(offload)
 
 
+def test_an_edge_without_a_report_counts_until_it_is_unregistered():
+    estimator, rates = SignalEstimator(SETTINGS), {"sent_bytes": 500}
+    loads = [load(at, edges=[{"sent_bytes": 1_500}], **rates) for at in (100, 110, 120, 130)]
+    loads[2].edges["edge-0"] = DOWN
+    loads[3].edges.clear()
+    demands = [estimator.update(100 + 10 * at, one).demand for at, one in enumerate(loads)]
+    assert demands[1:] == pytest.approx([1.0, 1.0, 0.5])
+
+
 def test_refused_requests_take_the_load_above_one():
     reading = read(sent_bytes=900, requests=150, refused=50)
     assert reading.signals["load"] == pytest.approx(1.35)

@@ -43,7 +43,7 @@ def _flags() -> list[str]:
         shards_max=_SHARDS_MAX,
         edges_min=_EDGES,
         edges_max=_EDGES,
-        offload_cooldown_s=2 * _INTERVAL_S,
+        offload_cooldown_s=4 * _INTERVAL_S,  # longer than the edges take to fill
         peak_decay_s=_INTERVAL_S,
         scale_in_cooldown_s=2 * _INTERVAL_S,
         scale_in_margin=0.5,  # one scale-in from three shards, not two
