@@ -122,7 +122,7 @@ class Credentials:
             raise InvalidArgumentError(
                 f"unknown tenant {principal!r:.140}",
                 field="tenant",
-                limit=", ".join([one.principal for one in tenants][:16]),
+                limit="one of " + ", ".join([one.principal for one in tenants][:16]),
             )
         wanted = membership_pb2.Credential(principal=principal, revision=known.revision)
         for one in tokens(_credential(known, listed.unix_ms), listed.unix_ms):

@@ -103,17 +103,19 @@ def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:
         InvalidArgumentError: the arena and the processes cannot fit.
     """
     limit = min((config.memory_limit or math.inf, *cgroup_limits(root)))
-    resident = (int(one) if config.memory_limit else 0 for one in limits_of(config))
-    bound, arena = bound_bytes(config, *resident), config.capacity_bytes
+    bound, arena = bound_bytes(config), config.capacity_bytes
+    if config.memory_limit:
+        bound = max(bound + RESIDENT_BYTES, config.memory_limit)
+    hint = f"lower memory, or raise the limit to {math.ceil(bound / _MIB)}MiB"
     if arena + _PROCESSES_BYTES_MIN > limit:
         raise InvalidArgumentError(
             f"an arena of {arena} bytes does not fit in memory_limit or the cgroup's limit",
             field="memory",
             limit=f"{limit} bytes for the whole node",
-            hint=f"lower memory, or raise the limit to {bound} bytes",
+            hint=hint,
         )
     if bound > limit:
-        _LOG.warning("node may exceed its memory limit: bound=%d limit=%d", bound, limit)
+        _LOG.warning("node may exceed its memory limit of %d MiB: %s", limit // _MIB, hint)
 
 
 def cgroup_limits(root: Path = Path("/")) -> Iterator[int]:

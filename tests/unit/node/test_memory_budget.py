@@ -80,3 +80,12 @@ def test_the_container_memory_limit_is_checked(tmp_path, caplog, line, file):
     for settings in ({"memory": 2 << 30}, {"memory_limit": 512 * MIB}):
         with pytest.raises(InvalidArgumentError, match="does not fit"):
             check_memory_limit(NodeConfig(name="n", **settings), tmp_path)
+
+
+@pytest.mark.parametrize("limit_mib", [600, 1_400, 2_452])
+def test_the_warning_names_a_sufficient_limit(tmp_path, caplog, limit_mib):
+    check_memory_limit(NodeConfig(name="n", memory_limit=limit_mib * MIB), tmp_path)
+    assert "raise the limit to 2453MiB" in caplog.text
+    caplog.clear()
+    check_memory_limit(NodeConfig(name="n", memory_limit=2_453 * MIB), tmp_path)
+    assert not caplog.text

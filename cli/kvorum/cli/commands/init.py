@@ -234,14 +234,16 @@ def _copy_credentials(source: Path, target: Path, *, with_nodes: bool) -> None:
     """Copy the CA, the clients' certificates and tokens, and optionally the nodes' certificates."""
     patterns = ("ca.*", "clients/*", "tenants/*", *(("nodes/*",) if with_nodes else ()))
     try:
-        (source / "ca.pem").stat()
+        for name in ("ca.pem",) if with_nodes else ("ca.pem", "ca.key"):
+            (source / name).stat()
         for path in (path for pattern in patterns for path in source.glob(pattern)):
             copy = target / path.relative_to(source)
             copy.parent.mkdir(mode=0o700, exist_ok=True)
             shutil.copy(path, copy)
     except OSError as error:
         message = f"cannot copy {error.filename}: {error.strerror}"
-        raise FileError(message, field="--recover-from") from error
+        hint = "recovery needs ca.pem, and ca.key to issue certificates for other members"
+        raise FileError(message, field="--recover-from", hint=hint) from error
 
 
 def _write(

@@ -238,7 +238,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         known = self._node.authorizer.authenticator.tenants
         if name not in known:
             raise InvalidArgumentError(
-                f"unknown tenant {shown(name)}", field=field, limit=", ".join(known)
+                f"unknown tenant {shown(name)}", field=field, limit=f"one of {', '.join(known)}"
             )
 
     def _is_operator(self, context: Context) -> bool:

@@ -154,7 +154,7 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
         known = self._node.authorizer.authenticator.tenants
         if check_name(name, "tenant") not in known and must_exist:
             raise InvalidArgumentError(
-                f"unknown tenant {shown(name)}", field="tenant", limit=", ".join(known)
+                f"unknown tenant {shown(name)}", field="tenant", limit=f"one of {', '.join(known)}"
             )
 
     async def _hot_blocks(self, request: usage_pb2.SetHotPrefixRequest) -> tuple[int, bytes]:

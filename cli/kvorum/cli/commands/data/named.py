@@ -36,14 +36,17 @@ def _options(function: FunctionT) -> FunctionT:
         envvar="KVORUM_NAMED_NAMESPACE",
         default=NAMESPACE_DEFAULT,
         show_default=True,
-        help="A strong-tier namespace; put creates it if needed.",
+        help="If it does not exist, put creates it on the strong tier.",
     )
     return connection_options(acting_options(common_options(decorate(function))))
 
 
 @click.group("named")
 def command() -> None:
-    """Read, write and watch named values: 0 bytes to 64 MiB each, linearizable."""
+    """Read, write and watch named values: 0 bytes to 64 MiB each.
+
+    They are linearizable and backed up in a strong-tier namespace, and cached in an eventual one.
+    """
 
 
 @command.command("put")
