@@ -11,6 +11,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -151,6 +152,20 @@ def test_pins_return_and_reach_the_node_when_it_resumes(
         with hung(nodes):
             assert client.unpin(prompt.tokens) == 3
         eventually(lambda: pinned_bytes() == 0, "the unpin arrives")
+
+
+@pytest.mark.parametrize("call", ["pin", "unpin"])
+def test_pins_wait_for_the_only_node_that_has_the_blocks(nodes, space, call):
+    space["policy"] = NamespacePolicy(locality="local", replicas=1)
+    with connected(nodes, space) as client, ThreadPoolExecutor(1) as pool:
+        prompt = Prompt.draw(3, 11)
+        store(client, prompt)
+        with hung(nodes):
+            blocks = pool.submit(getattr(client, call), prompt.tokens)
+            assert all(stat.reason for stat in client.stat(prompt.tokens))
+            wait([blocks], timeout=0.5)
+        assert blocks.result() == 3
+        client.unpin(prompt.tokens)
 
 
 def test_a_delete_reaches_the_node_and_spares_a_later_store(

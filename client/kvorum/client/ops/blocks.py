@@ -186,8 +186,9 @@ class BlockOps:
                 return link.cache.Pin, cache_pb2.PinRequest(**common)
             return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
 
+        # A replica that has not received a recent store yet says nothing about the one that has.
         block_results = await self._call_replicas(
-            meta, blocks, build, lambda response: response.misses, deadline
+            meta, blocks, build, _MISSES, deadline, is_conclusive=lambda miss: not miss
         )
         return sum(any(not miss for _, miss in result.require()) for result in block_results)
 
@@ -221,11 +222,12 @@ class BlockOps:
         *,
         writes: bool = False,
         hot_copies: bool = False,
+        is_conclusive: Callable[[T], bool] = lambda _: True,
     ) -> list[ReplicaResponses[T]]:
         """Call every replica of every block and return the responses per block.
 
         `hot_copies` adds the nodes that may cache a hot slot. On the strong tier, one replica
-        responds for all.
+        responds for all. A hung replica is awaited unless another one's response `is_conclusive`.
         """
         if meta.strong:
             return await self._call_first_replica(
@@ -247,7 +249,7 @@ class BlockOps:
                 task = asyncio.create_task(_collect(call, member, batch, results))
                 pending[task] = _Request(member, batch)
         try:
-            await self._wait_unless_hung(pending, results)
+            await self._wait_unless_hung(pending, results, is_conclusive)
         except BaseException:
             await cancel_all(pending)
             raise
@@ -266,7 +268,8 @@ class BlockOps:
     async def _wait_unless_hung(
         self,
         pending: dict[asyncio.Task[None], _Request],
-        results: Mapping[tuple[int, Member], object],
+        results: Mapping[tuple[int, Member], T | KvorumError],
+        is_conclusive: Callable[[T], bool],
     ) -> None:
         """Remove requests as they end, until the rest are redundant and their nodes are hung."""
         while pending:
@@ -280,9 +283,10 @@ class BlockOps:
             are_hung = all(self._rpc.health.of(member.name).hung for member in members)
             if not pending or (done and not are_hung):
                 continue
-            answered = {at for (at, _), one in results.items() if not isinstance(one, KvorumError)}
-            if all(answered.issuperset(request.positions) for request in pending.values()):
-                if are_hung:
+            awaited = {at for request in pending.values() for at in request.positions}
+            found = [(key[0], x) for key, x in results.items() if not isinstance(x, KvorumError)]
+            if awaited <= {at for at, _ in found}:
+                if are_hung and awaited <= {at for at, one in found if is_conclusive(one)}:
                     return
                 for member in members:
                     self._hangs.ping(member)
