@@ -156,7 +156,7 @@ def test_pins_return_and_reach_the_node_when_it_resumes(
 
 @pytest.mark.parametrize("call", ["pin", "unpin"])
 def test_pins_wait_for_the_only_node_that_has_the_blocks(nodes, space, call):
-    space["policy"] = NamespacePolicy(locality="local", replicas=1)
+    space["policy"] = NamespacePolicy(locality="writer", replicas=1)
     with connected(nodes, space) as client, ThreadPoolExecutor(1) as pool:
         prompt = Prompt.draw(3, 11)
         store(client, prompt)
