@@ -19,6 +19,9 @@ ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
 
+# Otherwise each of the tests' many processes compiles the project again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .PHONY: help demo test test-smoke test-all test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs fix check proto proto-check lock bench clean
 
 help: ## List the targets

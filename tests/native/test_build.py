@@ -65,7 +65,6 @@ def test_a_variable_selects_python():
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 def test_the_python_data_path_passes_the_transport_tests():
     suites = ["tests/unit/node/bulk", "tests/unit/client/transport/bulk", "tests/unit/v1"]
     command = [sys.executable, "-m", "pytest", "-q", "-x", "-m", "not slow", *suites]

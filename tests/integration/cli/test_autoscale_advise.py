@@ -13,7 +13,6 @@ pytestmark = pytest.mark.slow
 LARGE = replace(TENSORS, head_size=128)  # nodes sample blocks in proportion to their size
 
 
-@pytest.mark.smoke
 def test_advice(cluster, kvorum, tmp_path):
     command = ("autoscale", "advise", "--cluster", str(cluster.cluster_file), "--window", "0.5s")
     idle = kvorum(*command, "--json").value

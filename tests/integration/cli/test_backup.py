@@ -163,7 +163,6 @@ def test_a_backup_to_s3_during_a_migration_restores_into_another_layout(
             assert shown.value["policy"]["quota_bytes"] == 1
 
 
-@pytest.mark.smoke
 def test_one_surviving_zone_is_recovered_and_the_losses_are_stated(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with LocalCluster(replace(SMALL, tenants=TOKENS)) as cluster:

@@ -34,7 +34,6 @@ def bench(module: str, *flags: str) -> dict[str, Any]:
     return value
 
 
-@pytest.mark.smoke
 def test_memory_says_how_much_a_node_took() -> None:
     value = bench("memory", "--memory", "16MiB", "--times", "3")
     assert value["written_bytes"] >= 48 << 20

@@ -92,7 +92,6 @@ def cluster() -> Iterator[LocalCluster]:
         yield running
 
 
-@pytest.mark.smoke
 def test_a_rolling_restart_gated_on_readiness_keeps_every_prompt(cluster: LocalCluster) -> None:
     """The drain saves the single copies; readiness alone has to cover nodes that are killed."""
     for name in POLICIES:

@@ -77,7 +77,6 @@ def replace_ca_under_load(clients: list[Client]) -> list:
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 @pytest.mark.timeout(180)
 def test_the_ca_is_replaced_under_load(tmp_path, monkeypatch, capsys, caplog) -> None:
     monkeypatch.chdir(tmp_path)

@@ -306,6 +306,7 @@ async def test_what_was_stored_before_the_map_changed_counts(connect: Connect) -
         assert [error.code for error in result.errors] == [ErrorCode.MAP_MISMATCH]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["wakes", "deadline", "closed"])
 async def test_the_only_live_replica_is_waited_for_while_it_hangs(
     cluster: LyingCluster, connect: Connect, ending: str

@@ -109,6 +109,7 @@ def test_a_large_read_never_returns_the_older_copy_of_a_replica(cluster, wire):
     assert metric(cluster, 'kvorum_resp_commands_total command="set"') >= 24
 
 
+@pytest.mark.slow
 def test_scan_pages_through_many_keys_on_changing_nodes(cluster, wire):
     keys = [b"key%d" % n for n in range(1_800)]
     assert wire.call("MSET", *(word for key in keys for word in (key, b""))) == "OK"

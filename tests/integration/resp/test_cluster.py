@@ -65,7 +65,7 @@ def test_redis_cli(cluster):
 
 @needs_redis
 @pytest.mark.parametrize("flags", [("-c", 10), ("-c", 4, "-P", 16, "-3")])
-@in_ci
+@pytest.mark.slow
 def test_redis_benchmark(cluster, flags):
     arguments = ("-t", "ping,set,get,mset", "-n", 128, "-r", 50, "--csv", *flags)
     rows = csv.DictReader(
@@ -80,7 +80,7 @@ def test_redis_benchmark(cluster, flags):
     ]
 
 
-@in_ci
+@pytest.mark.slow
 def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster):
     """Twice the arenas' capacity for two copies, in the value sizes of LMCache."""
     noise = random.Random(0).randbytes(32 * MIB)
@@ -123,7 +123,7 @@ def wait_replicated(cluster):
     eventually(backlog, "replication has caught up", holds=lambda entries: entries == 0)
 
 
-@in_ci
+@pytest.mark.slow
 def test_a_graceful_restart_hides_no_write(cluster):
     with Wire(cluster.resp_endpoints[0]) as wire, ThreadPoolExecutor(1) as pool:
         write_and_check(wire, b"0")

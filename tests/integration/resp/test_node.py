@@ -167,7 +167,7 @@ async def test_keys_in_the_cold_tier_are_found_although_they_do_not_fit_at_once(
         await asyncio.to_thread(use)
 
 
-@in_ci
+@pytest.mark.slow
 async def test_a_restarted_node_leaves_its_keys_to_the_next_replica_until_it_is_refilled():
     def call(*words):
         with Wire(endpoint) as wire:

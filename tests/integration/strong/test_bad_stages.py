@@ -130,6 +130,7 @@ def test_one_payload_that_fails_is_answered_as_such(
     asyncio.run(asyncio.wait_for(scenario(), 60.0))
 
 
+@pytest.mark.slow
 def test_only_members_stage_and_one_zone_alone_is_enough_for_itself(tmp_path: Path) -> None:
     settings = LocalSettings(zones=1, memory_bytes=64 << 20, directory=tmp_path, drain_s=0.0)
     with LocalCluster(settings) as cluster:

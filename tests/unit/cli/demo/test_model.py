@@ -24,6 +24,7 @@ def test_missing_library_has_an_install_hint(monkeypatch):
         model.check_installed()
 
 
+@pytest.mark.slow
 @pytest.mark.engine
 def test_kv_size_comes_from_the_config(tmp_path):
     transformers = pytest.importorskip("transformers")
@@ -33,6 +34,7 @@ def test_kv_size_comes_from_the_config(tmp_path):
     assert model.kv_bytes_per_token(str(tmp_path)) == 256 << 10
 
 
+@pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.parametrize("template", [None, "{{ raise_exception('no system role') }}"])
 def test_prompts_fit_a_short_context_without_a_usable_chat_template(template):

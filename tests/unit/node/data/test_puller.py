@@ -172,6 +172,7 @@ async def test_a_corrupt_block_ends_the_stream_and_pauses_pulls(count):
         link.peer.pause_pulls.assert_called_once()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", [1, 5, 14, 40])
 async def test_a_cancelled_pull_releases_its_memory_and_keeps_only_intact_blocks(turns):
     async with linked() as link:

@@ -160,6 +160,7 @@ def test_announcements_are_bounded(monkeypatch):
     assert len(node.engine._state.retention.links._expected) == 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
 def test_random_events_keep_the_invariants_and_leak_no_link(policy):
     """Prompts share prefixes, and hints name segments in any order, as a faulty client might."""
