@@ -40,6 +40,8 @@ T = TypeVar("T")
 
 _START_S: Final = 10.0
 _CLOSE_S: Final = 5.0
+_LINGER_S: Final = 0.01
+"""gRPC completes a cancelled call later. If its loop has closed, another loop logs an error."""
 
 
 def _log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -88,6 +90,7 @@ class _LoopThread:
                 if calls := asyncio.all_tasks() - {asyncio.current_task()}:
                     # they fail by themselves now that the channels are closed
                     await asyncio.wait(calls)
+                await asyncio.sleep(_LINGER_S)
         except TimeoutError:
             _LOG.warning("client did not close in time: limit_s=%g", _CLOSE_S)
 

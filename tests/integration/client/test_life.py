@@ -64,6 +64,9 @@ async def test_a_closed_client_leaves_nothing_to_other_loops(
     Method: a node is gone, so that clients end while they connect to it.
     """
     await stop(cluster.node("b"))
+    gc.collect()  # calls that earlier tests left on their own loops
+    await asyncio.sleep(0.1)
+    caplog.clear()
 
     def run() -> None:
         for _ in range(3):
