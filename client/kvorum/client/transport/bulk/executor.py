@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -54,6 +56,49 @@ class CancelHandle:
             return self._started
 
 
+class _NodeLookups:
+    """The lookups that wait for one node, and the number of threads that run them.
+
+    Each thread takes the next lookup itself. If the event loop had to start it, a busy loop would
+    limit a node to a few lookups per iteration.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting = deque[tuple[Future[Any], Callable[[], object]]]()
+        self._threads = 0
+
+    def add(self, query: Callable[[], T], start: Callable[..., object]) -> Future[T]:
+        """Queue a lookup, and `start` another thread unless the node has its maximum."""
+        result = Future[T]()
+        with self._lock:
+            if self._threads < LOOKUP_THREADS_PER_NODE:
+                start(self._run)
+                self._threads += 1
+            while self._waiting and self._waiting[0][0].cancelled():  # the node may be hung
+                self._waiting.popleft()
+            self._waiting.append((result, query))
+        return result
+
+    def _run(self) -> None:
+        while self._run_next():
+            pass
+
+    def _run_next(self) -> bool:
+        with self._lock:
+            if not self._waiting:
+                self._threads -= 1
+                return False
+            result, query = self._waiting.popleft()
+        if result.set_running_or_notify_cancel():
+            try:
+                result.set_result(query())
+            except Exception as error:  # noqa: BLE001  # raised by `run_lookup`
+                result.set_exception(error)
+                del result  # the error's traceback refers to this frame
+        return True
+
+
 class IoExecutor:
     """Thread pools that run blocking bulk I/O for the event loop.
 
@@ -63,7 +108,7 @@ class IoExecutor:
     def __init__(self, initializer: Callable[[], None] | None = None) -> None:
         self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, "kvorum-bulk", initializer)
         self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-lookup")
-        self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._nodes = WeakValueDictionary[str, _NodeLookups]()
         self._closed = False
 
     async def run_transfer(
@@ -93,18 +138,16 @@ class IoExecutor:
     async def run_lookup(self, node: str, query: Callable[[], T]) -> T:
         """Run a lookup in a separate pool, so that it never queues behind transfers.
 
-        On cancellation the lookup runs to completion, which keeps its connection usable.
+        On cancellation a lookup that has started runs to completion, which keeps its connection
+        usable.
         """
-        slots = self._node_slots.setdefault(node, asyncio.Semaphore(LOOKUP_THREADS_PER_NODE))
-        await slots.acquire()
-        try:
-            running = asyncio.wrap_future(self._start(self._lookups, query))
-        except UnavailableError:
-            slots.release()  # wake the next waiter, so that it fails too
-            raise
-        running.add_done_callback(lambda _: slots.release())
-        running.add_done_callback(_retrieve_error)
-        return await asyncio.shield(running)
+
+        def run() -> T:
+            self._check_open()
+            return query()
+
+        lookups = self._nodes.setdefault(node, _NodeLookups())
+        return await asyncio.wrap_future(lookups.add(run, partial(self._start, self._lookups)))
 
     def submit(self, task: Callable[[], None]) -> None:
         """Run a task in the background, unless the client is closed or Python is exiting."""
@@ -115,7 +158,7 @@ class IoExecutor:
         """Reject new tasks; running ones finish."""
         self._closed = True
         self._transfers.shutdown(wait=False, cancel_futures=True)
-        self._lookups.shutdown(wait=False)  # queued lookups find no connection and return
+        self._lookups.shutdown(wait=False)  # queued lookups fail in their threads
 
     def _start(self, threads: ThreadPoolExecutor, task: Callable[[], T]) -> Future[T]:
         self._check_open()

@@ -98,6 +98,21 @@ async def test_a_hung_node_leaves_threads_to_the_others(threads: IoExecutor, han
         assert await threads.run_lookup("hung", lambda: 8) == 8
 
 
+async def test_queued_lookups_run_while_the_event_loop_is_busy(threads):
+    count, released = 8 * LOOKUP_THREADS_PER_NODE, threading.Event()
+    finished = threading.Semaphore(0)
+
+    def query():
+        released.wait(PATIENCE_S)
+        finished.release()
+
+    lookups = asyncio.gather(*(threads.run_lookup("a", query) for _ in range(count)))
+    await asyncio.sleep(0)
+    released.set()
+    assert all(finished.acquire(timeout=PATIENCE_S) for _ in range(count))  # blocks the loop
+    await lookups
+
+
 @pytest.mark.parametrize("is_question", [False, True])
 async def test_all_who_wait_in_line_hear_of_the_end(
     threads: IoExecutor, hang: Hang, *, is_question: bool
