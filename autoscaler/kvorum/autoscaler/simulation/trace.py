@@ -29,7 +29,25 @@ _UNIT_WORDS: Final = {
 }
 _UNIX_MS_MIN: Final = 1e11
 """As a Unix time in seconds, this would be in the year 5138."""
-_MISSING: Final = frozenset({"", "-", "na", "n/a", "#n/a", "nan", "none", "null"})
+_UNIX_S_MIN: Final = 1e9
+_DIGIT_DATE: Final = re.compile(r"20[0-9]{2}(0[1-9]|1[0-2])[0-3][0-9]([0-9]{2}){0,3}")
+_TIME_NAME: Final = re.compile(
+    r"((t|ts|time|timestamp|stamp|date|datetime|utc|unix|epoch|elapsed|at|window|interval|bucket"
+    rf"|period|start|begin|from|end|stop|to|until|{'|'.join(_UNIT_WORDS.values())}) )+"
+)
+_ID_NAME: Final = re.compile(r"(.* )?(id|index|row|seq) ")
+_DEMAND_NAME: Final = re.compile(
+    r"((total|sum|num|of|per|s|sec|second|min|minute|hour) )*"
+    r"(requests?|req|load|demand|traffic|qps|rps|rpm|tokens?|bytes|rate|count|value) "
+    r"((total|sum|count|rate|per|s|sec|second|min|minute|hour) )*"
+)
+_QUANTITY: Final = re.compile(r"([0-9](?:.*[0-9])?)\s*(Mil|Bil|Tri|[kKMGT]i?)?\s*([^0-9.,]*)")
+_MULTIPLES: Final = {"": 1.0, "Mil": 1e6, "Bil": 1e9, "Tri": 1e12} | {
+    prefix + suffix: base**power
+    for prefix, power in {"k": 1, "K": 1, "M": 2, "G": 3, "T": 4}.items()
+    for suffix, base in (("", 1e3), ("i", 1024.0))
+}
+_MISSING: Final = frozenset({"", "-", "na", "n/a", "#n/a", "nan", "none", "null", "undefined"})
 _DATA: Final = re.compile(r"[-+]?\.?[0-9]")
 _COMMENT: Final = re.compile(r"#(?![A-Z/0]+[!?]$|N/A$)")  # but no spreadsheet error
 _GROUPED: Final = {
@@ -81,7 +99,7 @@ class _Row(NamedTuple):
 
 
 def parse_trace(text: str, column: str = "", time_unit: str = "") -> Trace:
-    """Read times from the first column, and values from `column` or else the second.
+    """Read a column of times, and `column` or else the one that must be the demand.
 
     Times are ISO 8601 (UTC unless they have an offset) or numbers. The unit of numbers is
     `time_unit`, or else the one in the column's name, or else seconds.
@@ -91,21 +109,17 @@ def parse_trace(text: str, column: str = "", time_unit: str = "") -> Trace:
     """
     delimiter = max(";\t|, ", key=lambda mark: _fitness(text[:20_000], mark))
     header, rows = _table(text, delimiter)
-    names = [name.casefold() for name in header]
-    if column and column.casefold() not in names[1:]:
-        raise InvalidArgumentError(
-            f"the trace has no column {shown(column)}",
-            field="column",
-            limit=shown(", ".join(header[1:])) if header else "it has no header",
-        )
-    at = names.index(column.casefold(), 1) if column else 1
+    time_at = _time_column(header)
+    at = _value_column(header, rows, time_at, column)
     present = [row for row in rows if "".join(row.cells[at : at + 1]).lower() not in _MISSING]
     if len(present) < 2:
         raise InvalidArgumentError(
             "the trace needs at least two rows of a time and a value", field="trace"
         )
-    values = _numbers(present, at, delimiter)
-    times, unit = _times(present, delimiter, time_unit, header[0] if header else "")
+    # From here on, a row is a time and a value.
+    present = [_Row(line, ["".join(cells[time_at:][:1]), cells[at]]) for line, cells in present]
+    values = _values(present, delimiter)
+    times, unit = _times(present, delimiter, time_unit, header[time_at] if header else "")
     order = times.argsort(kind="stable")
     times = times[order] - times.min()
     intervals = np.diff(times)
@@ -114,6 +128,57 @@ def parse_trace(text: str, column: str = "", time_unit: str = "") -> Trace:
     times = np.append(times, times[-1] + np.median(intervals))
     name = header[at] if header else "column 2"
     return Trace(times, values[order], name, unit, len(rows) - len(present))
+
+
+def _words(name: str) -> str:
+    """Return the words of a column's name in lower case, each followed by a space."""
+    spaced = re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    return "".join(f"{word} " for word in re.findall(r"[^\W_]+", spaced))
+
+
+def _time_column(header: Sequence[str]) -> int:
+    return next((at for at, name in enumerate(header) if _TIME_NAME.fullmatch(_words(name))), 0)
+
+
+def _value_column(header: Sequence[str], rows: Sequence[_Row], time_at: int, column: str) -> int:
+    others = {at: name for at, name in enumerate(header) if at != time_at and name}
+    if column:
+        found = [at for at, name in others.items() if name.casefold() == column.casefold()]
+    elif not header or not rows:
+        return 1
+    else:
+        found = [
+            at
+            for at, name in others.items()
+            if not (_TIME_NAME.fullmatch(_words(name)) or _ID_NAME.fullmatch(_words(name)))
+            and any(_DATA.match(cell) for row in rows for cell in row.cells[at : at + 1])
+        ]
+        if found and _DEMAND_NAME.fullmatch(_words(header[found[0]])):
+            return found[0]
+    if len(found) == 1:
+        return found[0]
+    problem = f"has no column {shown(column)}" if column and not found else "has no clear demand"
+    raise InvalidArgumentError(
+        f"the trace {problem}",
+        field="column",
+        limit=shown(", ".join(others.values())) if header else "it has no header",
+        hint="name one column with --column",
+    )
+
+
+def _values(rows: Sequence[_Row], delimiter: str) -> Series:
+    """Parse the demand. Values may have one unit with different prefixes, such as 1.2 kB/s."""
+    plain, multiples, first_unit = [], [], None
+    for row in rows:
+        found = _QUANTITY.fullmatch(row.cells[1])
+        number, prefix, unit = found.groups("") if found else (row.cells[1], "", "")
+        if found and number != "0":
+            first_unit = unit if first_unit is None else first_unit
+            if unit != first_unit:
+                raise _invalid(row, 1, "has another unit than the rows before it")
+        plain.append(_Row(row.line, [row.cells[0], number]))
+        multiples.append(_MULTIPLES[prefix])
+    return _numbers(plain, 1, delimiter) * multiples
 
 
 def _split(text: str, delimiter: str) -> list[_Row]:
@@ -170,9 +235,15 @@ def _times(rows: Sequence[_Row], delimiter: str, unit: str, name: str) -> tuple[
     if backwards.any():
         raise _invalid(rows[backwards.argmax() + 1], 0, "is out of order")
     if not unit:
-        words = re.findall("[a-z]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower())
+        if all(_DIGIT_DATE.fullmatch(row.cells[0]) for row in rows):
+            raise _invalid(rows[0], 0, "looks like a date: write it as 2025-01-31T14:00")
+        words = _words(name).split()
         named = (u for u, like in _UNIT_WORDS.items() for w in words if re.fullmatch(like, w))
-        unit = next(named, "ms" if times.min() > _UNIX_MS_MIN else "s")
+        unit = next(named, "s")
+        if times.min() > _UNIX_S_MIN and unit != "ms":  # Unix times, whatever they are rounded to
+            unit = "ms" if times.min() > _UNIX_MS_MIN else "s"
+        while times.min() > 1_000 * _UNIX_MS_MIN:  # microseconds or nanoseconds
+            times /= 1_000
     return times * TIME_UNITS_S[unit], unit
 
 

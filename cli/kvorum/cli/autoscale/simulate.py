@@ -32,7 +32,7 @@ _TRACE_BYTES_MAX: Final = 32 << 20
     metavar="FILE",
     help="A CSV file with a time and a demand in any unit on each line.",
 )
-@click.option("--column", default="", metavar="NAME", help="The demand, if not the second column.")
+@click.option("--column", default="", metavar="NAME", help="The demand, if there are several.")
 @click.option(
     "--time-unit",
     type=click.Choice(list(TIME_UNITS_S)),
