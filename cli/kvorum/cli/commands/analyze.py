@@ -85,7 +85,7 @@ def command(  # noqa: PLR0913  # one per flag
 ) -> None:
     """Report the prefix reuse in a log of OpenAI-style requests, and what breaks it.
 
-    LOG has one JSON request per line and may be gzipped; the default is standard input. Bad lines
+    LOG is JSON Lines or a JSON array and may be gzipped; the default is standard input. Bad lines
     are reported and skipped. No cluster is needed.
     """
     prices = PriceList(parse_price(list_price, "--list-price"))

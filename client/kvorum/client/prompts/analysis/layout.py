@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from kvorum.client.prompts.analysis.log import PROMPT, TOOL, Request, Section
+from kvorum.client.prompts.analysis.requests import PROMPT, TOOL, Request, Section
 from kvorum.client.prompts.analysis.tokens import Memo
 
 _SYSTEM: Final = ("system", "developer")

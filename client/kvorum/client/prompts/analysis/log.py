@@ -1,46 +1,25 @@
-"""Reads a log of OpenAI-style requests, one JSON value per line, as sequences of text sections."""
+"""Reads the records of a request log: JSON Lines, or JSON that spans lines."""
 
 from __future__ import annotations
 
 import gzip
-import hashlib
 import io
 import json
 import re
 import zlib
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.client.prompts.analysis.requests import Request, parse_requests, records_of
+from kvorum.core.errors import InvalidArgumentError
 
 LINE_CHARS_MAX: Final = 64 << 20
-TOOL: Final = "tool definition"
-PROMPT: Final = "prompt"
-"""Roles of the sections that are not messages."""
-
-PLACEHOLDER: Final = re.compile(r"\ufffc(media|token) (\w+)\n")
-"""Stands in a section's text for an image, a file or a token id."""
-
-_WRAPPERS: Final = ("body", "request")
-_PROMPT_FIELDS: Final = frozenset({"messages", "prompt", "input"})
-_CALL_FIELDS: Final = ("name", "tool_call_id", "tool_calls", "function_call", "refusal")
-
-
-class Section(NamedTuple):
-    """A tool definition or a message; `place` names it in the request, such as "messages[0]"."""
-
-    role: str
-    place: str
-    text: str
-
-
-class Request(NamedTuple):
-    """A request's sections in prompt order. Only requests of equal `scope` share prefixes."""
-
-    line: int
-    model: str
-    scope: int
-    sections: list[Section]
+_READ_CHARS: Final = 1 << 20
+_PADDING: Final = "\ufeff\x1a \t\n,"
+_OPENING: Final = re.compile(r"\[\s*(\{|$)|\{$")
+_BETWEEN_RECORDS: Final = re.compile(r"[\s,\[\]\ufeff\x1a]*")
+_DECODER: Final = json.JSONDecoder(strict=False)
+_ERRORS: Final = (InvalidArgumentError, RecursionError, ValueError)
 
 
 class BadLine(NamedTuple):
@@ -62,14 +41,9 @@ def read_log(file: BinaryIO) -> Iterator[Request | BadLine]:
         data.seek(0)
         errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
         text = io.TextIOWrapper(data, encoding, errors)
-        while line := text.readline(LINE_CHARS_MAX):
-            number += 1
-            if len(line) < LINE_CHARS_MAX:
-                yield from _parse(number, line.strip("\ufeff\x1a \t\n,"))
-                continue
-            while line and not line.endswith("\n"):
-                line = text.readline(LINE_CHARS_MAX)
-            yield BadLine(number, f"longer than {LINE_CHARS_MAX} characters")
+        for entry in _read_lines(text):
+            number = entry.line
+            yield entry
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         yield BadLine(number + 1, f"the rest of the file cannot be decompressed: {error}")
     finally:
@@ -77,110 +51,67 @@ def read_log(file: BinaryIO) -> Iterator[Request | BadLine]:
             text.detach()  # the caller owns the file
 
 
-def _parse(number: int, line: str) -> list[Request] | list[BadLine]:
-    try:
-        line.encode()
-        value = json.loads(line, strict=False) if line.strip() else []
-        records = value if isinstance(value, list) else [value]
-        return [request for record in records for request in _requests(number, _body(record))]
-    except UnicodeEncodeError:
-        reason = "not valid UTF-8"
-    except json.JSONDecodeError as error:
-        reason = f"invalid JSON at column {error.colno}: {error.msg.removesuffix(' at')}"
-    except InvalidArgumentError as error:
-        reason = error.message
-    except (RecursionError, ValueError):
-        reason = "the JSON is nested too deeply, or has a number that is too long"
-    return [BadLine(number, reason)]
-
-
-def _body(record: object) -> dict[str, Any]:
-    """Return the request body in a record, which may wrap it as an object or as JSON text."""
-    if not isinstance(record, dict):
-        raise _unexpected("the request", record, "an object")
-    if any(record.get(name) is not None for name in _PROMPT_FIELDS):
-        return record
-    for name in _WRAPPERS:
-        inner = record.get(name)
-        if isinstance(inner, str) and inner.lstrip().startswith("{"):
-            inner = json.loads(inner)
-        if isinstance(inner, dict):
-            return {"model": record.get("model"), **_body(inner)}
-    raise InvalidArgumentError('no "messages", "prompt" or "input"')
-
-
-def _requests(number: int, body: dict[str, Any]) -> Iterator[Request]:
-    model = str(body.get("model") or "")
-    scope = hash((model, str(body.get("cache_salt") or "")))
-    head = [
-        Section(TOOL, f"{name}[{at}]", _json(tool))
-        for name in ("tools", "functions")
-        for at, tool in enumerate(_list(body.get(name) or [], name))
-    ]
-    head += [
-        Section("system", name, _content(body[name], name))
-        for name in ("system", "instructions")
-        if body.get(name)
-    ]
-    name = next(name for name in ("messages", "prompt", "input") if body.get(name) is not None)
-    value = body[name]
-    if value == []:
-        raise InvalidArgumentError(f"{name} is empty")
-    if name == "messages" or (name == "input" and _is_list_of(value, dict)):
-        turns = [_message(one, f"{name}[{at}]") for at, one in enumerate(_list(value, name))]
-        yield Request(number, model, scope, head + turns)
-        return
-    for prompt in value if _is_list_of(value, str | list) else [value]:
-        if _is_list_of(prompt, int):
-            text = "".join(f"\ufffctoken {token}\n" for token in prompt)
+def _read_lines(text: TextIO) -> Iterator[Request | BadLine]:
+    number, is_first = 0, True
+    while line := text.readline(LINE_CHARS_MAX):
+        number += 1
+        if not (stripped := line.strip(_PADDING)):
+            continue
+        try:
+            value = _decode_line(stripped, is_cut=len(line) >= LINE_CHARS_MAX)
+        except _ERRORS as error:
+            if is_first and _OPENING.match(stripped):
+                yield from _read_stream(text, line, number)
+                return
+            while line and not line.endswith("\n"):
+                line = text.readline(LINE_CHARS_MAX)
+            yield BadLine(number, _reason(error))
         else:
-            text = _content(prompt, name)
-        yield Request(number, model, scope, [*head, Section(PROMPT, name, text)])
+            is_first = False
+            yield from _entries(number, value)
 
 
-def _message(message: object, place: str) -> Section:
-    if not isinstance(message, dict):
-        raise _unexpected(place, message, "an object")
-    role = message.get("role")
-    if role is None and "type" in message:  # a call or its result in the Responses API
-        return Section(str(message["type"]), place, _json(message))
-    if not isinstance(role, str):
-        raise _unexpected(f"{place}.role", role, "a string")
-    text = _content(message.get("content"), f"{place}.content")
-    extras = [_json(message[name]) for name in _CALL_FIELDS if message.get(name)]
-    return Section(role.strip().lower(), place, "\n".join([text, *extras]))
+def _decode_line(line: str, *, is_cut: bool) -> object:
+    if is_cut:
+        raise InvalidArgumentError(f"longer than {LINE_CHARS_MAX} characters")
+    line.encode()
+    return _DECODER.decode(line)
 
 
-def _content(content: object, place: str) -> str:
-    """Return the text of a string, a part or a list of parts."""
-    if content is None or isinstance(content, str):
-        return content or ""
-    if isinstance(content, list):
-        return "\n".join(_content(part, f"{place}[{at}]") for at, part in enumerate(content))
-    if not isinstance(content, dict):
-        raise _unexpected(place, content, "a string or a list of parts")
-    if isinstance(content.get("text"), str) or content.get("type") == "text":
-        return _content(content.get("text"), f"{place}.text")
-    if not re.search("image|audio|video|file|document", str(content.get("type", [*content]))):
-        return _json(content)
-    digest = hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
-    return f"\ufffcmedia {digest[:16]}\n"
+def _read_stream(text: TextIO, buffer: str, number: int) -> Iterator[Request | BadLine]:
+    """Read records that follow each other or are in arrays, whatever their line breaks."""
+    at = 0
+    while True:
+        start = gap.end() if (gap := _BETWEEN_RECORDS.match(buffer, at)) else at
+        number, at = number + buffer.count("\n", at, start), start
+        try:
+            value, end = _DECODER.raw_decode(buffer, at)
+            buffer[at:end].encode()
+        except _ERRORS as error:
+            rest = buffer[at:]
+            if len(rest) < LINE_CHARS_MAX and (more := text.read(max(len(rest), _READ_CHARS))):
+                buffer, at = rest + more, 0
+                continue
+            if rest:
+                yield BadLine(number, f"the file is not read from here on: {_reason(error)}")
+            return
+        yield from _entries(number, value)
+        number, at = number + buffer.count("\n", at, end), end
 
 
-def _json(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False)
+def _entries(number: int, value: object) -> Iterator[Request | BadLine]:
+    for record in records_of(value):
+        try:
+            yield from parse_requests(number, record)
+        except _ERRORS as error:
+            yield BadLine(number, _reason(error))
 
 
-def _is_list_of(value: object, kind: Any) -> bool:  # noqa: ANN401  # a type or a union
-    return isinstance(value, list) and all(isinstance(one, kind) for one in value)
-
-
-def _list(value: object, place: str) -> list[object]:
-    if not isinstance(value, list):
-        raise _unexpected(place, value, "a list")
-    return value
-
-
-def _unexpected(place: str, value: object, expected: str) -> InvalidArgumentError:
-    found = "missing" if value is None else shown(value)
-    return InvalidArgumentError(f"{place} is {found}, expected {expected}")
+def _reason(error: Exception) -> str:
+    if isinstance(error, UnicodeEncodeError):
+        return "not valid UTF-8"
+    if isinstance(error, json.JSONDecodeError):
+        return f"invalid JSON at column {error.colno}: {error.msg.removesuffix(' at')}"
+    if isinstance(error, InvalidArgumentError):
+        return error.message
+    return "the JSON is nested too deeply, or has a number that is too long"

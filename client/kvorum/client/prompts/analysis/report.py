@@ -13,7 +13,8 @@ from typing import BinaryIO, Final, NamedTuple
 import numpy as np
 
 from kvorum.client.prompts.analysis.layout import Break, StaticFirst
-from kvorum.client.prompts.analysis.log import BadLine, Request, read_log
+from kvorum.client.prompts.analysis.log import BadLine, read_log
+from kvorum.client.prompts.analysis.requests import Request
 from kvorum.client.prompts.analysis.reuse import BlockTrace, Replay
 from kvorum.client.prompts.analysis.tokens import TOKEN_BYTES, Encoder
 from kvorum.core import limits
@@ -124,7 +125,7 @@ def analyze(
         raise InvalidArgumentError(
             f"the log has no request{first}",
             field="log",
-            hint="expected one JSON request per line; `jq -c` converts indented JSON",
+            hint="expected one JSON request per line, or a JSON array of requests",
         )
     layouts.freeze()
     current = trace.replay()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sized
 from pathlib import Path
 from typing import Final, TypeVar
 
-from kvorum.client.prompts.analysis.log import PLACEHOLDER, PROMPT, Section
+from kvorum.client.prompts.analysis.requests import PLACEHOLDER, PROMPT, Section
 from kvorum.core.errors import InvalidArgumentError, install_hint, shown
 
 TOKEN_BYTES: Final = 8

@@ -204,9 +204,13 @@ TEXT = lines(BODIES)
         lines({"custom_id": "1", "body": body} for body in BODIES).encode(),
         lines({"request": {"body": json.dumps(body)}} for body in BODIES).encode(),
         json.dumps(BODIES).encode(),
+        json.dumps(BODIES, indent=2).encode("utf-16"),
+        "".join(json.dumps(body, indent=2) for body in BODIES).encode(),
+        json.dumps({"requests": [{"params": body} for body in BODIES]}, indent=1).encode(),
+        lines({"type": "GENERATION", "input": json.dumps(body)} for body in BODIES).encode(),
         TEXT.replace("\n", ",\n").encode(),
     ],
-    ids=range(11),
+    ids=range(15),
 )
 def test_every_spelling_of_a_log_gives_the_same_report(data):
     found = run_bytes(data)
@@ -252,9 +256,7 @@ def test_a_truncated_gzip_file_is_analysed_up_to_its_end():
     assert "cannot be decompressed" in found.bad_lines[-1].reason
 
 
-@pytest.mark.parametrize(
-    "data", [b"", b"\x1f\x8b", json.dumps(BODIES[0], indent=1).encode()], ids=len
-)
+@pytest.mark.parametrize("data", [b"", b"\x1f\x8b", b"[\n\n]", b"[\n{"], ids=len)
 def test_a_log_without_a_request_is_an_error(data):
     with pytest.raises(InvalidArgumentError, match="no request"):
         run_bytes(data)
