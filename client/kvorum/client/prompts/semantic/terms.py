@@ -1,7 +1,8 @@
 """Splits a text into the terms that the verifier compares.
 
-Fillers and sentence punctuation are dropped, and synonyms get one spelling. Chinese is compared by
-character, because its names have no capitals and a word segmenter would have to guess them.
+Synonyms get one spelling. No word of a sentence is dropped, because even an article can be a name
+or a number. Only sentence punctuation is, and courtesies that stand apart at either end. Chinese is
+compared by character, because its names have no capitals and a segmenter would have to guess them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,6 @@ _TOKEN: Final = re.compile(
 )
 _OTHER_LETTER: Final = re.compile(rf"[^\W\d_A-Za-z{_HAN}]")
 _THOUSANDS: Final = re.compile(r"\d{1,3}(,\d{3})+(\.\d+)?")
-_PLURAL: Final = re.compile(r"(?=.*[aeiou])[a-z]{2,}[^siuj]s")
 _PHRASE_TOKENS_MAX: Final = 6
 _ENGLISH_UNITS: Final = """zero one two three four five six seven eight nine ten eleven twelve
     thirteen fourteen fifteen sixteen seventeen eighteen nineteen"""
@@ -41,14 +41,12 @@ class Term(NamedTuple):
     """A unit of meaning.
 
     Attributes:
-        text: the spelling that it shares with its synonyms and its plural.
+        text: the spelling that it shares with its synonyms.
         kind: a kind of `lexicon.txt`, "name" or "symbol".
-        spelling: what a name is compared by.
     """
 
     text: str
     kind: str
-    spelling: str = ""
 
 
 Lexicon: TypeAlias = Mapping[tuple[str, ...], Term]
@@ -69,7 +67,7 @@ def lexicon_of(kind: str, group: Iterable[str]) -> dict[tuple[str, ...], Term]:
 @functools.cache
 def default_lexicon() -> Lexicon:
     """Return the entries of `lexicon.txt`, and the numbers below 100 in words."""
-    lexicon = lexicon_of("number", ["2", "两"])
+    lexicon: dict[tuple[str, ...], Term] = {}
     units, tens = _ENGLISH_UNITS.split(), _ENGLISH_TENS.split()
     for number in range(100):
         ten, unit = divmod(number, 10)
@@ -91,6 +89,7 @@ def split_terms(text: str, lexicon: Lexicon) -> list[Term]:
         return [Term(t[0], "name") for t in _TOKEN.finditer(text) if t.lastgroup != "ignored"]
     tokens: list[re.Match[str]] = []
     keys: list[str] = []
+    clause_starts = {0}
     starts_sentence = True
     for token in _TOKEN.finditer(text):
         word = token[0]
@@ -98,44 +97,58 @@ def split_terms(text: str, lexicon: Lexicon) -> list[Term]:
             is_common = word == "I" or (starts_sentence and word == word.capitalize())
             tokens.append(token)
             keys.append(word.lower() if is_common else word)  # a name matches no lexicon entry
+        elif word not in ":-":  # what follows a colon is the subject of the prompt
+            clause_starts.add(len(tokens))
         starts_sentence = token.lastgroup == "ignored" and word not in ",-"
 
     terms: list[Term] = []
+    starts_clause: list[bool] = []
     position = 0
     while position < len(tokens):
         for count in range(min(_PHRASE_TOKENS_MAX, len(tokens) - position), 0, -1):
-            term = lexicon.get(tuple(keys[position : position + count]))
-            if term and not (count == 1 and _is_variable(tokens, position)):
+            if term := lexicon.get(tuple(keys[position : position + count])):
                 break
         else:
             term, count = _unlisted_term(tokens[position], terms[-1] if terms else None), 1
-        if term.kind != "filler":
-            terms.append(term)
+        terms.append(term)
+        starts_clause.append(position in clause_starts)
         position += count
-    return terms
+    # A word beside a number is its unit or its relation, as in "seat 5a" and "at 10".
+    numbers = {at for at, term in enumerate(terms) if _is_digits(term)}
+    for at, term in enumerate(terms):
+        if term.kind == "word" and not numbers.isdisjoint((at - 1, at + 1)):
+            terms[at] = term._replace(kind="number")
+    return _without_courtesies(terms, starts_clause)
 
 
-def _is_variable(tokens: list[re.Match[str]], position: int) -> bool:
-    """Return whether an "a" or "i" is a letter, as in "x + a" or "seat 5a", not a filler."""
-    if tokens[position][0] not in ("a", "i", "A"):
-        return False
-    neighbours = tokens[max(position - 1, 0) : position + 2]
-    return (
-        position + 1 == len(tokens)
-        or neighbours[0].lastgroup == "number"
-        or any(token.lastgroup == "symbol" or not token[0][0].isascii() for token in neighbours)
-    )
+def _without_courtesies(terms: list[Term], starts_clause: list[bool]) -> list[Term]:
+    """Drop courtesies at the ends that are whole clauses, or that introduce a question word."""
+    begin, end = 0, len(terms)
+    for at, term in enumerate(terms):
+        if starts_clause[at] or term.kind == "question":
+            begin = at
+        if term.kind != "courtesy":
+            break
+    for at in range(len(terms) - 1, begin, -1):
+        if terms[at].kind != "courtesy":
+            break
+        if starts_clause[at]:
+            end = at
+    return terms[begin:end]
+
+
+def _is_digits(term: Term) -> bool:
+    return term.text.replace(".", "").isdigit()
 
 
 def _unlisted_term(token: re.Match[str], previous: Term | None) -> Term:
-    word, lower = token[0], token[0].lower()
+    word = token[0]
     if token.lastgroup == "number":
         return Term(word.replace(",", "") if _THOUSANDS.fullmatch(word) else word, "number")
     if token.lastgroup == "symbol":
         return Term(word, "symbol")
     if token.lastgroup == "quoted":
         return Term(f'"{word[1:-1]}"', "name")
-    stem = re.sub(r"ies$", "y", lower).removesuffix("s") if _PLURAL.fullmatch(lower) else lower
-    if previous is not None and previous.text.replace(".", "").isdigit():  # a unit: mW is not MW
-        return Term(word if len(word) <= 4 and not word.islower() else stem, "number", lower)
-    return Term(stem, "word" if word.islower() else "name", lower)
+    if previous is not None and _is_digits(previous):  # a unit: mW is not MW
+        return Term(word if len(word) <= 4 else word.lower(), "number")
+    return Term(word.lower(), "word" if word.islower() else "name")

@@ -20,6 +20,7 @@ _REASONS: Final = {
     "question": "wording",
     "relation": "wording",
     "word": "wording",
+    "courtesy": "wording",
 }
 """Why a prompt is rejected for a term of each kind, in order of precedence."""
 _NEGATING_PREFIXES: Final = ("un", "in", "im", "il", "ir", "non", "dis", "de", "anti")
@@ -61,9 +62,7 @@ class Verifier:
         if _has_negated_word(counts):
             return "negation"
         if self._rewording:
-            kinds.discard("word")
-        if _has_other_spelling(left, right) or _has_other_spelling(right, left):
-            kinds.add("name")
+            kinds -= {"word", "courtesy"}
         for kind, reason in _REASONS.items():
             if kind in kinds:
                 return reason
@@ -79,12 +78,6 @@ def _has_negated_word(counts: Counter[str]) -> bool:
         for word, count in counts.items()
         for prefix in _NEGATING_PREFIXES
     )
-
-
-def _has_other_spelling(left: list[Term], right: list[Term]) -> bool:
-    """Return whether a name matches only as a plural, as "Williams" does "William"."""
-    texts, spellings = {t.text for t in right if t.spelling}, {t.spelling for t in right}
-    return any(t.kind == "name" and t.text in texts and t.spelling not in spellings for t in left)
 
 
 def _is_same_order(left: list[Term], right: list[Term]) -> bool:

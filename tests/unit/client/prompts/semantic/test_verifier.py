@@ -4,17 +4,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.client.prompts.semantic import Verifier
+from kvorum.client.prompts.semantic.terms import default_lexicon
 from kvorum.core.errors import InvalidArgumentError
 
 VERIFIERS = [Verifier(), Verifier(rewording=True)]
 
 ACCEPTED = [
-    ("How do I renew my licence?", "how can I renew a licence"),
+    ("How do I renew my licence?", "how can I renew my licence"),
     ("What's the price of 1,000 screws?", "Please, what is the cost of 1000 screws"),
     ("I can’t sign in", "I cannot log in."),
     ("It won't start", "It will not start!"),
     ("Walk twenty-five km", "Walk 25 kilometres"),
-    ("Do cats swim?", "Does a cat swim?"),
+    ("Hi, can you tell me why cats swim? Thanks!", "Why cats swim"),
     ("In Oslo, what is the time?", "What is the time in Oslo?"),
     ("Install Nginx on Debian", "install nginx on debian"),
     ("请问如何开发票？", "怎么开发票"),
@@ -46,6 +47,9 @@ REJECTED = {
         ("借一万五", "借一万零五"),
         ("买十一个", "买十个"),
         ("负五的平方", "五的平方"),
+        ("停车一个半小时", "停车半小时"),
+        ("两月的销量", "二月的销量"),
+        ("Remind me at 10", "Remind me in 10"),
     ],
     "name": [
         ("Call Anna today", "Call Hanna today"),
@@ -55,6 +59,7 @@ REJECTED = {
         ('Translate "the cat"', 'Translate "a cat"'),
         ("Translate 'big dog'", "Translate 'large dog'"),
         ("联系王芳", "联系王方"),
+        ("中国的银行", "中国银行"),
         ("Ist das für Kinder?", "Ist das nicht für Kinder?"),
         ("Il a mangé ici", "Il mangé ici"),
     ],
@@ -70,6 +75,7 @@ REJECTED = {
         ("Trains from Rome to Milan", "Trains from Milan to Rome"),
         ("Trains from Rome to Milan", "Trains to Rome from Milan"),
         ("Why do dogs chase cats?", "Why do cats chase dogs?"),
+        ("What percent of 20 is 80?", "What percent is 20 of 80?"),
         ("What is 8 / 2?", "What is 2 / 8?"),
         ("Run it, do not stop it", "Do not run it, stop it"),
         ("广州怎么去深圳", "深圳怎么去广州"),
@@ -105,15 +111,31 @@ def test_differences_are_rejected_in_both_directions(verifier, reason):
         ("维生素a的作用", "维生素的作用"),
         ("use http", "use https"),
         ("solve x + a", "solve x + i"),
+        ("When did Elizabeth I die?", "When did Elizabeth die?"),
+        ("signs of vitamin a deficiency", "signs of vitamin deficiency"),
+        ("What is my password?", "What is a password?"),
+        ("I have a few friends", "I have few friends"),
+        ("Where is the glass?", "Where are the glasses?"),
+        ("Translate: hello", "Translate: thanks"),
+        ("Hello in French?", "Thanks in French?"),
+        ("Can you swim?", "swim"),
+        ("Hello", "Thanks"),
     ],
 )
 def test_only_rewording_accepts_other_lower_case_words(pair):
     assert [verifier.difference(*pair) for verifier in VERIFIERS] == ["wording", None]
 
 
+@pytest.mark.parametrize("template", ["say {} now", "{} means what", "define {}", "王{}芳"])
+def test_no_listed_phrase_is_dropped_from_a_sentence(template):
+    phrases = {("" if key[0] >= "一" else " ").join(key) for key in default_lexicon()}
+    empty = template.format("")
+    assert [x for x in phrases if not VERIFIERS[0].difference(template.format(x), empty)] == []
+
+
 def test_synonyms_can_be_added():
     verifier = Verifier(synonyms=[["basket", "shopping cart"], ["购物车", "购物篮"]])
-    assert verifier.difference("Empty my basket", "Empty the shopping cart") is None
+    assert verifier.difference("Empty my basket", "Empty my shopping cart") is None
     assert verifier.difference("清空购物车", "清空购物篮") is None
     with pytest.raises(InvalidArgumentError, match="synonyms"):
         Verifier(synonyms=["basket", "cart"])
