@@ -1,33 +1,89 @@
-"""A canonical form of function arguments: equal for equal values, in every process."""
+"""A canonical form of function arguments, which unequal values never share.
+
+An object is encoded by its class and all of its state. It is refused if it is compared by identity,
+or if an extension type holds state that Python cannot read.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
+import ipaddress
 import json
-from collections.abc import Mapping
-from datetime import date, time, timedelta
+import re
+import secrets
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Final
+from types import (
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodDescriptorType,
+    SimpleNamespace,
+    WrapperDescriptorType,
+)
+from typing import Any, Final
 from uuid import UUID
+from weakref import WeakKeyDictionary
+from zoneinfo import ZoneInfo
 
 import numpy as np
 
 from kvorum.core.errors import InvalidArgumentError
 
-_BY_TEXT: Final = (Decimal, UUID, PurePath, date, time, timedelta)
+_BY_TEXT: Final[tuple[type, ...]] = (
+    *(Decimal, UUID, PurePath, datetime, date, time, timedelta, ZoneInfo, complex, range),
+    *(ipaddress.IPv4Network, ipaddress.IPv6Network),
+)
+_STANDARD: Final = frozenset(
+    {"builtins", "datetime", "decimal", "ipaddress", "numpy", "pathlib", "uuid"}
+)
+"""Packages whose classes are named without their module, as in the keys of release 0.2.0."""
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")  # JSON spells a pair like one character
+
+_NATIVE: Final[dict[type, Callable[[Any], object]]] = {
+    object: lambda _: None,
+    SimpleNamespace: lambda _: None,
+    str: lambda value: str.encode(value, errors="surrogatepass"),
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes.hex,
+    bytearray: bytearray.hex,
+    list: list.copy,
+    tuple: lambda value: [*tuple.__iter__(value)],
+    set: lambda value: {*set.__iter__(value)},
+    frozenset: lambda value: {*frozenset.__iter__(value)},
+    dict: lambda value: dict(dict.items(value)),
+    OrderedDict: lambda value: [*OrderedDict.items(value)],
+    defaultdict: lambda value: [dict(value), _factory_name(value.default_factory)],
+    deque: lambda value: [[*value], value.maxlen],
+    MappingProxyType: lambda value: value.copy(),
+    re.Pattern: lambda value: [value.pattern, value.flags],
+    np.ndarray: lambda value: [
+        value.dtype.descr if value.dtype.names else value.dtype.str,
+        [*value.shape],
+        np.ndarray.tolist(value),
+    ],
+}
+"""Returns the content of each supported type that is implemented in C."""
+_PYDANTIC_URLS: Final = frozenset(
+    f"pydantic_core._pydantic_core.{name}" for name in ("Url", "MultiHostUrl")
+)
+_LOCAL_NAMES: Final = WeakKeyDictionary[type, str]()
 
 
 def canonical(value: object, field: str) -> str:
-    """Return a text that ignores the order of mappings and sets, and distinguishes types.
+    """Return a text that ignores the order of dicts and sets, and distinguishes types.
 
     Raises:
-        InvalidArgumentError: the value has no stable identity, or is nested too deeply.
+        InvalidArgumentError: not all of the value's state is visible, or it is nested too deeply.
     """
     try:
         return _encode(value)
-    except (TypeError, RecursionError) as error:
+    except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"argument {field} cannot be part of a cache key: {error}",
             field=field,
@@ -35,33 +91,83 @@ def canonical(value: object, field: str) -> str:
         ) from None
 
 
-def _encode(value: object) -> str:
-    if isinstance(value, np.bool_ | np.integer | np.floating):
-        value = value.item()
-    if isinstance(value, list | tuple) and not hasattr(value, "_asdict"):
+def _encode(value: Any) -> str:  # noqa: ANN401  # of any type
+    if isinstance(value, np.generic):
+        value = value.item() if value.dtype.kind in "biufU" else np.asarray(value)
+    kind = type(value)
+    if kind is list:
         return f"[{','.join(map(_encode, value))}]"
-    if isinstance(value, set | frozenset):
+    if kind in (set, frozenset):
         return f"set({','.join(sorted(map(_encode, value)))})"
-    if isinstance(value, Mapping):
+    if kind is dict:
         return f"{{{','.join(sorted(f'{_encode(k)}:{_encode(v)}' for k, v in value.items()))}}}"
-    if not isinstance(value, enum.Enum) and isinstance(value, str | int | float | None):
+    if kind in (type(None), bool, int, float) or (kind is str and not _SURROGATE.search(value)):
         return json.dumps(value)
-    return f"{type(value).__qualname__}({_encode(_content(value))})"
+    name = _class_name(kind)
+    return f"{name}({_encode(_state(value, name))})"
 
 
-def _content(value: object) -> object:  # noqa: PLR0911  # one per type
+def _state(value: object, name: str) -> object:
+    kind = type(value)
     if isinstance(value, enum.Enum):
         return value.value
-    if isinstance(value, bytes | bytearray):
-        return value.hex()
-    if isinstance(value, np.ndarray):
-        return [value.dtype.str, value.shape, value.tolist()]
-    if isinstance(value, _BY_TEXT):
-        return [str(value), str(getattr(value, "tzinfo", None))]
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    if isinstance(value, tuple) and hasattr(value, "_asdict"):
-        return value._asdict()
-    if hasattr(type(value), "model_fields"):  # Pydantic; `model_dump` would omit excluded fields
-        return dict(value)  # type: ignore[call-overload]  # a model yields its fields
-    raise TypeError(f"unsupported type {type(value).__qualname__}")
+    if name in _PYDANTIC_URLS:
+        return str(value)
+    content: object
+    if base := next((one for one in _BY_TEXT if isinstance(value, one)), None):
+        content = [base.__str__(value), str(getattr(value, "tzinfo", None))]  # type: ignore[call-arg]  # unbound
+        if "." not in name:
+            return content  # the attributes of these classes are caches
+    else:
+        base = next(filter(_is_native, kind.__mro__))
+        has_identity = kind.__eq__ is object.__eq__ and not dataclasses.is_dataclass(kind)
+        if base not in _NATIVE or has_identity:
+            raise TypeError(f"unsupported type {kind.__qualname__}")
+        content = _NATIVE[base](value)
+        if base is object and isinstance(value, Mapping):  # its items may be stored elsewhere
+            content = dict(value)
+    attributes = _attributes(value)
+    return [content, attributes] if attributes or kind is not base else content
+
+
+def _is_native(kind: type) -> bool:
+    """Return whether a class is implemented in C, and so may have state besides attributes."""
+    return any(
+        isinstance(one, MethodDescriptorType | WrapperDescriptorType) and one.__objclass__ is kind
+        for one in vars(kind).values()
+    )
+
+
+def _attributes(value: object) -> dict[str, object]:
+    """Return the instance dict and the slots. `__getstate__` might omit some of them."""
+    found = dict(getattr(value, "__dict__", {}))
+    if "__orig_class__" in found:  # set by `Box[int](...)`
+        found["__orig_class__"] = repr(found["__orig_class__"])
+    for kind in type(value).__mro__:
+        for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
+            if isinstance(slot, MemberDescriptorType):
+                try:
+                    found[f"{kind.__qualname__}.{name}"] = slot.__get__(value)
+                except AttributeError:  # not set
+                    continue
+    return found
+
+
+def _factory_name(factory: object) -> object:
+    return _class_name(factory) if isinstance(factory, type) else factory
+
+
+def _class_name(kind: type) -> str:
+    """Return the name by which a class can be imported, or else one for this process only."""
+    module, name = kind.__module__, kind.__qualname__
+    loaded = sys.modules.get(module)
+    found: object = loaded
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    if module.partition(".")[0] in _STANDARD and (found is kind or _is_native(kind)):
+        return name
+    if module == "__main__":
+        module = PurePath(getattr(loaded, "__file__", None) or "").stem
+    if found is kind and module:
+        return f"{module}.{name}"
+    return _LOCAL_NAMES.setdefault(kind, f"{secrets.token_hex(16)}.{name}")
