@@ -93,6 +93,7 @@ def lookup_times(connection: dict[str, Any], entries: int) -> list[dict[str, Any
     with PromptStore(**connection) as store:
         start = time.perf_counter()
         cache = SemanticCache(store, embedder)
+        cache.sync()
         rows: list[dict[str, Any]] = [fill | {"start_s": round(time.perf_counter() - start, 2)}]
         for kind, texts in queries.items():
             times_ms, correct, cpu_s = [], 0, time.process_time()

@@ -15,13 +15,17 @@ import select
 import selectors
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 from kvorum.core.errors import InvalidArgumentError
 
+T = TypeVar("T")
+
 _POLLER_STACK_BYTES: Final = 1 << 20
+_RESETS: Final = WeakKeyDictionary[object, Callable[[Any], None]]()
 
 
 class ForkState:
@@ -41,6 +45,12 @@ class ForkState:
     grpc_is_broken = False
     loop: asyncio.AbstractEventLoop | None = None
     stack_lock = threading.Lock()
+
+
+def reset_after_fork(owner: T, reset: Callable[[T], None]) -> None:
+    """Call `reset(owner)` now and in every forked child, to create locks and threads."""
+    _RESETS[owner] = reset
+    reset(owner)
 
 
 def check_grpc_usable() -> None:
@@ -116,6 +126,8 @@ def _after_fork_in_child() -> None:
         gc.freeze()
         if ForkState.loop is not None:
             _detach(ForkState.loop)
+    for owner, reset in list(_RESETS.items()):
+        reset(owner)
 
 
 # grpcio 1.85 reads this at import, 1.86 at its first use.

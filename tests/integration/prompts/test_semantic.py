@@ -3,6 +3,7 @@ import hashlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx2
 import numpy as np
 import pytest
 
@@ -38,10 +39,10 @@ def test_the_threshold_applies_to_the_exact_cosine(store):
 
 
 def test_rejected_nearer_entries_do_not_hide_an_acceptable_one(store):
-    cache = SemanticCache(store, at_cosines({"Please convert 5 km to miles": 0.96}))
+    cache = SemanticCache(store, at_cosines({"Please, convert 5 km to miles": 0.96}))
     for prompt in ["Convert 5 miles to km", *(f"Convert {n} km to miles" for n in range(6, 26))]:
         cache.put(prompt, "wrong", model="m")
-    cache.put("Please convert 5 km to miles", "right", model="m")
+    cache.put("Please, convert 5 km to miles", "right", model="m")
     assert cache.lookup("Convert 5 km to miles", model="m").response == "right"
 
 
@@ -139,6 +140,14 @@ def test_corrupt_or_misplaced_values_are_misses_and_a_corrupt_log_restarts(store
     assert follower.get_or_compute("why", pytest.fail, model="m") == "new"
 
 
+def test_a_response_that_cannot_be_stored_is_still_returned(store, caplog):
+    cache = SemanticCache(store, SAME)
+    for response in (object(), "x" * (5 << 20)):
+        assert cache.get_or_compute("Why?", lambda r=response: r, model="m") is response
+    assert not cache.lookup("Why?", model="m")
+    assert caplog.text.count("response not cached: type=object") == 1
+
+
 def test_invalid_arguments_are_typed_errors(store):
     cache = SemanticCache(store, SAME)
     for call in (
@@ -151,6 +160,7 @@ def test_invalid_arguments_are_typed_errors(store):
         lambda: cache.lookup("a", model="m", usr="ann"),
         lambda: cache.lookup([], model="m"),
         lambda: cache.lookup("a", model="m", params={"stop": {"."}}),
+        lambda: cache.lookup("a", model="m", context=httpx2.QueryParams("id=1&id=2")),
         lambda: cache.put("a", object(), model="m"),
         lambda: cache.put("a", "x" * (5 << 20), model="m"),
     ):
@@ -161,6 +171,7 @@ def test_invalid_arguments_are_typed_errors(store):
 def test_closing_the_cache_or_the_store_ends_the_thread(store, other_store):
     before = set(threading.enumerate())
     caches = [SemanticCache(each, SAME, sync_interval_s=0.01) for each in (store, other_store)]
+    assert all(cache.sync() for cache in caches)
     threads = [t for t in set(threading.enumerate()) - before if t.name == "kvorum-semantic"]
     assert len(threads) == 2
     caches[0].close()

@@ -119,6 +119,19 @@ async def test_concurrent_tasks_of_two_workers_compute_once(workers):
     assert await asyncio.gather(*(cached(tools, slow)() for tools in workers * 50)) == [1] * 100
 
 
+async def test_async_tools_do_not_use_the_default_executor(tools):
+    count = counter()
+
+    async def answer():
+        return count()
+
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(unusable := ThreadPoolExecutor(1))
+    unusable.shutdown()
+    tool = cached(tools, answer)
+    assert [await tool(), await tool()] == [1, 1]
+
+
 async def test_a_waiter_takes_over_from_a_cancelled_caller(tools):
     count, started = counter(), asyncio.Event()
 

@@ -14,9 +14,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, ParamSpec, Self, TypeVar
 
 from kvorum.client.admin import AsyncAdmin
+from kvorum.client.forks import ForkState, reset_after_fork
 from kvorum.client.named import AsyncNamedValues
 from kvorum.client.policy import NamespacePolicy, Tier
 from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
@@ -37,6 +38,7 @@ from kvorum.core.validation import check_duration, check_name
 _LOG: Final = logging.getLogger(__name__)
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 FINGERPRINT: Final = opaque_fingerprint("kvorum/prompts")
 UPDATE_ATTEMPTS_MAX: Final = 32
@@ -45,6 +47,7 @@ _EXPIRY: Final = struct.Struct("<d")
 _WRITE_BYTES_PER_S: Final = 16 << 20
 _PROBE_INTERVAL_S: Final = 0.25
 _WARN_INTERVAL_S: Final = 10.0
+_THREADS_MAX: Final = 32
 _OUTAGES: Final = (DeadlineError, OutcomeUnknownError, UnavailableError)
 
 
@@ -78,6 +81,7 @@ class PromptStore:
     """Connects the prompt layer to a cluster. It is thread-safe.
 
     Each feature keeps its state in the tenant's namespace `<name>.<feature>`, created on first use.
+    A store that has not contacted the cluster yet also works in forked children.
 
     Args:
         endpoints: as for `Client`, like `zone`, `token` and `tls`; None reads the environment.
@@ -108,11 +112,15 @@ class PromptStore:
             raise InvalidArgumentError(
                 f"cannot read the token file: {error.strerror}", field="token"
             ) from None
-        self._lock = threading.Lock()
         self._clients: list[Client] = []
         self._tables: dict[str, Table] = {}
         self._closed = False
         self._filter = FailureFilter()
+        reset_after_fork(self, PromptStore._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._threads = ThreadPoolExecutor(_THREADS_MAX, "kvorum-prompts")
 
     def table(self, kind: str, tier: Tier | str = Tier.STRONG, *, quota_bytes: int) -> Table:
         """Internal: return a feature's table. The tier and quota apply when it is created."""
@@ -120,18 +128,21 @@ class PromptStore:
             self._check_open()
             if kind not in self._tables:
                 policy = NamespacePolicy(tier=tier, quota_bytes=quota_bytes)
-                client = self._open(
-                    namespace=f"{self.name}.{kind}", fingerprint=FINGERPRINT, policy=policy
+                open_client = partial(
+                    self._open,
+                    namespace=f"{self.name}.{kind}",
+                    fingerprint=FINGERPRINT,
+                    policy=policy,
                 )
-                self._clients.append(client)
-                self._tables[kind] = Table(client, Tier(tier), self._timeout_s)
+                self._tables[kind] = Table(open_client, Tier(tier), self._timeout_s)
             return self._tables[kind]
 
     def connect(self, timeout_s: float = 5.0) -> None:
         """Check the connection, and open the features' namespaces; raises `KvorumError`."""
-        if not self._clients:
+        clients = [*self._clients, *(table.client for table in list(self._tables.values()))]
+        if not clients:
             self._call_admin(AsyncAdmin.namespaces)
-        for client in list(self._clients):
+        for client in clients:
             client.connect(timeout_s)
 
     def client(self, namespace: str) -> Client:
@@ -146,6 +157,13 @@ class PromptStore:
             client = self._open(namespace=namespace, fingerprint=found, create=False)
             self._clients.append(client)
         return client
+
+    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `asyncio.to_thread`, but a slow cluster cannot fill the loop's default executor."""
+        with self._lock:
+            self._check_open()
+            running = self._threads.submit(function, *args, **kwargs)
+        return await asyncio.wrap_future(running)
 
     def best_effort(self) -> FailureFilter:
         """Internal: return a context manager that treats a cluster failure as a miss."""
@@ -162,6 +180,9 @@ class PromptStore:
             self._closed = True
         for client in self._clients:
             client.close()
+        for table in self._tables.values():
+            table.close()
+        self._threads.shutdown(wait=False)
 
     def _call_admin(self, call: Callable[[AsyncAdmin], Awaitable[T]]) -> T:
         async def run() -> T:
@@ -189,12 +210,40 @@ class Table:
     TTLs, so there each value starts with its expiry time by the writer's clock.
     """
 
-    def __init__(self, client: Client, tier: Tier, timeout_s: float) -> None:
-        self.client = client
-        self._values = AsyncNamedValues(client.core)
+    def __init__(self, open_client: Callable[[], Client], tier: Tier, timeout_s: float) -> None:
+        self._open_client = open_client
         self._is_strong = tier is Tier.STRONG
         self._timeout_s = timeout_s
+        self._closed = False
+        reset_after_fork(self, Table._reset)
+        self._clients = {ForkState.count: open_client()}  # inherited ones must not be finalized
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
         self._probe: asyncio.Task[None] | None = None
+
+    @property
+    def client(self) -> Client:
+        """The client of this process."""
+        if ForkState.grpc_is_broken:
+            raise UnavailableError(
+                "this process was forked after its parent had contacted the cluster",
+                hint="use the store, and call connect(), only after the fork",
+            )
+        with self._lock:
+            if ForkState.count not in self._clients and not self._closed:
+                self._clients[ForkState.count] = self._open_client()
+            return self._clients[max(self._clients)]
+
+    @property
+    def _values(self) -> AsyncNamedValues:
+        return AsyncNamedValues(self.client.core)
+
+    def close(self) -> None:
+        """Close the client."""
+        with self._lock:
+            self._closed = True
+        self._clients[max(self._clients)].close()
 
     def get(self, name: str) -> NamedValue | None:
         """Return a value, or None if it does not exist or has expired."""

@@ -25,6 +25,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from kvorum.client.forks import reset_after_fork
 from kvorum.client.prompts.canonical import canonical
 from kvorum.client.prompts.records import decode_record
 from kvorum.client.prompts.schemas import compile_schema
@@ -64,6 +65,8 @@ class _Tool:
         violation: Callable[[object], str | None],
     ) -> None:
         self._signature = inspect.signature(function)
+        kinds = {one.kind: name for name, one in self._signature.parameters.items()}
+        self._varargs = kinds.get(inspect.Parameter.VAR_POSITIONAL)
         self._identity = canonical(identity, "schema")
         self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
         self._violation = violation
@@ -75,7 +78,11 @@ class _Tool:
     def key(self, /, *args: object, **kwargs: object) -> str:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        used = {x: canonical(y, x) for x, y in bound.arguments.items() if x not in self._ignore}
+        used = {
+            name: canonical([*value] if name == self._varargs else value, name)
+            for name, value in bound.arguments.items()
+            if name not in self._ignore
+        }
         return hashlib.sha256(
             json.dumps([self._identity, used], sort_keys=True).encode()
         ).hexdigest()
@@ -137,6 +144,9 @@ class ToolCache:
         self.stats = Counter[str]()
         self._store = store
         self._table = store.table("tools", quota_bytes=QUOTA_BYTES)
+        reset_after_fork(self, ToolCache._reset)
+
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         self._calls: dict[str, _Call] = {}
 
@@ -221,11 +231,11 @@ class ToolCache:
             if running:
                 return self._shared(running)
             with self._leading(call):
-                while not await asyncio.to_thread(self._read_or_claim, call, wait_s):  # noqa: ASYNC110  # polls the cluster
+                while not await self._store.to_thread(self._read_or_claim, call, wait_s):  # noqa: ASYNC110  # polls the cluster
                     await asyncio.sleep(_POLL_S)
                 if call.data is None:
                     call.result = await function(*args, **kwargs)
-                    await asyncio.to_thread(self._publish, call, tool, ttl_s)
+                    await self._store.to_thread(self._publish, call, tool, ttl_s)
             return call.outcome()
 
         return wrapper

@@ -6,10 +6,10 @@ scope, vector and prompt stored in the entry itself.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
 import json
+import logging
 import os
 import re
 import threading
@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from kvorum.client.forks import reset_after_fork
 from kvorum.client.prompts.records import identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
@@ -32,6 +33,8 @@ from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.client.prompts.store import PromptStore
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.validation import check_duration
+
+_LOG: Final = logging.getLogger(__name__)
 
 ENTRIES_MAX: Final = 500_000
 """Highest `max_entries`."""
@@ -95,7 +98,7 @@ class SemanticCache:
     """Returns the response to an earlier prompt with the same meaning. It is thread-safe.
 
     A prompt is a string, or a list of chat messages of which only the last may differ in wording.
-    Creating a cache loads the model and the index. A cluster failure is a miss.
+    Creating a cache loads the model, and its first use the index. A cluster failure is a miss.
 
     Args:
         store: the connection to the cluster.
@@ -132,25 +135,45 @@ class SemanticCache:
         if not isinstance(embedder, str | os.PathLike | Embedder):
             raise _invalid("embedder", embedder, "a name, a path or Embedder(function, identity)")
         self._ttl_s = check_duration(ttl_s, "ttl_s")
-        interval_s = check_duration(sync_interval_s, "sync_interval_s")
+        self._interval_s = check_duration(sync_interval_s, "sync_interval_s")
         self._store = store
         self._threshold = threshold
         self._verifier = Verifier() if verifier is True else verifier or None
         self.embedder = embedder if isinstance(embedder, Embedder) else Embedder.load(embedder)
         self._embed = functools.lru_cache(256)(self.embedder.unit_vector)  # a put follows a lookup
         self._entries = store.table("semantic", "eventual", quota_bytes=quota_bytes)
-        self._log = IndexLog(
+        self._new_log = functools.partial(
+            IndexLog,
             store.table("semantic-index", "strong", quota_bytes=_INDEX_QUOTA_BYTES),
             _digest(self.embedder.identity, "embedder").hex(),
             max_entries=max_entries,
             ttl_s=self._ttl_s,
         )
-        self.sync()
-        stop = threading.Event()
-        self._stop = weakref.finalize(self, stop.set)
-        threading.Thread(
-            target=self._log.follow, args=(stop, interval_s), name="kvorum-semantic", daemon=True
-        ).start()
+        self._has_warned = False
+        self._stopping = threading.Event()
+        self._stop = weakref.finalize(self, self._stopping.set)
+        reset_after_fork(self, SemanticCache._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._followed: IndexLog | None = None
+
+    @property
+    def _log(self) -> IndexLog:
+        """The index of this process. It is loaded late, because gRPC must start after a fork."""
+        with self._lock:
+            if self._followed is None:
+                log = self._new_log()
+                with self._store.best_effort():
+                    log.sync()
+                threading.Thread(
+                    target=log.follow,
+                    args=(self._stopping, self._interval_s),
+                    name="kvorum-semantic",
+                    daemon=True,
+                ).start()
+                self._followed = log
+            return self._followed
 
     def lookup(self, prompt: Prompt, **scope: Unpack[Scope]) -> SemanticResult:
         """Return the response of the nearest accepted prompt, or else possibly a hint."""
@@ -189,12 +212,16 @@ class SemanticCache:
     def get_or_compute(
         self, prompt: Prompt, compute: Callable[[], Any], **scope: Unpack[Scope]
     ) -> Any:  # noqa: ANN401  # JSON
-        """Return the cached response, or call `compute` and store its result if it fits."""
+        """Return the cached response, or call `compute` and store its result if it is JSON."""
         if result := self.lookup(prompt, **scope):
             return result.response
         response = compute()
-        with contextlib.suppress(TooLargeError):
+        try:
             self.put(prompt, response, **scope)
+        except InvalidArgumentError as error:
+            level, self._has_warned = logging.DEBUG if self._has_warned else logging.WARNING, True
+            kind = type(response).__name__  # the message may quote the response
+            _LOG.log(level, "response not cached: type=%s error=%s", kind, type(error).__name__)
         return response
 
     def delete(self, prompt: Prompt, **scope: Unpack[Scope]) -> int:
@@ -299,7 +326,7 @@ def _to_json(value: object, field: str) -> str:
 
 
 def _as_dict(value: object) -> dict[Any, Any]:
-    if not isinstance(value, Mapping):
+    if not isinstance(value, Mapping) or value != dict(value):  # a key may have several values
         raise TypeError(f"it contains {shown(value)}")
     return dict(value)
 

@@ -46,6 +46,7 @@ class Embedder:
             InvalidArgumentError: the extra `semantic` is missing, or the model cannot be loaded.
         """
         try:
+            import torch  # noqa: PLC0415  # optional
             from sentence_transformers import SentenceTransformer  # noqa: PLC0415  # optional
 
             from kvorum.client.engines.identity import weights_checksum  # noqa: PLC0415  # torch
@@ -60,11 +61,14 @@ class Embedder:
         prefix = loaded.prompts.get(loaded.default_prompt_name) or ""
         window = getattr(loaded, "max_seq_length", None) or 0
         lock = threading.Lock()  # every call changes the tokenizer's truncation setting
+        pid = os.getpid()
 
         def count_tokens(text: str) -> int:
             return len(loaded.tokenizer(prefix + text, verbose=False)["input_ids"])
 
         def embed(text: str) -> npt.ArrayLike | None:
+            if os.getpid() != pid:  # OpenMP would wait for the threads of the parent process
+                torch.set_num_threads(1)
             with lock:
                 if 0 < window < math.inf and count_tokens(text) > window:
                     return None
