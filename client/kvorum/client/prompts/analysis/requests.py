@@ -34,7 +34,10 @@ _WRAPPERS: Final = (
 )
 _MODELS: Final = ("model", "provided_model_name", "providedModelName", "model_name", "modelId")
 _TOOLS: Final = ("tools", "functions", "toolConfig")
-_SYSTEM: Final = ("system", "instructions", "system_instruction", "systemInstruction", "documents")
+_SYSTEM: Final = (
+    *("system", "instructions", "instruction", "system_instruction", "systemInstruction"),
+    "documents",
+)
 _STORED: Final = ("previous_response_id", "cachedContent", "cached_content")
 _NOT_PROMPT: Final = re.compile(
     "output|respons|result|completion|choices|answer|error|exception|trace|meta|header|usage"
@@ -118,10 +121,7 @@ def _unwrap(record: _Object) -> _Object:
     """Merge the objects that a logger has nested, as such or as JSON text, into the record."""
     body = {name: value for name, value in record.items() if value is not None}
     for name in filter(body.__contains__, ("messages", *_WRAPPERS)):
-        inner = body[name]
-        if isinstance(inner, str) and inner.lstrip().startswith(("{", "[")):
-            with contextlib.suppress(json.JSONDecodeError):
-                inner = json.loads(inner, strict=False)
+        inner = _decoded(body[name])
         if isinstance(inner, dict) and (name not in _PROMPTS or _prompt_name(inner)):
             del body[name]
             inner = _unwrap(inner)
@@ -131,13 +131,18 @@ def _unwrap(record: _Object) -> _Object:
     return body
 
 
+def _decoded(value: object) -> object:
+    if isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+        with contextlib.suppress(json.JSONDecodeError):
+            return json.loads(value, strict=False)
+    return value
+
+
 def _pop_head(body: _Object) -> list[Section]:
     """Remove and return what precedes the messages."""
     head = []
     for name in _TOOLS:
-        tools = body.pop(name, None) or []
-        if isinstance(tools, str):
-            tools = json.loads(tools)
+        tools = _decoded(body.pop(name, None) or [])
         head += [
             Section(TOOL, f"{name}[{at}]", _json(_without_marks(tool)))
             for at, tool in enumerate(tools if isinstance(tools, list) else [tools])

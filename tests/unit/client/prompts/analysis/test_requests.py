@@ -31,6 +31,7 @@ def with_parts(*parts):
         {"prompt": {"id": "pmpt_1"}, "input": USER},
         {"prompt": {"id": "pmpt_1", "variables": {"rules": TEXT}}, "input": "Hi"},
         {"messages": HI, "model_parameters": json.dumps({"tools": [{"description": TEXT}]})},
+        {"instruction": TEXT, "input": "", "output": TEXT},
         {"messages": USER, "input": USER, "response": TEXT},
         {"messages": [{"role": "user", "parts": [{"type": "text", "text": TEXT}]}]},
         {"messages": [{"role": "assistant", "content": "", "reasoning_content": TEXT}]},
