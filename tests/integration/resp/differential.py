@@ -74,9 +74,8 @@ class Commands:
     def set_options(self):
         options = []
         for _ in range(self.random.choice([0, 0, 1, 1, 1, 2, 2, 3])):
-            name = self.random.choice(
-                ["NX", "XX", "nx", "EX", "PX", "EX", "px", "EXAT", "PXAT", "KEEPTTL", "BAD"]
-            )
+            units = ["EX", "PX", "EX", "px", "EXAT", "PXAT"]
+            name = self.random.choice(["NX", "XX", "nx", *units, "KEEPTTL", "GET", "get", "BAD"])
             has_amount = name.upper()[:2] in ("EX", "PX") and self.random.random() < 0.95
             options += [name, self.lifetime(name.upper())] if has_amount else [name]
         return options

@@ -184,3 +184,12 @@ def test_every_key_is_served_with_a_zone_dead(cluster):
         assert wire.call("EXISTS", *KEYS) == 40
         eventually(lambda: wire.call("FLUSHDB") == "OK", "the control group has a leader")
         assert other.call("DBSIZE") == 0
+
+
+def test_set_returns_each_old_value_once_at_any_size_and_node(cluster):
+    values = [os.urandom(size) for size in (3 * MIB, 0, 5 * MIB, 10, 200_000)]
+    for endpoint in cluster.resp_endpoints:
+        with Wire(endpoint) as wire:
+            swaps = [("SET", "key", value, "GET") for value in values]
+            replies = wire.pipeline([*swaps, ("SET", "key", "x", "NX", "GET"), ("DEL", "key")])
+            assert replies == [None, *values, 1]

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.node.resp.operations import (
+    ABSENT,
     KEY_BYTES_MAX,
     NO_EXPIRY,
     Action,
@@ -117,6 +118,12 @@ def _value(result: Result) -> Reply:
     return None if result.value is None else Bulk(result.value)
 
 
+def _old_value(result: Result) -> Reply:
+    if result.value is None and result.ttl_ms != ABSENT:
+        return CommandError("ERR SET was executed without GET, by a node of an earlier release")
+    return _value(result)
+
+
 def _applied(result: Result) -> Reply:
     return int(result.ok)
 
@@ -172,19 +179,18 @@ def _set(request: Request, now_ms: int) -> Iterator[Step]:
     options, unit, amount = Option.NONE, b"", b""
     rest = iter(request.words[3:])
     for word in map(bytes.upper, rest):
-        if word in (b"NX", b"XX", b"KEEPTTL"):
+        if word in (b"NX", b"XX", b"KEEPTTL", b"GET"):
             options |= Option[word.decode()]
         elif word in _UNITS_MS and unit in (b"", word) and (given := next(rest, None)) is not None:
             unit, amount = word, given
-        elif word == b"GET":
-            raise CommandError("ERR the GET option of SET is not supported")
         else:
             raise CommandError(SYNTAX_ERROR)
     if options and (Option.NX | Option.XX in options or (unit and Option.KEEPTTL in options)):
         raise CommandError(SYNTAX_ERROR)
     ttl_ms = _ttl_ms(request, amount, unit, now_ms) if unit else None
     key, value = request.words[1], request.value(2)
-    yield _step(_operation(Action.SET, key, options, ttl_ms, value), _stored)
+    reply = _old_value if Option.GET in options else _stored
+    yield _step(_operation(Action.SET, key, options, ttl_ms, value), reply)
 
 
 def _setex(unit: bytes, request: Request, now_ms: int) -> Iterator[Step]:

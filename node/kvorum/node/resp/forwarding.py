@@ -98,10 +98,11 @@ class RespService:
 
     async def _serve(self, request: ForwardRequest, context: Context) -> None:
         check_range(len(request.operations), 1, BATCH_OPERATIONS_MAX, "operations")
-        size = sum(
-            request.inline_bytes if one.action == Action.GET.value else one.size_bytes
+        reads = sum(
+            one.action == Action.GET.value or bool(one.options & Option.GET)
             for one in request.operations
         )
+        size = reads * request.inline_bytes + sum(one.size_bytes for one in request.operations)
         check_range(size, 0, 2 * REQUEST_BYTES_MAX, "operations.size_bytes")
         is_large = size > 2 * SMALL_BYTES_MAX
         async with self._budget.hold(size) if is_large else contextlib.nullcontext():

@@ -115,7 +115,9 @@ class Keyspace:
         return [results[at] for at in range(len(operations))]
 
     async def read_large(self, name: NamespaceId, operation: Operation, found: Result) -> Result:
-        """Repeat a GET whose value was too large for its batch, from a local copy if possible."""
+        """Repeat an operation whose value was too large for its batch; a GET locally if it can."""
+        if operation.action is not Action.GET:
+            return (await self.execute(name, [operation], found.size))[0]
         try:
             record = await self._record(name)
             value = await self._store.read_copy(record, operation.key, found.version)

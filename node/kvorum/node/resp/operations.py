@@ -17,6 +17,8 @@ BATCH_OPERATIONS_MAX: Final = 128
 """Keys of one RESP connection that are in progress at once."""
 
 NO_EXPIRY: Final = -1
+ABSENT: Final = -2
+"""The `ttl_ms` of a SET with GET that found no key. Earlier releases ignore that option."""
 CURSOR_BITS: Final = 48
 """Width of a node's part of a SCAN cursor."""
 
@@ -45,6 +47,7 @@ class Option(enum.IntFlag):
     GT = 4
     LT = 8
     KEEPTTL = 16
+    GET = 32
 
 
 class Operation(NamedTuple):
@@ -57,6 +60,11 @@ class Operation(NamedTuple):
     ttl_ms: int | None = None
     cursor: int = 0
     value: Chunks = ()
+
+    @property
+    def reads_value(self) -> bool:
+        """Whether its result has a value. If that is too large, the operation has no effect."""
+        return self.action is Action.GET or Option.GET in self.options
 
 
 class Result(NamedTuple):

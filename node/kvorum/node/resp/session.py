@@ -30,7 +30,14 @@ from kvorum.node.resp.commands import (
     constant,
 )
 from kvorum.node.resp.keyspace import DATABASES_MAX, Keyspace, namespace_of
-from kvorum.node.resp.operations import BATCH_OPERATIONS_MAX, WRITES, Action, Operation, Result
+from kvorum.node.resp.operations import (
+    BATCH_OPERATIONS_MAX,
+    WRITES,
+    Action,
+    Operation,
+    Option,
+    Result,
+)
 from kvorum.node.resp.protocol import (
     CHUNK_BYTES,
     LINE_BYTES_MAX,
@@ -243,7 +250,9 @@ class Session:
                 self._read_keys.add(operation.key)
             self._written_bytes += sum(map(len, operation.value))
         self._steps.append(step)
-        if len(self._steps) >= BATCH_OPERATIONS_MAX or self._written_bytes > SMALL_BYTES_MAX:
+        is_full = len(self._steps) >= BATCH_OPERATIONS_MAX or self._written_bytes > SMALL_BYTES_MAX
+        # A SET with GET is repeated if the old value is large, so it must end its batch.
+        if is_full or (operation is not None and Option.GET in operation.options):
             await self._execute_steps()
 
     async def _execute_steps(self) -> None:
@@ -253,16 +262,16 @@ class Session:
         results = []
         if operations:
             self._check_token()
-            reads, started_s = sum(one.action is Action.GET for one in operations), time.monotonic()
+            reads, started_s = sum(one.reads_value for one in operations), time.monotonic()
             inline_bytes = SMALL_BYTES_MAX // max(reads, 1)
             results = await self._keyspace.execute(self._namespace, operations, inline_bytes)
             self._stats.durations.observe(time.monotonic() - started_s)
         found = iter(results)
         for operation, replies in steps:
             result = Result() if operation is None else next(found)
-            if operation is not None and operation.action is Action.GET:
+            if operation is not None and operation.reads_value:
                 self._stats.reads["hit" if result.ok else "miss"] += 1
-                if result.ok and result.value is None:
+                if result.size and result.value is None:
                     await self._send_large(operation, result, replies)
                     continue
             for reply in replies(result):
@@ -273,7 +282,7 @@ class Session:
     ) -> None:
         await self._send_replies()
         reserved_bytes = 0
-        while result.ok and result.value is None:  # repeats if the value has grown
+        while result.size and result.value is None:  # repeats if the value has grown
             self._outbox.release(reserved_bytes)
             await self._outbox.reserve(reserved_bytes := result.size)
             self._check_token()

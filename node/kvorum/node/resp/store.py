@@ -52,6 +52,7 @@ from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.resp.buffers import MemoryBudget
 from kvorum.node.resp.operations import (
+    ABSENT,
     CURSOR_BITS,
     NO_EXPIRY,
     WRITES,
@@ -191,6 +192,8 @@ class KeyStore:
             return await self._set(record, operation, None)
         async with self._open(record, key) as found:
             entry = None if isinstance(found, Miss) else found
+            if Option.GET in operation.options:
+                return await self._swap(record, operation, entry, inline_bytes)
             if action is Action.SET:
                 return await self._set(record, operation, entry)
             if action is Action.EXPIRE:
@@ -281,6 +284,14 @@ class KeyStore:
             checksums.append(crc32c(chunk))
         await self._write(record, operation.key, expires_ms, chunks, checksums)
         return Result(ok=True)
+
+    async def _swap(
+        self, record: NamespaceRecord, operation: Operation, old: _Entry | None, limit: int
+    ) -> Result:
+        found = await self._read(record, old, limit)
+        if not found.ok or found.value is not None:
+            await self._set(record, operation, old if found.ok else None)
+        return found if found.ok else Result(ttl_ms=ABSENT)
 
     async def _expire(
         self, record: NamespaceRecord, operation: Operation, old: _Entry | None
