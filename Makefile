@@ -40,7 +40,7 @@ test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, all ot
 	@$(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and )
 
 test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
-	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)))
+	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)) $(if $(filter vllm,$(ENGINES)),litellm))
 	@failed=0; for engine in $(ENGINES); do $(BIN)/python -m tests.engines --engine $$engine $(ARGS) || failed=1; done; exit $$failed
 
 test-vllm-smoke: $(VENV)/engines/vllm.stamp ## Run requests through the connector in a real vLLM, on a tiny model

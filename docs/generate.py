@@ -51,6 +51,7 @@ SUPPORTED: Final[dict[str, tuple[str, ...]]] = {
     "kvorum.cli": (),
     "kvorum.client.prompts": (),
     "kvorum.client.prompts.analysis": (),
+    "kvorum.client.prompts.chat.litellm": ("KvorumHook",),
     "kvorum.client.engines": (),
     "kvorum.client.engines.transformers": (),
     "kvorum.client.engines.identity": ("weights_checksum",),

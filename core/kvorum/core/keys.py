@@ -44,9 +44,14 @@ def tenant_salt(cluster_secret: bytes, tenant: str) -> bytes:
     return hashlib.sha3_256(_SALT_MAGIC + cluster_secret + b"\0" + name).digest()
 
 
+def named_block_key(namespace: str, name: str) -> bytes:
+    """Return the key of the block that holds a named value on the eventual tier."""
+    return hashlib.sha3_512(f"{namespace}\0{name}".encode()).digest()
+
+
 def named_slot(namespace: str, name: str) -> int:
     """Return the slot, 0 to 16,383, of a named value of a namespace."""
-    return slot_of(hashlib.sha3_512(f"{namespace}\0{name}".encode()).digest())
+    return slot_of(named_block_key(namespace, name))
 
 
 def slot_of(segment_key: bytes) -> int:

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.client.prompts import ContextSettings, PinnedPrefixes, SharedContexts
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from tests.integration.prompts.blocks import BLOCK, compute, pinned, text
+from tests.integration.prompts.blocks import BLOCK, compute, open_client, pinned, text
 from tests.integration.support.settling import eventually
 
 SYSTEM = text(1, 20)
@@ -192,3 +192,34 @@ def test_idle_contexts_are_released_and_used_ones_are_kept(pins, client, monkeyp
 def test_invalid_context_settings(setting):
     with pytest.raises(InvalidArgumentError, match=next(iter(setting))):
         ContextSettings(**setting)
+
+
+def test_one_owners_unpin_does_not_end_anothers_pin(pins, client):
+    compute(client, SYSTEM)
+    for owner in ("support", "sales"):
+        assert pins.pin("a", SYSTEM, owner=owner) == len(SYSTEM)
+    assert (pins.unpin("a"), pins.unpin("a", owner="sales")) == (False, True)
+    assert pinned(client, SYSTEM) == 20
+    assert pins.unpin("a", owner="support")
+    assert pinned(client, SYSTEM) == 0
+
+
+def test_a_pin_expires_unless_it_is_renewed(pins, client):
+    first, second = (compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3))
+    pins.pin("first", first, ttl_s=1e4)
+    pins.pin("second", second, ttl_s=1e4)
+    assert pins.release_expired() == 0
+    pins.pin("second", second)
+    pins.pin("first", first, ttl_s=0.001)
+    assert eventually(pins.release_expired, "the expiry") == 1
+    assert (pinned(client, first), pinned(client, second)) == (20, 22)
+
+
+def test_expired_pins_of_a_namespace_without_workers_are_released(cluster, pins, client, store):
+    pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)
+    with open_client(cluster) as other:
+        upgraded = PinnedPrefixes(store, other)
+        upgraded.release_abandoned(1e4)
+        assert pinned(client, SYSTEM) == 20
+        upgraded.release_abandoned(0.0)
+    assert (pinned(client, SYSTEM), pins.names()) == (0, {})

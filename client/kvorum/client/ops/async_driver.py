@@ -389,8 +389,14 @@ class AsyncDriver:
                 raise error
         return {*failures.late, *failures.stalled, *(node for node, _ in failures.failed)}
 
-    async def delete(self, tokens: Prompt, extras: KeyExtras | None, first_block: int = 0) -> int:
-        """Delete the blocks of a prompt from `first_block` on and return their number."""
+    async def delete(
+        self,
+        tokens: Prompt,
+        extras: KeyExtras | None,
+        first_block: int = 0,
+        unconfirmed: set[str] | None = None,
+    ) -> int:
+        """Delete a prompt's blocks from `first_block` on; see `BlockOps.delete`."""
         meta, deadline = await self.begin()
         chain = meta.chain(tokens, extras)
         self.planner.record_change(meta, chain, time.monotonic())
@@ -399,7 +405,7 @@ class AsyncDriver:
                 meta,
                 deadline,
                 lambda meta: self._block_ops.delete(
-                    meta, block_ids(meta, tokens, extras)[first_block:], deadline
+                    meta, block_ids(meta, tokens, extras)[first_block:], deadline, unconfirmed
                 ),
             )
 

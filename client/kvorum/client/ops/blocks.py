@@ -64,10 +64,11 @@ def block_ids(
 
 @dataclass(frozen=True, slots=True)
 class ReplicaResponses(Generic[T]):
-    """The replicas' responses for one block, nearest first, and the first error."""
+    """The replicas' responses for one block, nearest first, the first error, and who failed."""
 
     responses: tuple[tuple[Member, T], ...]
     error: KvorumError | None
+    failed: tuple[str, ...]
 
     def require(self) -> tuple[tuple[Member, T], ...]:
         """Return the responses, or raise if no replica responded."""
@@ -103,9 +104,16 @@ class BlockOps:
         await cancel_all(self._unawaited)
 
     async def delete(
-        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        deadline: float,
+        unconfirmed: set[str] | None = None,
     ) -> int:
-        """Delete blocks and their descendants; raises if some block has no reachable replica."""
+        """Delete blocks and their descendants; raises if some block has no reachable replica.
+
+        The names of the replicas that did not confirm are added to `unconfirmed`.
+        """
         present = 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         if meta.local:
@@ -122,6 +130,8 @@ class BlockOps:
             hot_copies=True,
         )
         deleted: int = sum(max(count for _, count in one.require()) for one in block_results)
+        if unconfirmed is not None:
+            unconfirmed.update(name for one in block_results for name in one.failed)
         return max(deleted, present)
 
     async def touch(
@@ -432,13 +442,14 @@ async def _collect(
 def _replica_responses(
     members: Sequence[Member], items: Sequence[T | KvorumError]
 ) -> ReplicaResponses[T]:
-    results, error = [], None
+    results, error, failed = [], None, []
     for member, item in zip(members, items, strict=True):
         if isinstance(item, KvorumError):
             error = error or item
+            failed.append(member.name)
         else:
             results.append((member, item))
-    return ReplicaResponses(tuple(results), error)
+    return ReplicaResponses(tuple(results), error, tuple(failed))
 
 
 def _stat(block: BlockId, result: ReplicaResponses[_Stat]) -> BlockStat:

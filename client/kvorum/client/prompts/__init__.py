@@ -1,7 +1,8 @@
 """Caching above the level of KV blocks; see docs/guides/prompts.md."""
 
+from kvorum.client.prompts.chat.sdk import wrap_openai
 from kvorum.client.prompts.contexts import ContextMatch, ContextSettings, SharedContexts
-from kvorum.client.prompts.conversations import Conversation, ConversationIndex
+from kvorum.client.prompts.conversations import Conversation, ConversationIndex, delete_user
 from kvorum.client.prompts.delta import DeltaValues
 from kvorum.client.prompts.images import FeatureLevel, ImageFeatures, image_bytes, image_key
 from kvorum.client.prompts.pins import PinnedPrefixes
@@ -9,12 +10,14 @@ from kvorum.client.prompts.semantic import Embedder, SemanticCache, SemanticResu
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.template import Dynamic, PromptTemplate, RenderedPrompt, Static
 from kvorum.client.prompts.tools import ToolCache
+from kvorum.client.prompts.users import Deletion
 
 __all__ = [
     "ContextMatch",
     "ContextSettings",
     "Conversation",
     "ConversationIndex",
+    "Deletion",
     "DeltaValues",
     "Dynamic",
     "Embedder",
@@ -30,6 +33,8 @@ __all__ = [
     "Static",
     "ToolCache",
     "Verifier",
+    "delete_user",
     "image_bytes",
     "image_key",
+    "wrap_openai",
 ]

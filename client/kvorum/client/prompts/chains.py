@@ -71,9 +71,10 @@ class ChainOps:
         known = self._known(keys)
         self._run(lambda driver: driver.pin(known, None, pinned=False, first_block=first_block))
 
-    def delete(self, keys: Sequence[bytes], first_block: int) -> int:
-        """Delete the blocks from `first_block` on and return their number."""
-        return self._run(lambda driver: driver.delete(self._known(keys), None, first_block))
+    def delete(self, keys: Sequence[bytes], first_block: int, unconfirmed: set[str]) -> int:
+        """Delete the blocks from `first_block` on; see `BlockOps.delete`."""
+        known = self._known(keys)
+        return self._run(lambda driver: driver.delete(known, None, first_block, unconfirmed))
 
     def _run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
         async def run() -> T:

@@ -124,6 +124,7 @@ class SharedContexts:
             with self._lock:
                 candidates, self._candidates = self._candidates, {}
                 used_at = dict(self._used_at)
+            self._pins.release_expired()
             pins = self._pins.update(partial(self._with_uses, used_at))
             for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
                 self._pins.release(name, self._is_idle)

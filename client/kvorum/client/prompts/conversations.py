@@ -17,9 +17,11 @@ from typing import Final
 import msgspec
 
 from kvorum.client.ops.calls import check_lease
-from kvorum.client.prompts.pins import PinnedPrefixes
+from kvorum.client.prompts.pins import PinnedPrefixes, is_automatic
 from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_name
+from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.client.prompts.users import Deletion, delete_values
 from kvorum.client.results import Hit
 from kvorum.core import limits
 from kvorum.core.extras import KeyExtras
@@ -45,11 +47,12 @@ class Conversation:
     updated_at: float
 
 
-class _Branch(msgspec.Struct, frozen=True):
-    conversation: str
+class _Branch(msgspec.Struct, frozen=True, omit_defaults=True):
+    conversation: str  # empty while a replica has not confirmed its deletion
     keys: list[bytes]
     shared_blocks: int
     updated_at: float
+    tokens: int = 0  # if the keys are not one per block of tokens
 
 
 class ConversationIndex:
@@ -87,23 +90,28 @@ class ConversationIndex:
             shared_tokens: leading tokens that are not the user's data and are never deleted.
             extras: the key extras that the engine uses.
         """
-        owner = _owner(user, conversation)
+        _owner(user, conversation)
         check_range(shared_tokens, 0, limits.PROMPT_TOKENS_MAX, "shared_tokens")
         with self._store.best_effort():
             keys = self._chains.keys(tokens, extras)
-            shared_blocks = shared_tokens // self._chains.block_tokens
-            branch = _Branch(str(conversation), keys, shared_blocks, time.time())
-            names = [owner + short_name(key) for key in (b"", *keys)]
-            value = msgspec.msgpack.encode(branch)
-            self._table.put(self._branches + names[-1], value, ttl_s=self._ttl_s)
-            self._table.put(self._path_entry(keys, names[-1]), b"", ttl_s=self._ttl_s)
-            existing = set(self._names(owner))
-            for blocks, name in enumerate(names[:-1]):
-                if name in existing:  # an earlier turn of this branch
-                    self._table.delete(self._path_entry(keys[:blocks], name))
-                    self._table.delete(self._branches + name)
+            self.record_keys(user, conversation, keys, shared_tokens // self._chains.block_tokens)
             return True
         return False
+
+    def record_keys(
+        self, user: Id, conversation: Id, keys: list[bytes], shared_blocks: int, tokens: int = 0
+    ) -> None:
+        """Internal: record a turn by its block keys; raises `KvorumError`."""
+        owner = _owner(user, conversation)
+        branch = _Branch(str(conversation), keys, shared_blocks, time.time(), tokens)
+        names = [owner + short_name(key) for key in (b"", *keys)]
+        self._write(names[-1], branch)
+        self._table.put(self._path_entry(keys, names[-1]), b"", ttl_s=self._ttl_s)
+        existing = set(self._names(owner))
+        for blocks, name in enumerate(names[:-1]):
+            if name in existing:  # an earlier turn of this branch
+                self._table.delete(self._path_entry(keys[:blocks], name))
+                self._table.delete(self._branches + name)
 
     def conversations(self, user: Id) -> list[Conversation]:
         """Return a user's conversations, latest first; none after a cluster failure."""
@@ -112,7 +120,11 @@ class ConversationIndex:
             latest: dict[str, _Branch] = {}
             for branch in self._read(owner).values():
                 latest.setdefault(branch.conversation, branch)
-            return [Conversation(x, len(y.keys) * size, y.updated_at) for x, y in latest.items()]
+            return [
+                Conversation(name, branch.tokens or len(branch.keys) * size, branch.updated_at)
+                for name, branch in latest.items()
+                if name
+            ]
         return []
 
     def prefetch(self, user: Id, conversation: Id, *, lease_s: float = 30.0) -> Hit:
@@ -124,25 +136,24 @@ class ConversationIndex:
         owner, lease_s = _owner(user, conversation), check_lease(lease_s)
         with self._store.best_effort():
             latest = next(iter(self._read(owner).values()), None)
-            if latest is None or not latest.keys:
+            if latest is None or not (latest.keys and latest.conversation):
                 return Hit(0, reason=MissReason.NEVER_STORED)
             return self._chains.prefetch(latest.keys, lease_s)
         return Hit(0, reason=MissReason.NODE_DOWN)
 
-    def delete_user(self, user: Id) -> int:
-        """Delete a user's conversations and the blocks that only they use; return those blocks.
+    def delete_user(self, user: Id) -> Deletion:
+        """Call `prompts.delete_user`, which covers all namespaces."""
+        return delete_user(self._store, user)
 
-        Raises:
-            KvorumError: some data may remain; repeat the call.
-        """
-        return self._delete(_owner(user))
+    def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
+        """Delete one conversation and the blocks that only it uses; raises like `delete_user`."""
+        unconfirmed: set[str] = set()
+        blocks = self.delete_branches(_owner(user, conversation), unconfirmed)
+        return Deletion(blocks, 0, unconfirmed)
 
-    def delete_conversation(self, user: Id, conversation: Id) -> int:
-        """Delete one conversation; see `delete_user`."""
-        return self._delete(_owner(user, conversation))
-
-    def _delete(self, owner: str) -> int:
-        branches, deleted = self._read(owner), 0
+    def delete_branches(self, owner: str, unconfirmed: set[str]) -> int:
+        """Internal: delete the branches whose names start with `owner`; see `BlockOps.delete`."""
+        branches, deleted, failed = self._read(owner), 0, set[str]()
         # Paths go first, so that two concurrent deletions do not each keep blocks for the other.
         # A branch goes last, so that a repeated call finds it.
         for name, branch in branches.items():
@@ -153,13 +164,21 @@ class ConversationIndex:
                 self._blocks_in_use(branch.keys),
                 *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches.values()),
             )
+            own = set(branch.keys[kept:])
             for name, pin in self._pins.read().items():
-                if pin.used_at is not None and common_prefix(pin.keys, branch.keys) > kept:
-                    self._pins.unpin(name)  # a shared context of this user's turns
-            deleted += self._chains.delete(branch.keys, kept)
-        for name in branches:
-            self._table.delete(self._branches + name)
+                if is_automatic(name, pin) and not own.isdisjoint(pin.keys):
+                    self._pins.unpin(name)
+            deleted += self._chains.delete(branch.keys, kept, failed)
+        for name, branch in branches.items():
+            if failed:
+                self._write(name, msgspec.structs.replace(branch, conversation="", updated_at=0.0))
+            else:
+                self._table.delete(self._branches + name)
+        unconfirmed |= failed
         return deleted
+
+    def _write(self, name: str, branch: _Branch) -> None:
+        self._table.put(self._branches + name, msgspec.msgpack.encode(branch), ttl_s=self._ttl_s)
 
     def _blocks_in_use(self, keys: Sequence[bytes]) -> int:
         """Return how many leading blocks belong to another branch too."""
@@ -190,6 +209,28 @@ class ConversationIndex:
         """Return the branches of a user or conversation by name, latest first."""
         found = [(name, one) for name in self._names(owner) if (one := self._branch(name))]
         return dict(sorted(found, key=lambda item: -item[1].updated_at))
+
+
+def delete_user(store: PromptStore, user: Id) -> Deletion:
+    """Delete everything that was filed under a user, in all of the tenant's namespaces.
+
+    That is the user's conversations with the blocks that only they use, tool results, semantic
+    entries and image features.
+
+    Raises:
+        KvorumError: some data may remain; repeat the call.
+    """
+    owner, blocks, unconfirmed = _owner(user), 0, set[str]()
+    namespaces = store.namespaces()
+    values = delete_values(store, user, namespaces, unconfirmed)
+    if f"{store.name}.conversations" in namespaces:
+        table = store.table("conversations", quota_bytes=QUOTA_BYTES)
+        for namespace in namespaces:
+            if table.list(f"u/{hashed_name(namespace, 'namespace')}/{owner}", limit=1):
+                with store.temporary_client(namespace) as client:
+                    index = ConversationIndex(PinnedPrefixes(store, client))
+                    blocks += index.delete_branches(owner, unconfirmed)
+    return Deletion(blocks, values, unconfirmed)
 
 
 def _owner(user: Id, *conversation: Id) -> str:

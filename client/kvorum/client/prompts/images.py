@@ -19,8 +19,10 @@ from typing import IO, Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import unquote_to_bytes
 
 from kvorum.client.policy import Tier
+from kvorum.client.prompts.records import Id, hashed_name
 from kvorum.client.prompts.store import PromptStore, Table
 from kvorum.client.prompts.tensors import deserialize, serialize
+from kvorum.client.prompts.users import file_value
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError, shown
 from kvorum.core.validation import check_duration, check_name
 
@@ -75,6 +77,7 @@ class ImageFeatures:
 
     An image is a `Path`, bytes, a binary file, or a string with base64 or a `data:` URL. A string
     is never opened or downloaded. The class is thread-safe, and a cluster failure is a miss.
+    A value with a `user` is separate from all others, and `delete_user` deletes it.
 
     Args:
         store: the connection to the cluster.
@@ -116,28 +119,42 @@ class ImageFeatures:
             for name, level in self._levels.items()
         }
 
-    def get(self, image: Image, level: str = "embedding", default: Any = None) -> Any:  # noqa: ANN401  # whatever was stored
+    def get(
+        self,
+        image: Image,
+        level: str = "embedding",
+        default: Any = None,  # noqa: ANN401  # like the result
+        *,
+        user: Id | None = None,
+    ) -> Any:  # noqa: ANN401  # whatever was stored
         """Return the stored value, or `default`."""
-        return self._get(self._name(image_key(image), level), level, default)
+        return self._get(self._name(image_key(image), level, user), level, default)
 
-    def put(self, image: Image, value: object, level: str = "embedding") -> bool:
+    def put(
+        self, image: Image, value: object, level: str = "embedding", *, user: Id | None = None
+    ) -> bool:
         """Store arrays, tensors or JSON values; return False if the cluster failed or is full."""
-        return self._put(self._name(image_key(image), level), level, value)
+        return self._put(self._name(image_key(image), level, user), level, value, user)
 
     def get_or_compute(
-        self, image: Image, compute: Callable[[bytes], T], level: str = "embedding"
+        self,
+        image: Image,
+        compute: Callable[[bytes], T],
+        level: str = "embedding",
+        *,
+        user: Id | None = None,
     ) -> T:
         """Return the stored value, or call `compute` with the image's bytes and store that."""
         data = image_bytes(image)  # once, so that the value belongs to the bytes that were hashed
-        name = self._name(image_key(data), level)
+        name = self._name(image_key(data), level, user)
         if (found := self._get(name, level, _MISSING)) is not _MISSING:
             return cast("T", found)
         value = compute(data)
         with contextlib.suppress(TooLargeError):
-            self._put(name, level, value)
+            self._put(name, level, value, user)
         return value
 
-    def delete(self, image: Image, level: str | None = None) -> None:
+    def delete(self, image: Image, level: str | None = None, *, user: Id | None = None) -> None:
         """Delete this encoder's value at one level or at all.
 
         Raises:
@@ -145,15 +162,16 @@ class ImageFeatures:
         """
         key = image_key(image)
         for each in self._levels if level is None else [level]:
-            name = self._name(key, each)
+            name = self._name(key, each, user)
             self._tables[each].delete(name)
 
-    def _name(self, key: str, level: str) -> str:
+    def _name(self, key: str, level: str, user: Id | None) -> str:
         if not isinstance(level, str) or level not in self._levels:
             raise InvalidArgumentError(
                 f"level is {shown(level)}", field="level", limit=", ".join(self._levels)
             )
-        return f"{key}/{hashlib.sha256(json.dumps([self._encoder, level]).encode()).hexdigest()}"
+        scope = [self._encoder, level, *([] if user is None else [hashed_name(user, "user")])]
+        return f"{key}/{hashlib.sha256(json.dumps(scope).encode()).hexdigest()}"
 
     def _get(self, name: str, level: str, default: object) -> object:
         with self._store.best_effort():
@@ -164,7 +182,7 @@ class ImageFeatures:
                 return deserialize(payload)
         return default
 
-    def _put(self, name: str, level: str, value: object) -> bool:
+    def _put(self, name: str, level: str, value: object, user: Id | None) -> bool:
         payload = serialize(value)
         if len(payload) > VALUE_BYTES_MAX:
             raise TooLargeError(
@@ -175,6 +193,8 @@ class ImageFeatures:
         data = _checksum(name, payload) + payload
         ttl_s = check_duration(self._levels[level].ttl_s, "ttl_s")
         with self._store.best_effort():
+            if user is not None:
+                file_value(self._store, hashed_name(user, "user"), self._tables[level], name, ttl_s)
             return self._tables[level].put(name, data, ttl_s=ttl_s).applied
         return False
 

@@ -7,15 +7,17 @@ blocks, so that releasing one prefix leaves the others pinned.
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from typing import Final, TypeAlias
 
 import msgspec
 
 from kvorum.client.prompts.chains import ChainOps
-from kvorum.client.prompts.records import decode_record
+from kvorum.client.prompts.records import Id, decode_record, hashed_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.sync import Client
@@ -23,12 +25,14 @@ from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
-from kvorum.core.validation import check_name
+from kvorum.core.validation import check_duration, check_name
 
 _LOG: Final = logging.getLogger(__name__)
 
 QUOTA_BYTES: Final = 16 << 20
 """Size of the registries of all namespaces."""
+REQUEST_PREFIX: Final = "request/"
+"""How the names of the pins that requests to an engine made start."""
 _STORED_WAIT_S: Final = 10.0
 _STAGED_S: Final = 600.0
 _POLL_S: Final = 0.02
@@ -42,7 +46,8 @@ class Pin(msgspec.Struct, frozen=True):
         external: leading blocks that were already pinned by other means, and stay pinned.
         used_at: Unix time of a shared context's last use; None for a permanent pin.
         terms: a shared context's hashed terms.
-        staged_at: Unix time at which a temporary entry was made; 0 for any other.
+        staged_at: `_STAGED_S` before the entry expires, as a Unix time; 0 for never. Workers of
+            0.2.0 expire such an entry too, whereas they would drop a new field.
     """
 
     keys: list[bytes]
@@ -50,6 +55,16 @@ class Pin(msgspec.Struct, frozen=True):
     used_at: float | None = None
     terms: bytes = b""
     staged_at: float = 0.0
+
+    @property
+    def expires_at(self) -> float:
+        """The Unix time of its expiry, which may be infinite."""
+        return self.staged_at + _STAGED_S if self.staged_at else math.inf
+
+    def until(self, expires_at: float) -> Pin:
+        """Return a copy with this expiry."""
+        staged_at = expires_at - _STAGED_S if expires_at < math.inf else 0.0
+        return msgspec.structs.replace(self, staged_at=staged_at)
 
 
 Pins: TypeAlias = dict[str, Pin]
@@ -63,15 +78,17 @@ class PinnedPrefixes:
         self.chains = ChainOps(client)
         self._table = store.table("pins", quota_bytes=QUOTA_BYTES)
 
-    def pin(
+    def pin(  # keyword-only
         self,
         name: str,
         tokens: Tokens,
         *,
         prefill: Callable[[list[int]], object] | None = None,
         extras: KeyExtras | str | bytes | None = None,
+        ttl_s: float | timedelta | None = None,
+        owner: Id | None = None,
     ) -> int:
-        """Pin the full blocks of `tokens` until `unpin`, replacing the prefix that had this name.
+        """Pin the full blocks of `tokens`, replacing the prefix that had this name and owner.
 
         Args:
             name: 1 to 128 of `a-z 0-9 . _ -`.
@@ -79,47 +96,84 @@ class PinnedPrefixes:
             prefill: called with the token ids if blocks are missing; it must run them through an
                 engine that stores their KV, such as `CachedGenerator.prefill`.
             extras: the key extras that the engine uses.
+            ttl_s: seconds from now after which `release_expired` unpins it; None for never.
+            owner: each owner has its own names, so that it cannot end another's pin.
 
         Returns:
             The number of tokens pinned. After a failure it is 0, and the former prefix stays.
         """
-        check_name(name, "name")
+        entry = _entry_name(check_name(name, "name"), owner)
+        lifetime_s = math.inf if ttl_s is None else check_duration(ttl_s, "ttl_s")
         with self.store.best_effort():
-            pins = self.read()  # first, because it fails at once during an outage
+            self.release_expired()  # first, because it fails at once during an outage
             keys = self.chains.keys(tokens, extras)
             if prefill is not None and not self._is_stored(keys, 0.0):
                 prefill(token_array(tokens).tolist())
             if not self._is_stored(keys, 0.0 if prefill is None else _STORED_WAIT_S):
                 _LOG.warning("prefix is not fully stored, check prefill and extras: name=%s", name)
                 return 0
-            for staged, pin in pins.items():  # left by a worker that failed in `_replace`
-                if 0 < pin.staged_at < time.time() - _STAGED_S:
-                    self.unpin(staged)
-            is_registered = name in pins and pins[name].keys == keys
-            # A strong block has a version, and needs no pin.
-            if not is_registered or not all(x.pinned or x.version for x in self.chains.stat(keys)):
-                self._replace(name, Pin(keys, self.external_blocks(keys)))
+            self.hold(entry, keys, time.time() + lifetime_s)
             return len(keys) * self.chains.block_tokens
         return 0
 
-    def _replace(self, name: str, pin: Pin) -> None:
-        """Pin under a temporary name, swap the two entries, and release the temporary name."""
+    def hold(
+        self,
+        name: str,
+        keys: list[bytes],
+        expires_at: float,
+        admit: Callable[[Pins], Pins] = lambda pins: pins,
+    ) -> Pins:
+        """Internal: pin stored blocks or renew their pin, and return the registry.
+
+        `admit` gets the registry as it would become, and may raise to refuse the pin.
+        """
+
+        def renew(pins: Pins) -> Pins:
+            is_same = name in pins and pins[name].keys == keys
+            return pins | {name: pins[name].until(expires_at)} if is_same else pins
+
+        pins = self.update(renew)
+        is_registered = name in pins and pins[name].keys == keys
+        # A strong block has a version, and needs no pin.
+        if is_registered and all(x.pinned or x.version for x in self.chains.stat(keys)):
+            return pins
+        # Pin under a temporary name, swap the two entries, and release the temporary name.
+        pin = Pin(keys, self.external_blocks(keys)).until(expires_at)
         staged = f"staged/{secrets.token_hex(8)}"
 
         def stage(entry: Pin) -> Pins:
-            return {staged: msgspec.structs.replace(entry, staged_at=time.time())}
+            return {staged: entry.until(time.time() + _STAGED_S)}
 
+        admit(pins | {name: pin})
         self.update(lambda pins: pins | stage(pin))
         try:
-            if self.chains.pin(pin.keys) < len(pin.keys):
+            if self.chains.pin(keys) < len(keys):
                 raise UnavailableError(f"a block of {name} was evicted before it was pinned")
-            self.update(lambda pins: pins | stage(pins.get(name, Pin([]))) | {name: pin})
+            return self.update(
+                lambda pins: admit(pins | {name: pin}) | stage(pins.get(name, Pin([])))
+            )
         finally:
             self.unpin(staged)
 
-    def unpin(self, name: str) -> bool:
+    def unpin(self, name: str, *, owner: Id | None = None) -> bool:
         """Release a prefix and return whether it was registered; raises `KvorumError`."""
-        return self.release(name, lambda _: True)
+        return self.release(_entry_name(name, owner), lambda _: True)
+
+    def release_expired(self) -> int:
+        """Release the prefixes whose TTL has passed and return how many; raises `KvorumError`."""
+        now = time.time()
+        names = [name for name, pin in self.read().items() if pin.expires_at <= now]
+        return sum(self.release(name, lambda pin: pin.expires_at <= now) for name in names)
+
+    def release_abandoned(self, overdue_s: float) -> None:
+        """Internal: release expired prefixes in namespaces whose own workers have not done so."""
+        others = {entry.name for entry in self._table.list()} - {self.chains.namespace}
+        for namespace in others.intersection(self.store.namespaces()) if others else ():
+            found = self._table.get(namespace)
+            pins = {} if found is None else decode_record(found.value, Pins)
+            if any(pin.expires_at + overdue_s < time.time() for pin in pins.values()):
+                with self.store.temporary_client(namespace) as client:
+                    PinnedPrefixes(self.store, client).release_expired()
 
     def names(self) -> dict[str, int]:
         """Return the tokens of each prefix, shared contexts included; raises `KvorumError`."""
@@ -148,17 +202,22 @@ class PinnedPrefixes:
         if pin is None or not condition(pin):
             return False
         # Unpinning comes first, so that a crash leaves no pinned block without an entry.
-        self.chains.unpin(pin.keys, max(pin.external, _held(pin.keys, pins.values())))
+        self._unpin_except(pin, _needed(pin.keys, pins.values()))
         pins = self.update(lambda old: {n: p for n, p in old.items() if (n, p) != (name, pin)})
         # Other workers may be adding or removing prefixes with the same blocks.
         applied = None
         for _ in range(_RECONCILE_ATTEMPTS):
-            if (held := _held(pin.keys, pins.values())) == applied:
+            if (needed := _needed(pin.keys, pins.values())) == applied:
                 break
-            self.chains.pin(pin.keys[:held])
-            self.chains.unpin(pin.keys, max(pin.external, held))
-            applied, pins = held, self.read()
+            self.chains.pin(needed)
+            self._unpin_except(pin, needed)
+            applied, pins = needed, self.read()
         return True
+
+    def _unpin_except(self, pin: Pin, needed: list[bytes]) -> None:
+        # In a chain of tokens `needed` is a prefix. Opaque keys may have any order.
+        keys = list(dict.fromkeys([*needed, *pin.keys]))
+        self.chains.unpin(keys, max(pin.external, len(needed)))
 
     def external_blocks(self, keys: Sequence[bytes]) -> int:
         """Internal: return how many leading blocks are pinned outside the registry."""
@@ -170,9 +229,9 @@ class PinnedPrefixes:
         return max((common_prefix(keys, pin.keys[: pin.external]) for pin in pins), default=0)
 
     def permanent_blocks(self, keys: Sequence[bytes]) -> int:
-        """Internal: return how many leading blocks are pinned other than by shared contexts."""
-        permanent = _held(keys, [pin for pin in self.read().values() if pin.used_at is None])
-        return max(permanent, self.external_blocks(keys))
+        """Internal: return how many leading blocks are pinned by the application itself."""
+        named = [pin for name, pin in self.read().items() if not is_automatic(name, pin)]
+        return max(_held(keys, named), self.external_blocks(keys))
 
     def _is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
         """Return whether all blocks are present, waiting for an engine's background store."""
@@ -188,5 +247,20 @@ class PinnedPrefixes:
         return True
 
 
+def is_automatic(name: str, pin: Pin) -> bool:
+    """Return whether requests caused an entry, so that it may hold a user's data."""
+    return pin.used_at is not None or name.startswith((REQUEST_PREFIX, "staged/"))
+
+
+def _entry_name(name: str, owner: Id | None) -> str:
+    return name if owner is None else f"owner/{hashed_name(owner, 'owner')}/{name}"
+
+
+def _needed(keys: Sequence[bytes], pins: Iterable[Pin]) -> list[bytes]:
+    """Return those of `keys` that any of `pins` has."""
+    held = {key for pin in pins for key in pin.keys}
+    return [key for key in keys if key in held]
+
+
 def _held(keys: Sequence[bytes], pins: Iterable[Pin]) -> int:
-    return max((common_prefix(keys, pin.keys) for pin in pins), default=0)
+    return common_prefix(keys, _needed(keys, pins))

@@ -23,6 +23,7 @@ from kvorum.client.policy import NamespacePolicy, Tier
 from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
 from kvorum.client.settings import Tls, call_metadata
 from kvorum.client.sync import Client
+from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -33,6 +34,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import opaque_fingerprint
+from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.validation import check_duration, check_name
 
 _LOG: Final = logging.getLogger(__name__)
@@ -134,7 +136,7 @@ class PromptStore:
                     fingerprint=FINGERPRINT,
                     policy=policy,
                 )
-                self._tables[kind] = Table(open_client, Tier(tier), self._timeout_s)
+                self._tables[kind] = Table(open_client, kind, Tier(tier), self._timeout_s)
             return self._tables[kind]
 
     def connect(self, timeout_s: float = 5.0) -> None:
@@ -151,12 +153,22 @@ class PromptStore:
         Raises:
             KvorumError: the namespace does not exist, or the cluster is unreachable.
         """
-        found = self._call_admin(lambda admin: admin.namespace(namespace)).fingerprint
+        client = self.temporary_client(namespace)
         with self._lock:
+            if self._closed:
+                client.close()
             self._check_open()
-            client = self._open(namespace=namespace, fingerprint=found, create=False)
             self._clients.append(client)
         return client
+
+    def temporary_client(self, namespace: str) -> Client:
+        """Internal: like `client`, but the caller closes it."""
+        found = self._call_admin(lambda admin: admin.namespace(namespace)).fingerprint
+        return self._open(namespace=namespace, fingerprint=found, create=False)
+
+    def namespaces(self) -> list[str]:
+        """Internal: return the names of the tenant's namespaces; raises `KvorumError`."""
+        return [namespace.name for namespace in self._call_admin(AsyncAdmin.namespaces)]
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `asyncio.to_thread`, but a slow cluster cannot fill the loop's default executor."""
@@ -210,7 +222,10 @@ class Table:
     TTLs, so there each value starts with its expiry time by the writer's clock.
     """
 
-    def __init__(self, open_client: Callable[[], Client], tier: Tier, timeout_s: float) -> None:
+    def __init__(
+        self, open_client: Callable[[], Client], kind: str, tier: Tier, timeout_s: float
+    ) -> None:
+        self.kind, self.tier = kind, tier
         self._open_client = open_client
         self._is_strong = tier is Tier.STRONG
         self._timeout_s = timeout_s
@@ -279,6 +294,19 @@ class Table:
         return self._call(
             name, lambda values: values.delete(name, if_version=if_version), self._timeout_s
         )
+
+    def delete_everywhere(self, names: Sequence[str], unconfirmed: set[str]) -> int:
+        """Delete values on every replica; see `BlockOps.delete`."""
+        if self._is_strong:
+            return sum(self.delete(name).applied for name in names)
+        client = self.client
+        keys = tuple(named_block_key(client.namespace, name) for name in names)
+        blocks = KnownKeys(keys, limits.SEGMENT_TOKENS)  # each has its own slot
+
+        async def delete() -> int:
+            return await client.core.use().delete(blocks, None, 0, unconfirmed)
+
+        return client.run(delete())
 
     def list(self, prefix: str = "", *, limit: int | None = None) -> list[NamedEntry]:
         """Return the first `limit` entries whose names start with `prefix`."""

@@ -27,7 +27,7 @@ import msgspec
 
 from kvorum.client.forks import reset_after_fork
 from kvorum.client.prompts.canonical import canonical
-from kvorum.client.prompts.records import decode_record
+from kvorum.client.prompts.records import decode_record, hashed_name
 from kvorum.client.prompts.schemas import compile_schema
 from kvorum.client.prompts.store import PromptStore
 from kvorum.core.errors import InvalidArgumentError
@@ -63,6 +63,7 @@ class _Tool:
         identity: object,
         ignore: Collection[str],
         violation: Callable[[object], str | None],
+        user: str | None,
     ) -> None:
         self._signature = inspect.signature(function)
         kinds = {one.kind: name for name, one in self._signature.parameters.items()}
@@ -74,6 +75,9 @@ class _Tool:
         self._has_warned = False
         if unknown := self._ignore - self._signature.parameters.keys():
             raise InvalidArgumentError(f"unknown parameters {sorted(unknown)}", field="ignore")
+        if user is not None and user not in self._signature.parameters:
+            raise InvalidArgumentError(f"unknown parameter {user!r}", field="user")
+        self._user = user
 
     def key(self, /, *args: object, **kwargs: object) -> str:
         bound = self._signature.bind(*args, **kwargs)
@@ -83,9 +87,9 @@ class _Tool:
             for name, value in bound.arguments.items()
             if name not in self._ignore
         }
-        return hashlib.sha256(
-            json.dumps([self._identity, used], sort_keys=True).encode()
-        ).hexdigest()
+        digest = hashlib.sha256(json.dumps([self._identity, used], sort_keys=True).encode())
+        user = bound.arguments[self._user] if self._user else None
+        return ("" if user is None else hashed_name(user, "user") + "/") + digest.hexdigest()
 
     def encode(self, result: object) -> bytes | None:
         """Return a result as JSON, or None if it must not be cached."""
@@ -150,7 +154,7 @@ class ToolCache:
         self._lock = threading.Lock()
         self._calls: dict[str, _Call] = {}
 
-    def cached(
+    def cached(  # keyword-only
         self,
         ttl_s: float | timedelta,
         *,
@@ -158,6 +162,7 @@ class ToolCache:
         name: str | None = None,
         ignore: Collection[str] = (),
         wait_s: float | timedelta = 30.0,
+        user: str | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator for a sync or async function that returns JSON data.
 
@@ -168,6 +173,7 @@ class ToolCache:
                 results of an earlier implementation.
             ignore: parameters that are not part of the key, such as an HTTP session.
             wait_s: how long callers wait for a concurrent call before they compute too.
+            user: the parameter with the id of the user whose data the result is, for `delete_user`.
 
         Raises:
             InvalidArgumentError: an argument is invalid, or the function needs a `name`.
@@ -176,7 +182,7 @@ class ToolCache:
         violation = compile_schema(schema) if schema is not None else lambda _: None
 
         def decorate(function: F) -> F:
-            tool = _Tool(function, [name or _name_of(function), schema], ignore, violation)
+            tool = _Tool(function, [name or _name_of(function), schema], ignore, violation, user)
             is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
             wrap = self._wrap_async if is_async else self._wrap_sync
             wrapper = functools.wraps(function)(wrap(function, tool, ttl, timeout))

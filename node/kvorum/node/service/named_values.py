@@ -7,7 +7,6 @@ like any block, and of two concurrent writes the one with the later hybrid times
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
@@ -29,7 +28,7 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.core.keys import named_slot, slot_of
+from kvorum.core.keys import named_block_key, named_slot, slot_of
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
@@ -164,7 +163,7 @@ class LastWriterValues:
         return any(await self._driver.tell(event))
 
     def _key(self, record: NamespaceRecord, name: str) -> bytes:
-        """Return the block key for a name. Its slot matches `core.keys.named_slot`."""
+        """Return the block key for a name, if this node can serve it."""
         if record.policy.at_writer:
             raise InvalidArgumentError(
                 f"namespace {record.id.name!r} has locality 'writer' or 'local', which does not "
@@ -172,7 +171,7 @@ class LastWriterValues:
                 field="ref.namespace",
                 hint="use a namespace with locality 'spread'",
             )
-        key = hashlib.sha3_512(f"{record.id.name}\0{name}".encode()).digest()
+        key = named_block_key(record.id.name, name)
         if not self._served_slots.serves(slot_of(key)):
             raise NotOwnerError(
                 f"named value {name!r:.100} belongs to another shard",

@@ -25,6 +25,7 @@ from kvorum.client.ops.opaque import OpaqueBlock, OpaqueOps
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint
+from kvorum.core.keys import OpaqueKeys
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -100,7 +101,7 @@ class KeyedStore:
         The values have `value_bytes` each and were stored with `put(after=...)`.
         """
         names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        return self._ops.lookup_prefix(names, tokens) // _count(value_bytes) if names else 0
+        return self._ops.lookup_prefix(names, tokens) // count_pieces(value_bytes) if names else 0
 
     def _sizes(self, keys: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
         heads = self._lookup([_name(key, 0) for key in keys], tokens_each, lease_s)
@@ -175,6 +176,11 @@ class KeyedStore:
             return False
         return True
 
+    def block_keys(self, keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
+        """Return the keys of the blocks of values that have this size; raises `KvorumError`."""
+        meta, _ = self.client.run(self.client.core.operations.begin())
+        return list(meta.chain(OpaqueKeys(_piece_names(keys, value_bytes), 0)).keys)
+
     def clear(self) -> None:
         """Invalidate every value of the namespace.
 
@@ -238,7 +244,7 @@ def _split(value: Value) -> _Split:
     size = sum(map(len, runs))
     if not size:
         raise InvalidArgumentError("a value is empty", field="values", limit="at least 1 byte")
-    count, pieces = _count(size), []
+    count, pieces = count_pieces(size), []
     for at in range(count):
         begin, end = at * PIECE_BYTES, min((at + 1) * PIECE_BYTES, size)
         trailer = memoryview(bytearray(_TRAILER_BYTES + (0 if at else count - 1)))
@@ -251,12 +257,13 @@ def _name(key: bytes, piece: int) -> bytes:
     return piece.to_bytes(4, "little") + key
 
 
-def _count(value_bytes: int) -> int:
+def count_pieces(value_bytes: int) -> int:
+    """Return the number of blocks of a value."""
     return -(-value_bytes // PIECE_BYTES)
 
 
 def _piece_names(keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
-    pieces = range(_count(value_bytes))
+    pieces = range(count_pieces(value_bytes))
     return [_name(key, piece) for key in keys for piece in pieces]
 
 

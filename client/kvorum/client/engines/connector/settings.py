@@ -15,6 +15,7 @@ from kvorum.client import environment
 from kvorum.client.admin import AsyncAdmin
 from kvorum.client.metrics import ClientMetrics
 from kvorum.client.policy import NamespacePolicy
+from kvorum.client.prompts.store import PromptStore
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
 from kvorum.core.errors import (
@@ -189,6 +190,10 @@ class ConnectorSettings:
         """Internal: return an admin client for the same cluster. The caller closes it."""
         tls = self.tls()
         return AsyncAdmin(self.endpoints, token=self.token_file, tls=tls, timeout_s=timeout_s)
+
+    def open_store(self) -> PromptStore:
+        """Internal: return the prompt layer's store in the same cluster. The caller closes it."""
+        return PromptStore(self.endpoints, zone=self.zone, token=self.token_file, tls=self.tls())
 
     def tls(self) -> Tls | None:
         """Read the certificates, if any; raises `InvalidArgumentError`."""

@@ -12,10 +12,12 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
+from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, routes
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
 from kvorum.client.engines.vllm.planner import Planner
+from kvorum.client.engines.vllm.requests import RequestActions
 
 _LOG: Final = init_logger("vllm.kvorum")  # vLLM prints only its own loggers at the info level
 
@@ -63,7 +65,13 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             reason = "vLLM turns prefix caching off for batch invariance"
         keys = identity.RequestKeys(self._vllm_config, reason)
         self._scheduler, details = self._open(metadata, keys)
-        namespace = self._scheduler.client.namespace
+        side, options = self._scheduler, self._options
+        side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
+        if options.request_params:
+            store = options.settings.open_store()
+            limits = PinLimits(options.pin_ttl_max_s, options.pin_bytes_max)
+            side.actions = RequestActions(store, side.client, side.block_keys(), limits)
+        namespace = side.client.namespace
         _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
         if reason:
             _LOG.warning("every request bypasses Kvorum: %s", reason)

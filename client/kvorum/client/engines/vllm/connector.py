@@ -120,13 +120,11 @@ class KvorumConnector(RouteConnector[Scheduler]):
         else:
             super().update_connector_output(connector_output)
 
-    def request_finished(self, request: Any, block_ids: object) -> tuple[bool, None]:
+    def request_finished(self, request: Any, block_ids: object) -> tuple[bool, Any]:
         """Let vLLM free the request; its saves hold their own references to pages."""
-        if self._scheduler:
-            self._scheduler.finished(request)
-        return False, None
+        return False, self._scheduler.finished(request) if self._scheduler else None
 
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, None]:
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
         """See `request_finished`."""
         return self.request_finished(request, block_ids[0])
 

@@ -8,19 +8,24 @@ from __future__ import annotations
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from concurrent import futures
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
+from vllm import tracing
+
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
 from kvorum.client.engines.connector.break_even import BreakEven
+from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.identity import RequestKeys
+from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import InvalidArgumentError, KvorumError
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -36,7 +41,9 @@ BYTES_PER_S_MIN: Final = 100 << 20
 """Slowest transfer that the time limits allow for."""
 SAVE_QUEUE_S_MAX: Final = 60.0
 """A save that waited this long for a thread is dropped: the cluster slowed down after admission."""
-_BYPASS_REASONS_MAX: Final = 32
+_REASONS_MAX: Final = 32
+_DEFAULT_PARAMS: Final = RequestParams()
+_UNSAVED_PARAMS: Final = RequestParams(save=False)
 _WARN_INTERVAL_S: Final = 10.0
 
 
@@ -62,6 +69,8 @@ class RequestState(Generic[Found]):
 
     Attributes:
         is_remote: whether another connector loads its KV from a prefill engine, which saves it.
+        params: what its caller asked for.
+        error: why that is ignored.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
         may_load: False once the request has pages, so that a failed load is not repeated.
@@ -76,6 +85,8 @@ class RequestState(Generic[Found]):
     request: Any
     preemptions: int
     is_remote: bool
+    params: RequestParams = _DEFAULT_PARAMS
+    error: str | None = None
     pending: futures.Future[Lookup[Found] | None] | None = None
     pending_since_s: float = 0.0
     lookup: Lookup[Found] | None = None
@@ -107,10 +118,17 @@ class Timing:
 
 
 class Planner(ABC, Generic[Found]):
-    """Tracks the requests of one engine. A route adds its transfers."""
+    """Tracks the requests of one engine. A route adds its transfers.
+
+    Attributes:
+        actions: set if requests may have parameters for Kvorum.
+        is_traced: whether vLLM exports spans.
+    """
 
     def __init__(self, settings: ConnectorSettings, client: Client, keys: RequestKeys) -> None:
         self.client = client
+        self.actions: RequestActions | None = None
+        self.is_traced = False
         self.break_even = BreakEven()
         self._admission = SaveAdmission()
         self._uses_break_even = settings.break_even
@@ -120,7 +138,7 @@ class Planner(ABC, Generic[Found]):
         self._timings: dict[str, Timing] = {}
         self._prefilling: dict[str, Any] = {}
         self._waited_s = 0.0
-        self._bypass_reasons: set[str] = set()
+        self._logged_reasons: set[str] = set()
         self._unsaved_tokens = 0
         self._warn_at_s = 0.0
 
@@ -128,12 +146,23 @@ class Planner(ABC, Generic[Found]):
     def _find(self, tokens: list[int], extras: KeyExtras) -> Found:
         """Look tokens up. Runs in a thread."""
 
+    @abstractmethod
+    def block_keys(self) -> BlockKeys:
+        """Return how tokens map to blocks."""
+
     def state(self, request: Any) -> RequestState[Found]:
         """Return a request's state. A new or preempted request starts its lookup."""
         state = self._states.get(request.request_id)
         if state is None or state.preemptions != request.num_preemptions:
-            is_remote = bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
+            given = (
+                request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
+            )
+            is_remote, earlier = bool(given.get("do_remote_prefill")), state
             state = RequestState(request, request.num_preemptions, is_remote)
+            if earlier is not None:
+                state.params, state.error = earlier.params, earlier.error
+            elif given.get("kvorum") is not None and not is_remote:
+                state.params, state.error = self._parse(given["kvorum"])
             self._states[request.request_id] = state
             self._timings.setdefault(request.request_id, Timing())
             if is_remote:
@@ -150,8 +179,8 @@ class Planner(ABC, Generic[Found]):
         for request_id in output.num_scheduled_tokens:
             self._observe_scheduled(self._states[request_id].request)
 
-    def finished(self, request: Any) -> None:
-        """Record a request's metrics."""
+    def finished(self, request: Any) -> dict[str, Any] | None:
+        """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
         self._observe_first_token(request)
         self._prefilling.pop(request.request_id, None)
         timing = self._timings.pop(request.request_id, None) or Timing()
@@ -164,6 +193,17 @@ class Planner(ABC, Generic[Found]):
                 cached_tokens=timing.cached_tokens,
                 ttft_s=timing.ttft_s,
             )
+        if (state := self._states.get(request.request_id)) is None:
+            return None
+        is_filed = state.params.user is not None and state.params.save
+        if (
+            self.actions
+            and is_filed
+            and timing.prefill_started_s
+            and (extras := self._extras(state))
+        ):
+            self.actions.file(request, state.params, extras)
+        return {"kvorum": {"error": state.error}} if state.error else None
 
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
@@ -183,7 +223,50 @@ class Planner(ABC, Generic[Found]):
         """End the lookups and close the client."""
         self._threads.shutdown(cancel_futures=True)
         self._warn_unsaved()
+        if self.actions:
+            self.actions.close()
         self.client.close()
+
+    def _parse(self, given: object) -> tuple[RequestParams, str | None]:
+        """Return a request's parameters, and why they are ignored."""
+        if self.actions is None:
+            error = "the connector's option request_params is off"
+            self._warn_once("Kvorum ignores a request's parameters: %s", error)
+            return _DEFAULT_PARAMS, error
+        try:
+            params = RequestParams.parse(given)
+        except InvalidArgumentError as invalid:  # it may have been meant for a user, or not to save
+            self._warn_once("Kvorum does not save a request with an invalid %s", str(invalid.field))
+            return _UNSAVED_PARAMS, str(invalid)
+        if params.user is not None and not self.actions.filing.is_working:
+            return _UNSAVED_PARAMS, "not saved, because the conversation index is unavailable"
+        return params, None
+
+    def _extras(self, state: RequestState[Found]) -> Callable[[], KeyExtras] | None:
+        """Return a blocking function for a request's key extras; None if it bypasses the cache."""
+        if lookup := self._poll(state):
+            return lambda: lookup.extras
+        return (lambda: self._keys.extras(state.request)) if state.pending else None
+
+    def _warn_once(self, message: str, reason: str) -> None:
+        if reason not in self._logged_reasons and len(self._logged_reasons) < _REASONS_MAX:
+            self._logged_reasons.add(reason)
+            _LOG.warning(message, reason)
+
+    def _trace(
+        self, name: str, request: Any, started_s: float, ended_s: float, **values: int
+    ) -> None:
+        """Export a span in the trace of a request. The times are monotonic."""
+        if self.is_traced:
+            offset_ns = time.time_ns() - time.monotonic_ns()
+            attributes = {f"kvorum.{key}": value for key, value in values.items()}
+            tracing.instrument_manual(
+                f"kvorum.{name}",
+                offset_ns + int(started_s * 1e9),
+                offset_ns + int(ended_s * 1e9),
+                attributes | {"gen_ai.request.id": request.request_id},
+                tracing.extract_trace_context(request.trace_headers),
+            )
 
     def _needs_lookup(self, state: RequestState[Found], usable_tokens: int) -> bool:
         """Return whether the cluster could extend vLLM's own hit towards `usable_tokens`."""
@@ -212,12 +295,11 @@ class Planner(ABC, Generic[Found]):
         """Run in a thread. None means that the request bypasses the cache."""
         try:
             extras, started_s = self._keys.extras(request), time.monotonic()
-            return Lookup(self._find(tokens, extras), extras, started_s)
+            found = self._find(tokens, extras)
+            self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
+            return Lookup(found, extras, started_s)
         except (KvorumError, OSError) as error:
-            reasons = self._bypass_reasons
-            if str(error) not in reasons and len(reasons) < _BYPASS_REASONS_MAX:
-                reasons.add(str(error))
-                _LOG.warning("request bypasses Kvorum: %s", error)
+            self._warn_once("request bypasses Kvorum: %s", str(error))
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum lookup failed")
         return None
@@ -299,3 +381,6 @@ class Planner(ABC, Generic[Found]):
             timing.ttft_s = max(0.0, time.time() - request.arrival_time)
             prefill_s = time.monotonic() - timing.prefill_started_s
             self.break_even.observe_prefill(timing.prefill_tokens, prefill_s)
+            state = self._states.get(request.request_id)
+            if self.actions and state and state.params.pins and (extras := self._extras(state)):
+                self.actions.pin(request, state.params, extras)

@@ -28,12 +28,14 @@ NEEDS: Final = {
     f"{_CONNECTORS}.base:KVConnectorWorkerMetadata": "aggregate",
     "config:ModelConfig": "is_prefix_caching_supported is_hybrid model_weights",
     "config:KVTransferConfig": "kv_load_failure_policy",
+    "tracing:extract_trace_context": "",
+    "tracing:instrument_manual": "",
     "v1.core.block_pool:BlockPool": "blocks touch free_blocks",
     "v1.core.sched.output:KVConnectorBlockState": "get_block_ids",
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
     "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
-    "num_preemptions prompt_embeds resumable",
+    "num_preemptions prompt_embeds prompt_token_ids resumable trace_headers",
 }
 """Classes of vLLM, and the attributes of each that both routes use."""
 TIER_NEEDS: Final = {

@@ -20,7 +20,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, releases
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.parsing.values import parse_boolean, parse_size
+from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_size
 
 AUTO: Final = "auto"
 DIRECT: Final = "direct"
@@ -36,6 +36,8 @@ _TIER_KINDS: Final = FULL_KINDS | {
     "SlidingWindowMLA",
 }
 _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
+_PIN_TTL_S: Final = 3600.0
+_PIN_BYTES: Final = 4 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,9 @@ class Options:
     weights_revision: str | None
     cpu_bytes_to_use: int | None
     canonical_layout: bool
+    request_params: bool
+    pin_ttl_max_s: float
+    pin_bytes_max: int
 
     @classmethod
     def of(cls, vllm_config: Any) -> Self:
@@ -67,12 +72,17 @@ class Options:
                     "Kvorum's canonical_layout needs the tier route", field="route"
                 )
             route = TIER
+        enabled = str(options.pop("request_params", None) or False)
+        ttl, pinned = options.pop("pin_ttl_max_s", None), options.pop("pin_bytes_max", None)
         return cls(
             ConnectorSettings.parse(options, others=[field.name for field in fields(cls)[1:]]),
             route,
             revision,
             parse_size(str(size), "cpu_bytes_to_use") if size else None,
             is_canonical,
+            parse_boolean(enabled, "request_params"),
+            _PIN_TTL_S if ttl in (None, "") else parse_duration(str(ttl), "pin_ttl_max_s"),
+            _PIN_BYTES if pinned in (None, "") else parse_size(str(pinned), "pin_bytes_max"),
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -27,6 +28,8 @@ from kvorum.client.engines.vllm.messages import (
     Transfers,
 )
 from kvorum.client.engines.vllm.planner import BYTES_PER_S_MIN, Lookup, Planner, RequestState
+from kvorum.client.engines.vllm.requests import BlockKeys
+from kvorum.client.prompts.chains import ChainOps
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25
@@ -40,6 +43,7 @@ class _RunningLoad:
     load: Load
     keys: frozenset[bytes]
     filled: list[int] = field(default_factory=list)
+    started_s: float = field(default_factory=time.monotonic)
 
 
 @dataclass(slots=True)
@@ -47,6 +51,7 @@ class _RunningSave:
     state: RequestState[Hit]
     pages: list[Any]
     results: list[SaveResult] = field(default_factory=list)
+    started_s: float = field(default_factory=time.monotonic)
 
 
 class Scheduler(Planner[Hit]):
@@ -144,11 +149,21 @@ class Scheduler(Planner[Hit]):
         for save in results.saves:
             self._end_save(save)
 
-    def finished(self, request: Any) -> None:
+    def finished(self, request: Any) -> dict[str, Any] | None:
         """Record a request's metrics and forget it."""
-        super().finished(request)
+        report = super().finished(request)
         self._loads.pop(request.request_id, None)
         self.forget(request.request_id)
+        return report
+
+    def block_keys(self) -> BlockKeys:
+        """Return how tokens map to blocks."""
+        chains, parts = ChainOps(self.client), self._session.fingerprint.parts
+
+        def keys(tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
+            return chains.keys(tokens, extras) if tokens else []
+
+        return BlockKeys(keys, keys, self._page_bytes * self._block_pages * parts)
 
     def isolate(self) -> None:
         """Stop sharing blocks with earlier requests and other engines."""
@@ -174,6 +189,8 @@ class Scheduler(Planner[Hit]):
     def _plan_save(self, state: RequestState[Hit], scheduled: int, output: Any) -> Save | None:
         """Return a save of the blocks that are complete after this step, and hold their pages."""
         request, lookup = state.request, self._poll(state)
+        if not state.params.save:
+            return None
         # `num_tokens` excludes draft tokens and those that are still being sampled.
         tokens = self._whole_blocks(
             min(request.num_computed_tokens + scheduled, request.num_tokens)
@@ -226,6 +243,7 @@ class Scheduler(Planner[Hit]):
         if not is_stored:
             save.state.may_save = False  # no lookup could reach the blocks after a missing one
             self._count_unsaved(pages * self._page_tokens)
+        self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._mark_saved(save.pages, time.monotonic() if is_stored else 0.0)
         self._held_pages -= pages
         self._pool.free_blocks(reversed(save.pages))
@@ -242,3 +260,11 @@ class Scheduler(Planner[Hit]):
         if pages < len(running.load.pages):  # save the recomputed blocks again
             state.saved_tokens = self._whole_blocks(end)
         self._record_cached(state, state.local_tokens, end, running.load.hit.blocks)
+        self._trace_transfer("load", state, running.started_s, pages, len(running.load.pages))
+
+    def _trace_transfer(
+        self, name: str, state: RequestState[Hit], started_s: float, pages: int, wanted: int
+    ) -> None:
+        size_bytes = pages * self._page_bytes * self._session.fingerprint.parts
+        times = started_s, time.monotonic()
+        self._trace(name, state.request, *times, bytes=size_bytes, ok=pages == wanted)

@@ -25,12 +25,13 @@ import numpy as np
 import numpy.typing as npt
 
 from kvorum.client.forks import reset_after_fork
-from kvorum.client.prompts.records import identifier
+from kvorum.client.prompts.records import hashed_name, identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
 from kvorum.client.prompts.semantic.log import IndexLog
 from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.client.prompts.store import PromptStore
+from kvorum.client.prompts.users import file_value
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.validation import check_duration
 
@@ -136,7 +137,7 @@ class SemanticCache:
             raise _invalid("embedder", embedder, "a name, a path or Embedder(function, identity)")
         self._ttl_s = check_duration(ttl_s, "ttl_s")
         self._interval_s = check_duration(sync_interval_s, "sync_interval_s")
-        self._store = store
+        self.store = store
         self._threshold = threshold
         self._verifier = Verifier() if verifier is True else verifier or None
         self.embedder = embedder if isinstance(embedder, Embedder) else Embedder.load(embedder)
@@ -164,7 +165,7 @@ class SemanticCache:
         with self._lock:
             if self._followed is None:
                 log = self._new_log()
-                with self._store.best_effort():
+                with self.store.best_effort():
                     log.sync()
                 threading.Thread(
                     target=log.follow,
@@ -179,7 +180,7 @@ class SemanticCache:
         """Return the response of the nearest accepted prompt, or else possibly a hint."""
         query = self._query(prompt, scope)
         miss = SemanticResult()
-        with self._store.best_effort():
+        with self.store.best_effort():
             for _, result in self._candidates(query):
                 if result:
                     return result
@@ -202,8 +203,10 @@ class SemanticCache:
             )
         query = self._query(prompt, scope)
         entry = _Entry(query.scope, query.text, query.vector.astype("<f4").tobytes(), encoded)
-        with self._store.best_effort():
+        with self.store.best_effort():
             name = query.record["id"].tobytes().hex()
+            if isinstance(user := identifier(scope.get("user")), str) and user:
+                file_value(self.store, hashed_name(user, "user"), self._entries, name, self._ttl_s)
             self._entries.put(name, msgspec.msgpack.encode(entry), ttl_s=self._ttl_s)
             self._log.append(query.record.tobytes())
             return True
@@ -241,9 +244,14 @@ class SemanticCache:
         self._entries.delete(query.record["id"].tobytes().hex())  # even outside the window
         return deleted
 
+    def key(self, prompt: Prompt, **scope: Unpack[Scope]) -> str:
+        """Internal: return a name that only equal prompts with equal scopes share."""
+        name: str = self._query(prompt, scope).record["id"].tobytes().hex()
+        return name
+
     def sync(self) -> bool:
         """Add other workers' entries to the local index now; return False if the cluster failed."""
-        with self._store.best_effort():
+        with self.store.best_effort():
             self._log.sync()
             return True
         return False

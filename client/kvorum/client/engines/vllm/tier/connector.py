@@ -122,13 +122,15 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             file.unlink(missing_ok=True)
         (tier,) = self.connector_scheduler.manager.secondary_tiers
         config, settings, layout = self._vllm_config, self._process_settings(0), tier.spec.config
+        configs = self.connector_scheduler.config.kv_group_configs
+        windows = {group.group_idx: group.sliding_window_size_in_chunks for group in configs}
         groups = {
             group.group_idx: RowGroup(
                 group.tokens_per_chunk,
                 is_sparse=group.sliding_window_size_in_chunks is not None,
                 extra_rows=int(getattr(group, "is_eagle_group", False)),
             )
-            for group in self.connector_scheduler.config.kv_group_configs
+            for group in configs
         }
         layers = [group.layer_names for group in layout.groups]
         fingerprint = identity.tier_fingerprint(
@@ -146,7 +148,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         )
         row_tokens = max(group.tokens for group in groups.values())
         store = KeyedStore(settings, fingerprint, row_tokens)
-        rows = RowStore(store, groups, tier.block_size_bytes, releases.lookahead_tokens(config))
+        lookahead = releases.lookahead_tokens(config)
+        rows = RowStore(store, groups, tier.block_size_bytes, lookahead, windows)
         tier.scheduler = scheduler = TierScheduler(settings, rows, keys, tier.memory())
         scheduler.may_save = self._kv_transfer_config.is_kv_producer
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
@@ -166,10 +169,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
                 *arguments, max_num_new_tokens=0
             )
         tokens, is_async = match(request, num_computed_tokens)
-        # vLLM keeps a window or state where its own prompts diverge. Add where the fleet's do.
-        shared = scheduler.shared_tokens(request)
-        if tokens is not None and num_computed_tokens + tokens < shared < request.num_tokens:
-            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
+        if tokens is not None:  # vLLM itself keeps a window or state where its own prompts diverge
+            boundary = scheduler.boundary(request, num_computed_tokens + tokens)
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, boundary)
         return tokens, is_async
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
@@ -197,10 +199,10 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
-        """Record the request's metrics."""
-        if self._scheduler:
-            self._scheduler.finished(request)
-        return super().request_finished_all_groups(request, block_ids)
+        """Record the request's metrics, and report its invalid parameters."""
+        report = self._scheduler.finished(request) if self._scheduler else None
+        is_delayed, params = super().request_finished_all_groups(request, block_ids)
+        return is_delayed, params or report
 
     def get_kv_connector_stats(self) -> None:
         """Discard vLLM's statistics: its API server decodes them only for its own connectors."""

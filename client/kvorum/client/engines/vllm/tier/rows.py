@@ -12,6 +12,7 @@ may differ between processes.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -97,15 +98,22 @@ class RowStore:
         groups: the groups that vLLM offloads, by index.
         row_bytes: the size of every row.
         lookahead: tokens after a row that its KV depends on.
+        windows: by sparse group, the rows that a hit needs.
     """
 
     def __init__(
-        self, store: KeyedStore, groups: Mapping[int, RowGroup], row_bytes: int, lookahead: int
+        self,
+        store: KeyedStore,
+        groups: Mapping[int, RowGroup],
+        row_bytes: int,
+        lookahead: int,
+        windows: Mapping[int, int] | None = None,
     ) -> None:
         self.store = store
         self.groups = groups
         self.row_bytes = row_bytes
         self._lookahead = lookahead
+        self._windows = windows or {}
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> dict[int, list[bytes]]:
         """Return the names of all rows of these tokens, by group."""
@@ -121,6 +129,34 @@ class RowStore:
             index: [index.to_bytes(4, "little") + prefix for prefix in prefixes[group.tokens]]
             for index, group in self.groups.items()
         }
+
+    def hit_end(self, tokens: int) -> int:
+        """Return the longest hit whose rows depend on no more than the first `tokens`."""
+        step = math.lcm(*(group.tokens for group in self.groups.values()))
+        extra = max(group.extra_rows * group.tokens for group in self.groups.values())
+        return max(0, tokens - extra - self._lookahead) // step * step
+
+    def saved_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
+        """Return the block keys of every row that these tokens could have, by position."""
+        names = self.names(tokens, extras)
+        rows = [Row(index, number) for index in names for number in range(len(names[index]))]
+        return self._block_keys(names, sorted(rows, key=self._position))
+
+    def restored_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
+        """Return the block keys of the rows that the longest hit needs, the sparse ones last."""
+        end, rows = self.hit_end(len(tokens)), list[Row]()
+        for index, group in self.groups.items() if end else ():
+            count = end // group.tokens
+            first = max(0, count - self._windows[index]) if group.is_sparse else 0
+            rows += [Row(index, number) for number in range(first, count + group.extra_rows)]
+        rows.sort(key=lambda row: (self.groups[row.group].is_sparse, self._position(row)))
+        return self._block_keys(self.names(tokens, extras), rows)
+
+    def _position(self, row: Row) -> tuple[int, int]:
+        return (row.number + 1) * self.groups[row.group].tokens, row.group
+
+    def _block_keys(self, names: Mapping[int, list[bytes]], rows: Iterable[Row]) -> list[bytes]:
+        return self.store.block_keys([names[at][number] for at, number in rows], self.row_bytes)
 
     def find(self, tokens: Sequence[int], extras: KeyExtras) -> StoredRows:
         """Look up the full-attention prefix, and then the sparse rows within it."""

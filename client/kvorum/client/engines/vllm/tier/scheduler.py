@@ -17,10 +17,12 @@ from vllm.v1.kv_offload.base import get_offload_group_idx
 from vllm.v1.kv_offload.tiering.base import JobResult
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.connector.keyed import count_pieces
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Planner, RequestState
+from kvorum.client.engines.vllm.requests import BlockKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 
 _LOG: Final = logging.getLogger(__name__)
@@ -94,10 +96,18 @@ class TierScheduler(Planner[StoredRows]):
         is_needed = (row.number - group.extra_rows) * group.tokens < state.hit_tokens
         return is_needed and row in state.lookup.found
 
-    def shared_tokens(self, request: Any) -> int:
-        """Return the length of the prefix that a request has in common with stored prompts."""
-        lookup = self.state(request).lookup
-        return lookup.found.tokens if lookup else 0
+    def boundary(self, request: Any, computed_tokens: int) -> int:
+        """Return where else vLLM should keep a window or state after `computed_tokens`, or 0.
+
+        That is the end of a pin that has none, or else of the prefix that stored prompts share.
+        """
+        state = self.state(request)
+        if state.lookup is None:
+            return 0
+        found = state.lookup.found
+        pins = sorted(self._rows.hit_end(pin.pin_tokens or 0) for pin in state.params.pins)
+        ends = [*(end for end in pins if found.restorable(end) < end), found.tokens]
+        return next((end for end in ends if computed_tokens < end < request.num_tokens), 0)
 
     def allocated(self, request: Any, external_tokens: int) -> None:
         """Record which of a request's `external_tokens` came from the cluster."""
@@ -132,7 +142,7 @@ class TierScheduler(Planner[StoredRows]):
         self._jobs.append(running)
         state, offered, running.rows = running.state, running.rows, {}
         lookup = self._poll(state) if state else None
-        if state is None or not self.may_save or not (lookup or state.pending):
+        if not (state and self.may_save and state.params.save and (lookup or state.pending)):
             return
         rows = {
             row: (key, slot)
@@ -175,8 +185,12 @@ class TierScheduler(Planner[StoredRows]):
                 self._jobs.append(running)
                 continue
             moved = [row for task in running.tasks for row in task.result()]
-            end = self._end_load if running.job.is_promotion else self._end_save
-            yield end(running, moved)
+            is_load = running.job.is_promotion
+            if running.state is not None and running.tasks:
+                size_bytes, ok = len(moved) * self._rows.row_bytes, not running.has_failed
+                name, times = "load" if is_load else "save", (running.started_s, running.ended_s)
+                self._trace(name, running.state.request, *times, bytes=size_bytes, ok=ok)
+            yield (self._end_load if is_load else self._end_save)(running, moved)
 
     def drain(self) -> None:
         """Wait for all jobs."""
@@ -204,6 +218,12 @@ class TierScheduler(Planner[StoredRows]):
 
     def _find(self, tokens: list[int], extras: KeyExtras) -> StoredRows:
         return self._rows.find(tokens, extras)
+
+    def block_keys(self) -> BlockKeys:
+        """Return how tokens map to blocks."""
+        rows = self._rows
+        block_bytes = -(-rows.row_bytes // count_pieces(rows.row_bytes))
+        return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, last_tokens=1)
 
     def _row(self, key: bytes, context: Any) -> Row | None:
         """Return the row with vLLM's key. None is a partial row, which stays in the host cache."""

@@ -1,0 +1,177 @@
+"""Turns the cache marks of a chat request into parameters for the vLLM connector. It does no I/O.
+
+A mark's position in tokens depends on the server's chat template. The server therefore tokenizes
+the request as it is, and with a sentinel after the mark; the two differ from that position on.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from kvorum.client.prompts.records import identifier
+from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.values import parse_duration
+
+_LOG: Final = logging.getLogger(__name__)
+
+Json: TypeAlias = dict[str, Any]
+_Place: TypeAlias = tuple[int, int]
+"""The message and the part that follow a mark, or `_TOOLS` and the tool."""
+
+TOKENIZE_S: Final = 10.0
+"""Time limit of a request to vLLM's /tokenize."""
+_MARKS_MAX: Final = 4
+_DEFAULT_TTLS: Final = {"cache_control": "5m", "prompt_cache_breakpoint": "30m"}
+_TOOLS: Final = -1
+_SENTINEL: Final = {"type": "text", "text": "\u00b6"}
+_SENTINEL_TOOL: Final = {"type": "function", "function": {"name": "_", "description": "_"}}
+_TEMPLATE_FIELDS: Final = (
+    "model",
+    "tools",
+    "chat_template",
+    "chat_template_kwargs",
+    "add_special_tokens",
+    "media_io_kwargs",
+    "mm_processor_kwargs",
+)
+_POSITION_TTL_S: Final = 60
+_POSITIONS_MAX: Final = 4_096
+_POSITIONS: Final[dict[bytes, int]] = {}
+"""The tokens before recent marks; 0 if the server did not tell."""
+
+
+def team_salt(team: object, secret: str | bytes | None, own_salt: object) -> str:
+    """Return the cache salt of a team. A request's own salt only divides the team further."""
+    key = secret.encode() if isinstance(secret, str) else secret or b""
+    return hmac.new(key, json.dumps([identifier(team), own_salt]).encode(), "sha256").hexdigest()
+
+
+def user_of(body: Mapping[str, Any]) -> Any:  # noqa: ANN401  # JSON
+    """Return the end user that a request names, if any."""
+    return kvorum_params(body).get("user") or body.get("user") or body.get("safety_identifier")
+
+
+def kvorum_params(body: Mapping[str, Any]) -> Json:
+    """Return a request's parameters for the connector; raises `InvalidArgumentError`."""
+    match body.get("kv_transfer_params") or {}:
+        case {"kvorum": dict(params)}:
+            return params
+        case dict(others) if others.get("kvorum") is None:
+            return {}
+    raise InvalidArgumentError("it or its kvorum is not an object", field="kv_transfer_params")
+
+
+class MarkedRequest:
+    """A request to `server`. Send each of `probes` to /tokenize, and then call `finish`.
+
+    Attributes:
+        body: a copy of the request without its marks.
+        probes: empty if the positions of all marks are known.
+
+    Raises:
+        InvalidArgumentError: a mark is malformed.
+    """
+
+    def __init__(self, body: Mapping[str, Any], server: str) -> None:
+        self._marks: dict[_Place, float] = {}
+        messages, tools = body.get("messages"), body.get("tools")
+        self._messages = [*messages] if isinstance(messages, list) else []
+        self._end = len(self._messages), 0
+        self.body: Json = self._strip(body, self._end)
+        self._params = kvorum_params(self.body)
+        if self._messages:
+            self._messages = [self._strip_message(x, at) for at, x in enumerate(self._messages)]
+            self.body["messages"] = self._messages
+            if isinstance(tools, list):
+                self.body["tools"] = [self._strip(x, (_TOOLS, at)) for at, x in enumerate(tools, 1)]
+        is_valid = self._messages and all(isinstance(one, dict) for one in self._messages)
+        places = sorted(self._marks) if is_valid else []
+        self._places = places[:1] + places[1:][1 - _MARKS_MAX :]
+        self._template = {name: self.body[name] for name in _TEMPLATE_FIELDS if self.body.get(name)}
+        self._keys = {at: self._key(at, server) for at in self._places if at != self._end}
+        self._tokens = {at: _POSITIONS.get(key) for at, key in self._keys.items()}
+        self._unknown = [at for at, tokens in self._tokens.items() if tokens is None]
+        whole = self._template | {"messages": self._messages}
+        self.probes = [whole, *(whole | self._probe(at) for at in self._unknown)]
+        if not self._unknown:
+            self.probes = []
+
+    def finish(self, tokenized: Sequence[Sequence[int]]) -> Json:
+        """Return the request to send. `tokenized` has the tokens of the probes that succeeded."""
+        if len(tokenized) < len(self.probes):
+            _LOG.warning("cache marks ignored: the request to vLLM's /tokenize failed")
+        if len(_POSITIONS) > _POSITIONS_MAX:
+            _POSITIONS.clear()
+        for number, at in enumerate(self._unknown, 1):
+            count = common_prefix(tokenized[0], tokenized[number]) if tokenized[number:] else 0
+            self._tokens[at] = _POSITIONS[self._keys[at]] = count
+        pins = [
+            {"pin_tokens": self._tokens.get(at), "ttl_s": self._marks[at]}
+            for at in self._places
+            if self._tokens.get(at) != 0
+        ]
+        added = {name: x for name, x in (("pins", pins), ("user", user_of(self.body))) if x}
+        if not added:
+            return self.body
+        transfer = {**(self.body.get("kv_transfer_params") or {}), "kvorum": added | self._params}
+        return self.body | {"kv_transfer_params": transfer}
+
+    def _strip(self, item: Any, place: _Place) -> Any:  # noqa: ANN401  # JSON
+        """Return a copy of an object without marks, and record them."""
+        if not isinstance(item, Mapping):
+            return item
+        for field, default in _DEFAULT_TTLS.items():
+            if (mark := item.get(field)) is not None:
+                ttl = mark.get("ttl") or default if isinstance(mark, Mapping) else None
+                if ttl is None or not (ttl_s := parse_duration(str(ttl), f"{field}.ttl")):
+                    example = '{"type": "ephemeral", "ttl": "1h"}'
+                    raise InvalidArgumentError(
+                        f"{field} is {shown(mark)}", field=field, hint=example
+                    )
+                self._marks[place] = max(ttl_s, self._marks.get(place, 0.0))
+        rest = {name: value for name, value in item.items() if name not in _DEFAULT_TTLS}
+        if "function" in rest:
+            rest["function"] = self._strip(rest["function"], place)
+        return rest
+
+    def _strip_message(self, message: Any, at: int) -> Any:  # noqa: ANN401  # JSON
+        message = self._strip(message, (at + 1, 0))
+        for field in ("content", "tool_calls") if isinstance(message, dict) else ():
+            if isinstance(parts := message.get(field), list):
+                inner = len(parts) if field == "content" else 0
+                message[field] = [
+                    self._strip(part, (at, after) if after < inner else (at + 1, 0))
+                    for after, part in enumerate(parts, 1)
+                ]
+        return message
+
+    def _parts(self, message: int) -> list[Any]:
+        content = self._messages[message].get("content") or []
+        return content if isinstance(content, list) else [{"type": "text", "text": content}]
+
+    def _probe(self, place: _Place) -> Json:
+        """Return the fields that change when a sentinel follows a mark."""
+        at, part = place
+        if at == _TOOLS:
+            return {"tools": [*self.body["tools"][:part], _SENTINEL_TOOL]}
+        parts = self._parts(at)
+        changed = self._messages[at] | {"content": [*parts[:part], _SENTINEL, *parts[part:]]}
+        return {"messages": [*self._messages[:at], changed, *self._messages[at + 1 :]]}
+
+    def _key(self, place: _Place, server: str) -> bytes:
+        """Identify what precedes a mark. With the salt, timing reveals nothing of other teams."""
+        at, part = place
+        if at == _TOOLS:  # a template may put them after the system message
+            before = [one for one in self._messages[:1] if one.get("role") != "user"]
+        else:
+            before = [*self._messages[:at], self._messages[at].get("role"), self._parts(at)[:part]]
+        scope = server, self.body.get("cache_salt"), time.time() // _POSITION_TTL_S
+        text = json.dumps([scope, self._template, place, before], default=str)
+        return hashlib.sha256(text.encode()).digest()

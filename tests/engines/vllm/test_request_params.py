@@ -1,0 +1,149 @@
+"""`kv_transfer_params["kvorum"]` and traces in real engines, on both routes."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from vllm.lora.request import LoRARequest
+
+from kvorum.client import prompts
+from kvorum.client.engines.connector import request_pins
+from tests.engines.vllm.engine import metric, sampling, start
+from tests.engines.vllm.models import FAMILIES, save_family, tokens
+from tests.engines.vllm.test_models import audio, listener, save_adapter
+from tests.integration.support.settling import eventually
+
+__all__ = ["listener"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@contextlib.contextmanager
+def accepting(model, cluster, route="auto", **arguments):
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        start(model, cluster, {"request_params": True, "route": route}, **arguments) as engine,
+        prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+        patch.setattr(request_pins, "_STORED_WAIT_S", 600.0)
+        engine.store, engine.pins = store, prompts.PinnedPrefixes(store, engine.client)
+        yield engine
+
+
+def send(engine, prompt, params, lora=None, **fields):
+    engine.forget()
+    options = sampling(extra_args={"kv_transfer_params": {"kvorum": params}})
+    request = {"prompt_token_ids": prompt, **fields}
+    (output,) = engine.llm.generate(request, options, lora_request=lora, use_tqdm=False)
+    engine.settle()
+    return output
+
+
+def pinned_keys(engine):
+    def find():
+        pins = engine.pins.read()
+        return len(pins) == 1 and next((y.keys for x, y in pins.items() if "request/" in x), None)
+
+    keys = eventually(find, "one pin")
+    assert all(stat.pinned for stat in engine.pins.chains.stat(keys))
+    return keys
+
+
+class TestFamilies:
+    @pytest.fixture(
+        scope="class",
+        params=[pytest.param("llama", marks=pytest.mark.smoke), "gemma3_text", "qwen3_next"],
+    )
+    def engine(self, request, cluster, tmp_path_factory):
+        model = save_family(tmp_path_factory.mktemp("model"), request.param, seed=32)
+        with accepting(model, cluster, **FAMILIES[request.param].arguments) as running:
+            yield running
+
+    def test_the_pinned_blocks_alone_restore_the_prefix_until_it_expires(self, engine):
+        system, salt = tokens(600, "system"), {"cache_salt": "team"}
+        first = system + tokens(500, "first")
+        send(engine, first, {"pin_tokens": 600, "name": "system", "ttl_s": 600}, **salt)
+        keys = pinned_keys(engine)
+        extras = engine.scheduler._keys.extras(
+            SimpleNamespace(
+                prompt_embeds=None, resumable=False, mm_features=[], lora_request=None, **salt
+            )
+        )
+        saved = engine.scheduler.block_keys().saved(first, extras)
+        others = [key for key in saved if key not in keys]
+        assert engine.pins.chains.delete(keys + others, len(keys), set()) > 0
+        assert engine.generate(system + tokens(500, "second"), **salt).cached_tokens == 512
+        send(engine, first, {"pin_tokens": 600, "name": "system", "ttl_s": 0.01}, **salt)
+        eventually(lambda: not engine.pins.read(), "the expiry")
+        assert not any(stat.pinned for stat in engine.pins.chains.stat(keys))
+
+    @pytest.mark.parametrize("params", [{"save": False}, {"user": ["ann"]}])
+    def test_an_unsaved_or_invalid_request_stores_nothing(self, engine, params):
+        prompt, before = tokens(600, str(params)), metric("kvorum_client_unsaved_tokens_total")
+        report = send(engine, prompt, params).kv_transfer_params
+        assert ("$.user" in str(report)) == ("user" in params)
+        assert metric("kvorum_client_unsaved_tokens_total") == before
+        assert engine.generate(prompt).cached_tokens == 0
+        assert send(engine, prompt, params).num_cached_tokens == 512
+
+    def test_a_deleted_users_blocks_and_pins_are_gone(self, engine):
+        chats = {user: tokens(300, "shared") + tokens(300, user) for user in ("ann", "bob")}
+        send(engine, chats["ann"], {"user": "ann", "conversation": 1, "ttl_s": 600})
+        send(engine, chats["bob"], {"user": "bob"})
+        index = prompts.ConversationIndex(engine.pins)
+        listed = [eventually(lambda x=user: index.conversations(x), "filing") for user in chats]
+        assert [(one.id, one.tokens) for (one,) in listed] == [("1", 606), ("default", 606)]
+        pinned_keys(engine)
+        assert prompts.delete_user(engine.store, "ann") > 0
+        assert engine.pins.read() == {}
+        assert [engine.generate(chat).cached_tokens for chat in chats.values()] == [256, 512]
+
+    def test_transfers_are_spans_of_the_requests_trace(self, engine, monkeypatch):
+        provider, exporter = TracerProvider(), InMemorySpanExporter()
+        provider.add_span_processor(SimpleSpanProcessor(exporter))
+        monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+        monkeypatch.setattr(engine.scheduler, "is_traced", True)
+        for number in (1, 2):
+            engine.forget()
+            headers = {"traceparent": f"00-{number:032x}-{7:016x}-01"}
+            request = {"prompt_token_ids": tokens(600, "traced")}
+            engine.llm.llm_engine.add_request("r", request, sampling(), trace_headers=headers)
+            engine.settle()
+        spans = [span for span in exporter.get_finished_spans() if span.name.startswith("kvorum.")]
+        assert {(span.context.trace_id, span.parent.span_id, span.name) for span in spans} == {
+            (1, 7, "kvorum.lookup"),
+            (1, 7, "kvorum.save"),
+            (2, 7, "kvorum.lookup"),
+            (2, 7, "kvorum.load"),
+        }
+        names = {name for span in spans for name in span.attributes}
+        assert names == {"gen_ai.request.id", "kvorum.hit_tokens", "kvorum.bytes", "kvorum.ok"}
+
+
+def test_parameters_are_ignored_by_default(cluster, tmp_path):
+    with start(save_family(tmp_path, "llama", seed=33), cluster) as engine:
+        output = send(engine, tokens(300, "off"), {"ttl_s": 600, "save": False})
+        assert "request_params is off" in output.kv_transfer_params["kvorum"]["error"]
+        assert engine.generate(tokens(300, "off")).cached_tokens == 256
+        assert not any(stat.pinned for stat in engine.client.stat(tokens(300, "off")))
+
+
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_a_prompt_with_an_adapter_is_pinned(cluster, tmp_path, route):
+    model = save_family(tmp_path / "model", "llama", seed=34)
+    with accepting(model, cluster, route, enable_lora=True, dtype="bfloat16") as engine:
+        lora = LoRARequest("sql", 1, save_adapter(tmp_path / "adapter", 0))
+        send(engine, tokens(300, "lora"), {"name": "a"}, lora)
+        assert len(pinned_keys(engine)) == 2
+
+
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_a_prompt_with_media_is_pinned(cluster, listener, route):
+    model, prompt = listener
+    with accepting(model, cluster, route, skip_tokenizer_init=False) as engine:
+        send(engine, [300, *prompt], {"name": "a"}, **audio(3))
+        assert len(pinned_keys(engine)) == 3
