@@ -30,11 +30,13 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from kvorum.client import Client
+from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.prompts.chains import ChainOps
 from kvorum.core import limits
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.server import kvorum_config
+from tests.integration.support.settling import eventually
 
 BLOCK = 128
 ATTENTION = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": 16, "dtype": torch.float32}
@@ -79,7 +81,7 @@ class Engine:
     """One engine with a GPU's defaults: a layout with strided views, and two steps in flight."""
 
     def __init__(self, model, endpoint, kinds):
-        transfer = kvorum_config(endpoints=endpoint, break_even=False)
+        transfer = kvorum_config(endpoints=endpoint, break_even=False, request_params=True)
         config = configs.VllmConfig(
             model_config=configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
             device_config=configs.DeviceConfig("cpu"),
@@ -107,10 +109,12 @@ class Engine:
         formats = {(0, 0): self.worker.get_handshake_metadata()}
         self.scheduler.connector.set_xfer_handshake_metadata_pp_aware(formats)
 
-    def serve(self, prompt):
-        """Run a request and its saves, close the engine, and return the cached tokens."""
+    def serve(self, prompt, params=None):
+        """Run a request, its saves and its pins, close the engine, and return the cached tokens."""
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK, sha256)
-        request = Request("one", prompt, SamplingParams(max_tokens=1), None, block_hasher=hasher)
+        extra = params and {"kv_transfer_params": {"kvorum": params}}
+        sampling = SamplingParams(max_tokens=1, extra_args=extra)
+        request = Request("one", prompt, sampling, None, block_hasher=hasher)
         self.scheduler.add_request(request)
         in_flight, starts = collections.deque(), []
         while self.scheduler.has_requests() or in_flight:
@@ -121,6 +125,11 @@ class Engine:
                 in_flight.append((step, self._execute(step, request, prompt)))
             if len(in_flight) == 2 or not self.scheduler.has_requests():
                 self.scheduler.update_from_output(*in_flight.popleft())
+        if params:
+            side = self.scheduler.connector._scheduler
+            keys = side.block_keys().restored(prompt[: params["pin_tokens"]], KeyExtras())
+            stat = ChainOps(side.client).stat
+            eventually(lambda: keys and all(block.pinned for block in stat(keys)), "the pin")
         self.scheduler.shutdown()
         kv_transfer.ensure_kv_transfer_shutdown()
         return starts[0]
@@ -167,8 +176,8 @@ def fail(*_, **__):
 
 
 def check(model, endpoint, kinds):
-    def serve(prompt):
-        return Engine(model, endpoint, kinds).serve(prompt)
+    def serve(prompt, params=None):
+        return Engine(model, endpoint, kinds).serve(prompt, params)
 
     run = secrets.token_hex()
     prompt = tokens(700, run)
@@ -179,7 +188,9 @@ def check(model, endpoint, kinds):
     ):
         failed = serve(prompt)
     shared = [serve(tokens(600, f"{run} system") + tokens(400, f"{run} {at}")) for at in range(3)]
-    return restored == [0, 640] and failed == 0 and shared[2] == 512
+    serve(tokens(600, f"{run} pin") + tokens(400, 1), {"pin_tokens": 600})
+    pinned = serve(tokens(600, f"{run} pin") + tokens(400, 2))
+    return restored == [0, 640] and failed == 0 and shared[2] == pinned == 512
 
 
 def main():

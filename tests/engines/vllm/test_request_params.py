@@ -120,6 +120,9 @@ class TestFamilies:
             (2, 7, "kvorum.lookup"),
             (2, 7, "kvorum.load"),
         }
+        monkeypatch.setenv("TRACEPARENT", headers["traceparent"])  # as in an engine's process
+        engine.generate(tokens(100, "no header"))
+        assert exporter.get_finished_spans()[-1].parent is None
         names = {name for span in spans for name in span.attributes}
         assert names == {"gen_ai.request.id", "kvorum.hit_tokens", "kvorum.bytes", "kvorum.ok"}
 

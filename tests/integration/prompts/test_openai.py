@@ -118,6 +118,18 @@ def test_a_prefix_is_tokenized_once_and_an_unmarked_request_is_unchanged(server,
     assert server.requests[-1] == server.requests[-2]
 
 
+def test_a_name_beside_marks_names_the_first(server, plain):
+    named = {"kv_transfer_params": {"kvorum": {"name": "rules"}}}
+    create(wrap_openai(plain), messages=SYSTEM, extra_body=named)
+    assert server.params == {"pins": [{"pin_tokens": 19, "ttl_s": 300, "name": "rules"}]}
+
+
+def test_a_mark_that_the_template_omits_pins_nothing(server, plain, monkeypatch):
+    monkeypatch.setattr("tests.integration.prompts.fake_vllm.render", lambda _: "no tools")
+    create(wrap_openai(plain), tools=[tool("f", **MARK)])
+    assert (len(server.probes), server.params) == (2, {})
+
+
 def test_without_tokenize_the_request_is_answered_unpinned(server, plain, caplog):
     server.statuses["/tokenize"] = 404
     assert text_of(create(wrap_openai(plain), messages=SYSTEM)) == "answer 1"
@@ -125,7 +137,9 @@ def test_without_tokenize_the_request_is_answered_unpinned(server, plain, caplog
     assert "cache marks ignored" in caplog.text
 
 
-@pytest.mark.parametrize("mark", ["ephemeral", {"ttl": "soon"}, {"ttl": "0s"}, {"ttl": -1}])
+@pytest.mark.parametrize(
+    "mark", ["ephemeral", {"type": "x"}, {"ttl": "soon"}, {"ttl": 0}, {"ttl": -1}]
+)
 def test_a_malformed_mark_is_refused(server, plain, mark):
     with pytest.raises(InvalidArgumentError, match="cache_control"):
         create(wrap_openai(plain), messages=[turn("user", "q", cache_control=mark)])

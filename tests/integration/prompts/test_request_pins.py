@@ -46,7 +46,7 @@ def test_a_prefix_is_pinned_once_stored_and_until_its_ttl(request_, pins, client
     (pin,) = pins.read().values()
     assert pinned(client, tokens) == 4
     assert pin.expires_at <= time.time() + 1_100
-    request_(SYSTEM, ttl_s=0.01, name="a")
+    request_(SYSTEM, ttl_s=1e-310, name="a")
     wait_for(pins, 0)
     assert pinned(client, tokens) == 0
 

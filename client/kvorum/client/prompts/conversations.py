@@ -142,8 +142,11 @@ class ConversationIndex:
         return Hit(0, reason=MissReason.NODE_DOWN)
 
     def delete_user(self, user: Id) -> Deletion:
-        """Call `prompts.delete_user`, which covers all namespaces."""
-        return delete_user(self._store, user)
+        """Delete a user's conversations here, and then all that `prompts.delete_user` does."""
+        unconfirmed: set[str] = set()  # this namespace may be in another cluster than the store
+        blocks = self.delete_branches(_owner(user), unconfirmed)
+        rest = delete_user(self._store, user)
+        return Deletion(blocks + rest, rest.values, unconfirmed.union(rest.unconfirmed))
 
     def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
         """Delete one conversation and the blocks that only it uses; raises like `delete_user`."""

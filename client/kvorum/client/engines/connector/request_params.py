@@ -48,7 +48,9 @@ class RequestParams(PinParams, frozen=True):
         try:
             params = msgspec.convert(value, cls, strict=False)
         except (msgspec.ValidationError, UnicodeError) as error:
-            raise InvalidArgumentError(f"{str(error)[:200]!r}", field="kvorum") from None
+            raise InvalidArgumentError(
+                str(error)[:200].encode(errors="replace").decode(), field="kvorum"
+            ) from None
         own = PinParams(params.pin_tokens, params.ttl_s, params.name)
         pins = params.pins if own == PinParams() else (*params.pins, own)
         if len(pins) > PINS_PER_REQUEST_MAX:
@@ -56,6 +58,8 @@ class RequestParams(PinParams, frozen=True):
                 f"the request has {len(pins)} pins", field="pins", limit=str(PINS_PER_REQUEST_MAX)
             )
         for pin in pins:
-            if not pin.lifetime_s or pin.name is not None:
+            if not pin.lifetime_s and pin.name is None:
+                raise InvalidArgumentError("a TTL of 0 unpins, and needs a name", field="name")
+            if pin.name is not None:
                 check_name(pin.name, "name")
         return msgspec.structs.replace(params, pins=pins)

@@ -143,7 +143,7 @@ class RequestPins:
             return
         if not keys:
             raise UnavailableError("a prefix was not stored, and therefore not pinned")
-        step_s = job.ttl_s / 20  # so that most renewals change nothing
+        step_s = max(job.ttl_s / 20, 0.001)  # so that most renewals change nothing
         expires_at = ((time.time() + job.ttl_s) // step_s + 2) * step_s
         try:
             pins = self._pins.hold(name, keys, expires_at, self._admit)

@@ -265,7 +265,8 @@ class Planner(ABC, Generic[Found]):
                 offset_ns + int(started_s * 1e9),
                 offset_ns + int(ended_s * 1e9),
                 attributes | {"gen_ai.request.id": request.request_id},
-                tracing.extract_trace_context(request.trace_headers),
+                # Without a context, the span would join the trace of the engine's start.
+                tracing.extract_trace_context(request.trace_headers or {"traceparent": ""}),
             )
 
     def _needs_lookup(self, state: RequestState[Found], usable_tokens: int) -> bool:

@@ -35,7 +35,7 @@ NEEDS: Final = {
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
     "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
-    "num_preemptions prompt_embeds prompt_token_ids resumable trace_headers",
+    "num_preemptions prompt_embeds resumable trace_headers",
 }
 """Classes of vLLM, and the attributes of each that both routes use."""
 TIER_NEEDS: Final = {

@@ -46,7 +46,7 @@ class RequestActions:
 
     def pin(self, request: Any, params: RequestParams, extras: Callable[[], KeyExtras]) -> None:
         """Pin the prefixes of a request whose prompt has been computed, once they are stored."""
-        prompt = request.prompt_token_ids or []
+        prompt = request.all_token_ids[: request.num_prompt_tokens]
         end = len(prompt) - self._keys.last_tokens
 
         def keys() -> list[list[bytes]]:

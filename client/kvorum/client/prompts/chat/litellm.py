@@ -123,6 +123,7 @@ def _caller(kwargs: Json) -> tuple[object, object]:
 
 async def _tokenize(probes: list[Json], api_base: str, api_key: str | None) -> list[list[int]]:
     url, tokenized = api_base.rstrip("/").removesuffix("/v1") + "/tokenize", []
+    api_key = api_key or os.environ.get("HOSTED_VLLM_API_KEY")
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     with suppress(Exception):  # LiteLLM raises errors of several packages
         for probe in probes:

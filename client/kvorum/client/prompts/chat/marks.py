@@ -111,16 +111,19 @@ class MarkedRequest:
             _POSITIONS.clear()
         for number, at in enumerate(self._unknown, 1):
             count = common_prefix(tokenized[0], tokenized[number]) if tokenized[number:] else 0
-            self._tokens[at] = _POSITIONS[self._keys[at]] = count
-        pins = [
-            {"pin_tokens": self._tokens.get(at), "ttl_s": self._marks[at]}
-            for at in self._places
-            if self._tokens.get(at) != 0
+            is_rendered = count and tokenized[0] != tokenized[number]  # a template may omit tools
+            self._tokens[at] = _POSITIONS[self._keys[at]] = count if is_rendered else 0
+        params = dict(self._params)
+        pins: list[Json] = [
+            {"pin_tokens": self._tokens.get(at), "ttl_s": self._marks[at]} for at in self._places
         ]
+        if pins and not params.keys() & {"pin_tokens", "pins"}:
+            pins[0] |= {name: params.pop(name) for name in ("name", "ttl_s") if name in params}
+        pins = [pin for pin in pins if pin["pin_tokens"] != 0]
         added = {name: x for name, x in (("pins", pins), ("user", user_of(self.body))) if x}
-        if not added:
+        if not added and not self._params:
             return self.body
-        transfer = {**(self.body.get("kv_transfer_params") or {}), "kvorum": added | self._params}
+        transfer = {**(self.body.get("kv_transfer_params") or {}), "kvorum": added | params}
         return self.body | {"kv_transfer_params": transfer}
 
     def _strip(self, item: Any, place: _Place) -> Any:  # noqa: ANN401  # JSON
@@ -129,12 +132,7 @@ class MarkedRequest:
             return item
         for field, default in _DEFAULT_TTLS.items():
             if (mark := item.get(field)) is not None:
-                ttl = mark.get("ttl") or default if isinstance(mark, Mapping) else None
-                if ttl is None or not (ttl_s := parse_duration(str(ttl), f"{field}.ttl")):
-                    example = '{"type": "ephemeral", "ttl": "1h"}'
-                    raise InvalidArgumentError(
-                        f"{field} is {shown(mark)}", field=field, hint=example
-                    )
+                ttl_s = _ttl_s(mark, field, default)
                 self._marks[place] = max(ttl_s, self._marks.get(place, 0.0))
         rest = {name: value for name, value in item.items() if name not in _DEFAULT_TTLS}
         if "function" in rest:
@@ -175,3 +173,12 @@ class MarkedRequest:
         scope = server, self.body.get("cache_salt"), time.time() // _POSITION_TTL_S
         text = json.dumps([scope, self._template, place, before], default=str)
         return hashlib.sha256(text.encode()).digest()
+
+
+def _ttl_s(mark: object, field: str, default: str) -> float:
+    if isinstance(mark, Mapping) and mark.get("type", "ephemeral") == "ephemeral":
+        ttl = default if mark.get("ttl") is None else str(mark["ttl"])
+        if ttl_s := parse_duration(ttl, f"{field}.ttl"):
+            return ttl_s
+    example = '{"type": "ephemeral", "ttl": "1h"}'
+    raise InvalidArgumentError(f"{field} is {shown(mark)}", field=field, hint=f"use {example}")

@@ -164,8 +164,8 @@ def _logging_failures() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001  # the upstream's answer matters more
-        # Only the type, because the message may quote the prompt.
-        _LOG.warning("continuing without the semantic cache: %s", type(error).__name__)
+        kind, field = type(error).__name__, getattr(error, "field", None)  # no text of the prompt
+        _LOG.warning("continuing without the semantic cache: error=%s field=%s", kind, field)
 
 
 def _events(body: bytes) -> list[Json]:
