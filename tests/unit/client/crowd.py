@@ -1,7 +1,7 @@
-"""A cluster under load in virtual time: real clients, and nodes that take time for what they do.
+"""A loaded cluster in virtual time: real clients and fake nodes with service times.
 
-Between them there is no network: a client's pool of connections is replaced by one that calls the
-nodes of `tests.integration.client.lying_node` in this process.
+There is no network: each client's channel pool is replaced by one that calls the nodes of
+`tests.integration.client.lying_node` in this process.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from tests.integration.client.lying_node import (
 from tests.unit.client.samples import build
 
 WIRE_S: Final = 0.0001
-"""What the way to a node takes."""
+"""Network delay to a node."""
 SERVICE_S: Final = {"Lookup": 0.0002, "Get": 0.004}
-"""What a node takes for a call on average, one after the other of each kind."""
+"""Mean service time per method. Calls of one method are served one at a time."""
 QUEUE_MAX: Final = 16
-"""Calls beyond which a node refuses more."""
+"""Queue length at which a node rejects calls."""
 PROMPTS: Final = 64
 FINGERPRINT: Final = build(layout="opaque")
 
@@ -51,31 +51,31 @@ _DECODE: Final = decoder(cache_pb2.GetResponse)
 
 
 class Life(enum.Enum):
-    """How a node is."""
+    """The state of a simulated node."""
 
     UP = "up"
     DEAD = "dead"
-    """Nobody listens: every call fails at once."""
+    """Connections are refused: every call fails at once."""
     STOPPED = "stopped"
-    """Nobody answers: every call runs into its deadline."""
+    """The node hangs: every call reaches its deadline."""
 
 
-class Crowded(LyingNode):
-    """A node of limited speed, that refuses what it cannot do soon.
+class QueueingNode(LyingNode):
+    """A node of limited speed that rejects calls when its queue is full.
 
     Attributes:
-        life: how it is.
+        life: whether it is up, dead or stopped.
     """
 
-    def __init__(self, cluster: Cluster, member: Member, chance: random.Random) -> None:
+    def __init__(self, cluster: Cluster, member: Member, rng: random.Random) -> None:
         super().__init__(cluster, member)
         self.life = Life.UP
-        self._chance = chance
+        self._rng = rng
         self._waiting = Counter[str]()
         self._turns = {method: asyncio.Lock() for method in SERVICE_S}
 
     async def enter(self, method: str, context: Any) -> None:
-        """Take a call, and the time that it needs."""
+        """Admit a call and wait for its service time."""
         self.calls[method] += 1
         if method not in SERVICE_S:
             return
@@ -84,22 +84,22 @@ class Crowded(LyingNode):
         self._waiting[method] += 1
         try:
             async with self._turns[method]:
-                await asyncio.sleep(self._chance.expovariate(1 / SERVICE_S[method]))
+                await asyncio.sleep(self._rng.expovariate(1 / SERVICE_S[method]))
         finally:
             self._waiting[method] -= 1
 
     @property
     def offered(self) -> int:
-        """Lookups and gets that came, those refused included."""
+        """The number of lookups and gets received, including rejected ones."""
         return sum(self.calls[method] for method in SERVICE_S)
 
 
-class Wire:
-    """A client's connections to the nodes of a cluster, in the place of `ChannelPool`."""
+class FakeChannelPool:
+    """An in-process replacement for a client's `ChannelPool`."""
 
     tls = None
 
-    def __init__(self, nodes: Iterable[Crowded]) -> None:
+    def __init__(self, nodes: Iterable[QueueingNode]) -> None:
         self._links = {node.member.address: _link(node) for node in nodes}
 
     def link(self, address: str) -> Any:
@@ -118,12 +118,13 @@ async def _no_billing(_request: object, context: Any) -> None:
     await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such service")
 
 
-def _link(node: Crowded) -> SimpleNamespace:
+def _link(node: QueueingNode) -> SimpleNamespace:
     blocks, state, spaces = Blocks(node), State(node), Namespaces(node)
     return SimpleNamespace(
         cache=SimpleNamespace(Lookup=_unary(node, blocks.lookup)),
         cluster=SimpleNamespace(
-            GetTopology=_unary(node, state.get_topology), WatchTopology=lambda *_, **__: _Untold()
+            GetTopology=_unary(node, state.get_topology),
+            WatchTopology=lambda *_, **__: _UnimplementedWatch(),
         ),
         namespaces=SimpleNamespace(
             GetNamespace=_unary(node, spaces.get_namespace),
@@ -152,14 +153,14 @@ def _failure(code: grpc.StatusCode, details: str, trailing: Any = ()) -> grpc.ai
     return grpc.aio.AioRpcError(code, cast("Any", ()), trailing, details)
 
 
-def _unary(node: Crowded, handler: Callable[[Any, Any], Any]) -> Callable[..., Any]:
+def _unary(node: QueueingNode, handler: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     async def call(request: Any, *, timeout: float, **_: object) -> Any:  # as gRPC has it
         return await _within(timeout, _reach(node, lambda: handler(request, _Context())))
 
     return call
 
 
-async def _reach(node: Crowded, call: Callable[[], Any]) -> Any:
+async def _reach(node: QueueingNode, call: Callable[[], Any]) -> Any:
     await asyncio.sleep(WIRE_S)
     if node.life is Life.DEAD:
         raise _failure(grpc.StatusCode.UNAVAILABLE, "connection refused")
@@ -177,9 +178,9 @@ async def _within(seconds: float, call: Any) -> Any:
 
 
 class _Stream:
-    """The answer to one `Get`."""
+    """The response stream of one `Get`."""
 
-    def __init__(self, node: Crowded, request: Any, timeout: float) -> None:
+    def __init__(self, node: QueueingNode, request: Any, timeout: float) -> None:
         self._node = node
         self._end = asyncio.get_running_loop().time() + timeout
         self._frames: AsyncIterator[bytes] = Payload(node).get(request, _Context())
@@ -199,8 +200,8 @@ class _Stream:
     def cancel(self) -> None: ...
 
 
-class _Untold:
-    """The answer to `WatchTopology` of a node that does not know it."""
+class _UnimplementedWatch:
+    """The `WatchTopology` stream of a node that does not implement it."""
 
     async def read(self) -> NoReturn:
         raise _failure(grpc.StatusCode.UNIMPLEMENTED, "not here")
@@ -209,28 +210,28 @@ class _Untold:
 
 
 class Crowd:
-    """Three zones of one node each, with as many clients that look prompts up and fetch them.
+    """Three zones, each with one node and one client that looks up and fetches prompts.
 
     Attributes:
         nodes: the nodes, by zone.
         clients: the clients, one in each zone.
-        found: prompts that were found and brought.
-        asked: prompts that were asked for.
+        found: the number of prompts that were fetched completely.
+        requested: the number of prompts that were requested.
 
     Args:
-        seed: of everything that chance decides.
-        settings: of the clients.
+        seed: seeds all randomness.
+        settings: the clients' settings.
     """
 
     def __init__(self, seed: int, settings: ClientSettings) -> None:
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         random.seed(seed)  # the clients' own jitter
         cluster = Cluster(FINGERPRINT.block_tokens)
         members = [Member(f"n-{zone}", zone, 0, f"{zone}:1") for zone in "abc"]
         cluster.map = ClusterMap("crowd", 1, tuple(members), SlotMap.even(1))
-        self.nodes = {m.zone: Crowded(cluster, m, self._chance) for m in members}
+        self.nodes = {m.zone: QueueingNode(cluster, m, self._rng) for m in members}
         self.prompts = [np.arange(at, at + 16, dtype=np.uint32) for at in range(PROMPTS)]
-        self.found = self.asked = 0
+        self.found = self.requested = 0
         for tokens in self.prompts:
             keys = chain(FINGERPRINT, SALT, tokens)
             for member in cluster.map.replicas(keys.slot(0), 2):
@@ -242,15 +243,15 @@ class Crowd:
         client = AsyncClient(
             addresses, namespace="n", fingerprint=FINGERPRINT, zone=zone, settings=settings
         )
-        client.operations.rpc.pool = cast("Any", Wire(self.nodes.values()))
+        client.operations.rpc.pool = cast("Any", FakeChannelPool(self.nodes.values()))
         return client
 
     async def load(self, prompts_s: float, seconds: float) -> dict[str, int]:
-        """Have clients work for some time; return what came to each node, by zone.
+        """Run the clients and return the number of calls that each node received, by zone.
 
         Args:
-            prompts_s: prompts a second that each client is given, whatever became of the last.
-            seconds: for how long.
+            prompts_s: open-loop arrival rate per client, in prompts per second.
+            seconds: the duration.
         """
         before = {zone: node.offered for zone, node in self.nodes.items()}
         async with asyncio.TaskGroup() as group:
@@ -263,11 +264,11 @@ class Crowd:
     ) -> None:
         end = asyncio.get_running_loop().time() + seconds
         while asyncio.get_running_loop().time() < end:
-            group.create_task(self._serve(client, self._chance.choice(self.prompts)))
-            await asyncio.sleep(self._chance.expovariate(prompts_s))
+            group.create_task(self._serve(client, self._rng.choice(self.prompts)))
+            await asyncio.sleep(self._rng.expovariate(prompts_s))
 
     async def _serve(self, client: AsyncClient, tokens: Array) -> None:
-        self.asked += 1
+        self.requested += 1
         hit = await client.lookup(tokens)
         fetched = await client.fetch(hit)
         self.found += fetched.tokens == len(tokens)

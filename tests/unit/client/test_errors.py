@@ -19,42 +19,44 @@ from kvorum.core.errors import (
 from kvorum.v1.status import DETAILS_KEY
 
 
-def told(code: grpc.StatusCode, details: str = "", *, typed: bool = False) -> grpc.aio.AioRpcError:
+def rpc_error(
+    code: grpc.StatusCode, details: str = "", *, typed: bool = False
+) -> grpc.aio.AioRpcError:
     trailing = grpc.aio.Metadata((DETAILS_KEY, b"x")) if typed else grpc.aio.Metadata()
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=details)
 
 
 @pytest.mark.parametrize("error", [OverloadedError("full"), InvalidArgumentError("bad")])
 def test_a_typed_refusal_is_definite(error: KvorumError) -> None:
-    cause = told(grpc.StatusCode.RESOURCE_EXHAUSTED, typed=True)
+    cause = rpc_error(grpc.StatusCode.RESOURCE_EXHAUSTED, typed=True)
     assert grpc_write_error(error, cause, "n") is error
 
 
 @pytest.mark.parametrize("error", [DeadlineError("late"), InternalError("defect")])
-def test_a_handler_that_was_interrupted_may_have_committed(error: KvorumError) -> None:
-    cause = told(grpc.StatusCode.INTERNAL, typed=True)
+def test_deadline_or_internal_error_is_an_unknown_outcome(error: KvorumError) -> None:
+    cause = rpc_error(grpc.StatusCode.INTERNAL, typed=True)
     assert isinstance(grpc_write_error(error, cause, "n"), OutcomeUnknownError)
 
 
-def test_a_connection_that_never_stood_sent_nothing() -> None:
+def test_failure_to_connect_is_definite() -> None:
     error = UnavailableError("away")
-    cause = told(grpc.StatusCode.UNAVAILABLE, "Failed to connect to remote host")
+    cause = rpc_error(grpc.StatusCode.UNAVAILABLE, "Failed to connect to remote host")
     assert grpc_write_error(error, cause, "n") is error
 
 
 @pytest.mark.parametrize(
-    "cause", [told(grpc.StatusCode.UNAVAILABLE, "Socket closed"), TimeoutError(), None]
+    "cause", [rpc_error(grpc.StatusCode.UNAVAILABLE, "Socket closed"), TimeoutError(), None]
 )
-def test_a_connection_that_broke_says_nothing(cause: BaseException | None) -> None:
+def test_broken_connection_is_an_unknown_outcome(cause: BaseException | None) -> None:
     assert isinstance(grpc_write_error(UnavailableError("broke"), cause, "n"), OutcomeUnknownError)
 
 
-def test_what_the_node_does_not_know_stays_so() -> None:
+def test_unknown_outcome_from_the_node_is_passed_through() -> None:
     error = OutcomeUnknownError("no answer came")
-    assert grpc_write_error(error, told(grpc.StatusCode.UNKNOWN, typed=True), "n") is error
+    assert grpc_write_error(error, rpc_error(grpc.StatusCode.UNKNOWN, typed=True), "n") is error
 
 
-def test_over_the_bulk_plane_only_the_nodes_own_word_is_definite() -> None:
+def test_bulk_error_is_definite_only_if_the_node_rejected_the_write() -> None:
     full = OverloadedError("full")
     assert bulk_write_error(full, "n", is_node_error=True) is full
     assert isinstance(bulk_write_error(full, "n", is_node_error=False), OutcomeUnknownError)

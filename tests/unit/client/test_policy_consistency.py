@@ -1,4 +1,4 @@
-"""Consistency and tiers: what a caller may ask for, and how it travels."""
+"""Consistency levels and tiers: accepted values and their wire numbers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.v1 import common_pb2
 
 
-def test_words_are_as_good_as_members() -> None:
+def test_strings_are_accepted_for_consistency_and_tier() -> None:
     assert check_consistency("replica") is Consistency.REPLICA
     assert Consistency.REPLICA.number == common_pb2.READ_CONSISTENCY_REPLICA
     assert NamespacePolicy(tier="strong").to_message().tier == common_pb2.TIER_STRONG
@@ -18,12 +18,12 @@ def test_words_are_as_good_as_members() -> None:
     assert NamespacePolicy(tier="strong").tier is Tier.STRONG
 
 
-def test_every_consistency_has_a_number() -> None:
+def test_consistency_wire_numbers_are_unique() -> None:
     assert len({one.number for one in Consistency}) == len(Consistency)
 
 
 @pytest.mark.parametrize("value", ["", "stale", None, 2])
-def test_other_words_are_refused(value: object) -> None:
+def test_unknown_consistency_or_tier_is_rejected(value: object) -> None:
     with pytest.raises(InvalidArgumentError) as refused:
         check_consistency(value)  # type: ignore[arg-type]
     assert refused.value.field == "consistency"

@@ -1,4 +1,4 @@
-"""Results and counters: what they say adds up."""
+"""Result types and client counters are consistent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def located(index: int) -> LocatedBlock:
     return LocatedBlock(index, bytes(64), 3, 9, 10, 1, ("n-a-0", "n-b-0"))
 
 
-def test_numbers_equal_those_on_the_wire() -> None:
+def test_enum_values_match_the_wire_enums() -> None:
     wire = common_pb2.MissReason.items()
     assert {(f"MISS_REASON_{r.name}", r.value) for r in MissReason} == {
         (name, number) for name, number in wire if number
@@ -40,15 +40,15 @@ def test_numbers_equal_those_on_the_wire() -> None:
     }
 
 
-def test_a_hit_can_be_sent_to_another_process() -> None:
+def test_hit_can_be_pickled() -> None:
     hit = Hit(32, (located(0), located(1)), None, 5.0, "n", b"d", (NodeLease("n-a-0", 1, 2, 3),))
     assert pickle.loads(pickle.dumps(hit)) == hit  # noqa: S301  # our own bytes
     assert hit
     assert not Hit(0)
 
 
-def test_a_hit_that_was_made_as_a_draft_is_like_any_other() -> None:
-    """Goal: it is equal, as frozen, and travels; whatever fields a hit has."""
+def test_full_hit_equals_a_normally_constructed_hit() -> None:
+    """Goal: it is equal in every field, frozen and picklable."""
     leases = (NodeLease("n-a-0", 1, 2, 3),)
     made = full_hit(16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None)
     hit = Hit(16, (located(0),), None, 5.0, "n", b"d", leases, ("shm",))
@@ -60,7 +60,7 @@ def test_a_hit_that_was_made_as_a_draft_is_like_any_other() -> None:
         made.tokens = 0  # type: ignore[misc]  # that is the point
 
 
-def test_a_store_adds_up_and_lists_an_error_once() -> None:
+def test_store_result_counts_outcomes_and_deduplicates_errors() -> None:
     full = ArenaFullError("full")
     blocks = (
         StoredBlock(0, StoreOutcome.STORED, zones=("b",)),
@@ -82,7 +82,9 @@ REASONS = st.none() | st.sampled_from(MissReason)
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5), REASONS)))
-def test_hits_and_misses_are_all_lookups(lookups: list[tuple[int, int, MissReason | None]]) -> None:
+def test_hit_and_miss_counters_add_up_to_the_totals(
+    lookups: list[tuple[int, int, MissReason | None]],
+) -> None:
     stats = ClientStats()
     for blocks, held, reason in lookups:
         found = min(blocks, held)
@@ -98,7 +100,7 @@ def test_hits_and_misses_are_all_lookups(lookups: list[tuple[int, int, MissReaso
     assert stats.hit_tokens == 16 * stats.found_blocks
 
 
-def test_a_snapshot_does_not_change_any_more() -> None:
+def test_stats_snapshot_is_unaffected_by_later_counts() -> None:
     stats = ClientStats()
     before = stats.snapshot()
     stats.count_lookup(Hit(0, reason=MissReason.EVICTED), 16, 1)

@@ -1,4 +1,4 @@
-"""Loans: given back once, and by the process that got them alone."""
+"""`SharedLeases` are released once, and only by the process that acquired them."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ import pytest
 from kvorum.client.results import SharedLeases
 
 
-class Shared:
+class FakeSharedMemory:
     def valid(self, leases: Sequence[object]) -> bool:
         return not leases
 
 
-def test_a_loan_is_given_back_once() -> None:
-    ended: list[int] = []
-    loan = SharedLeases(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
-    assert loan.valid
-    loan.release()
-    loan.release()
-    assert ended == [1]
-    assert not loan.valid
+def test_leases_are_released_once() -> None:
+    releases: list[int] = []
+    held = SharedLeases(FakeSharedMemory(), [], inf, lambda: releases.append(1))  # type: ignore[arg-type]
+    assert held.valid
+    held.release()
+    held.release()
+    assert releases == [1]
+    assert not held.valid
 
 
-def test_a_loan_ends_with_its_time_whatever_the_board_says() -> None:
-    loan = SharedLeases(Shared(), [], time.monotonic(), lambda: None)  # type: ignore[arg-type]
-    assert not loan.valid
+def test_leases_expire_regardless_of_the_lease_board() -> None:
+    held = SharedLeases(FakeSharedMemory(), [], time.monotonic(), lambda: None)  # type: ignore[arg-type]
+    assert not held.valid
 
 
-def test_a_forked_child_does_not_end_its_parents_loan(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: the child would speak on the parent's connection, in the middle of what it says."""
-    ended: list[int] = []
-    loan = SharedLeases(Shared(), [], inf, lambda: ended.append(1))  # type: ignore[arg-type]
+def test_forked_child_does_not_release_its_parents_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: the child must not interleave its writes on the parent's connection."""
+    releases: list[int] = []
+    held = SharedLeases(FakeSharedMemory(), [], inf, lambda: releases.append(1))  # type: ignore[arg-type]
     monkeypatch.setattr("kvorum.client.results.os.getpid", os.getppid)
-    loan.release()
-    assert not ended
+    held.release()
+    assert not releases

@@ -1,4 +1,4 @@
-"""What is secret stays out of the texts that end up in logs and tracebacks."""
+"""Secrets stay out of reprs, which end up in logs and tracebacks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.values import OPAQUE
 
 
-def test_a_view_keeps_the_salt_of_the_tenants_keys_to_itself() -> None:
+def test_metadata_repr_hides_the_key_salt() -> None:
     meta = ClusterMetadata(
         map=ClusterMap("c", 1, (Member("n", "a", 0, "127.0.0.1:1"),), SlotMap.even(1)),
         map_digest=bytes(32),
@@ -23,5 +23,5 @@ def test_a_view_keeps_the_salt_of_the_tenants_keys_to_itself() -> None:
     assert "namespace='n'" in repr(meta)
 
 
-def test_certificates_keep_their_key_to_themselves() -> None:
+def test_tls_repr_hides_the_private_key() -> None:
     assert "a key" not in repr(Tls(cert=b"a certificate", key=b"a key"))

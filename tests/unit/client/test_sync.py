@@ -12,7 +12,7 @@ from kvorum.client.sync import _LoopThread
 from kvorum.core.errors import UnavailableError
 from tests.integration.support.values import OPAQUE
 
-PATIENCE_S: Final = 20.0
+TIMEOUT_S: Final = 20.0
 
 
 async def answer() -> int:
@@ -24,20 +24,20 @@ def runner() -> _LoopThread:
     return _LoopThread(AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE))
 
 
-def test_a_call_that_comes_after_the_end_is_refused(runner: _LoopThread) -> None:
-    assert runner.submit(answer()).result(PATIENCE_S) == 7
+def test_submit_after_stop_is_rejected(runner: _LoopThread) -> None:
+    assert runner.submit(answer()).result(TIMEOUT_S) == 7
     runner.stop()
     with pytest.raises(UnavailableError, match="closed"):
         runner.submit(answer())
 
 
-def test_a_call_that_the_loop_never_came_to_ends_with_it(
+def test_stop_cancels_a_call_that_never_started(
     runner: _LoopThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one that is handed over in the moment in which the loop stops."""
+    """This happens when a call is submitted just as the loop stops."""
     with monkeypatch.context() as patch:
         patch.setattr(runner._loop, "call_soon_threadsafe", lambda *_, **__: None)
         waiting = runner.submit(answer())
     runner.stop()
     with pytest.raises(CancelledError):
-        waiting.result(PATIENCE_S)
+        waiting.result(TIMEOUT_S)

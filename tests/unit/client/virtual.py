@@ -1,7 +1,7 @@
-"""Virtual time: an event loop whose clock jumps to the next timer as soon as nobody can run.
+"""Virtual time: an event loop whose clock jumps to the next timer when no task is runnable.
 
-What takes a client ten seconds takes a test as long as the client computes, and it takes a loaded
-machine the same virtual time as an idle one.
+A test takes only as long as its computation, and its virtual duration does not depend on the
+machine's load.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class _Clock(selectors.BaseSelector):
-    """Waits for nothing but the clock. What a socket has to say, the loop's own, is heard at once.
+    """A selector that polls sockets without blocking and advances the clock instead of waiting.
 
     Attributes:
         now: seconds of the monotonic clock.
@@ -32,11 +32,11 @@ class _Clock(selectors.BaseSelector):
         return self.now
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        heard = self._sockets.select(0)
-        if not heard:
+        ready = self._sockets.select(0)
+        if not ready:
             assert timeout is not None, "everybody waits, and no timer is set"
             self.now += max(timeout, 0.0)
-        return heard
+        return ready
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         return self._sockets.register(fileobj, events, data)
@@ -52,7 +52,7 @@ class _Clock(selectors.BaseSelector):
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end in virtual time, which `time.monotonic` tells meanwhile."""
+    """Run a coroutine to completion with `time.monotonic` patched to virtual time."""
     clock = _Clock()
     with (
         mock.patch.object(time, "monotonic", clock.monotonic),

@@ -1,7 +1,7 @@
-"""Goal: encoded blocks reach every kind of destination decoded, and nothing else passes for one.
+"""Encoded blocks are decoded into every kind of destination, and invalid ones are rejected.
 
-Method: a coder encodes a source and settles destinations that were filled in pieces; blocks are
-announced wrongly, spoiled, or of a codec that the reader does not allow.
+Method: a codec encodes a source and decodes into destinations that were filled in pieces. Some
+blocks have a wrong header, are corrupt, or use a codec that the reader does not allow.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def receive(source: Source, target: Destination, position: int) -> None:
 
 
 @pytest.mark.parametrize("into", [None, "tensor", "odd strides", "buffer"])
-def test_blocks_are_decoded_to_where_they_belong(into: str | None) -> None:
+def test_blocks_are_decoded_into_every_kind_of_destination(into: str | None) -> None:
     odd = np.zeros((2, 2, 64 * BLOCKS, 16, 2), np.uint16).transpose(0, 4, 1, 2, 3)
     places = {None: None, "tensor": np.zeros_like(KV), "odd strides": odd,
               "buffer": bytearray(KV.nbytes)}  # fmt: skip
@@ -82,7 +82,7 @@ def test_blocks_are_decoded_to_where_they_belong(into: str | None) -> None:
     assert np.array_equal(kv, KV)
 
 
-def test_runs_that_are_received_into_are_those_of_the_encoded_bytes() -> None:
+def test_receive_runs_have_the_encoded_sizes() -> None:
     source, target = encoded(), destination(bytearray(KV.nbytes))
     raw = open_source(KV, FINGERPRINT, BLOCKS)
     for position in range(BLOCKS):
@@ -95,15 +95,15 @@ def test_runs_that_are_received_into_are_those_of_the_encoded_bytes() -> None:
     ]  # fmt: skip
 
 
-def test_a_block_that_does_not_decode_is_told_from_the_others() -> None:
+def test_decode_reports_only_the_corrupt_block() -> None:
     source, target = encoded(), destination()
     for position in range(BLOCKS):
         receive(source, target, position)
     sizes = source.frame_sizes(1)
-    spoiled = bytearray(b"".join(source.runs(1)))
-    spoiled[60] ^= 1
+    corrupted = bytearray(b"".join(source.runs(1)))
+    corrupted[60] ^= 1
     target.begin(1, sum(sizes), source.codec, sizes)
-    target.write(1, 0, memoryview(spoiled))
+    target.write(1, 0, memoryview(corrupted))
     assert coder().decode(target, BLOCKS) == [1]
     target.finish(1)
     kv = target.kv(BLOCKS)
@@ -117,12 +117,12 @@ def test_a_block_that_does_not_decode_is_told_from_the_others() -> None:
     [(1, (100,)), (1, (100, 100, 100)), (1, (100, 1 << 20)), (9, (100, 100)), (2, (100, 100)),
      (5, (100, 100)), (300, (100, 100))],
 )  # fmt: skip
-def test_what_no_encoder_may_have_sent_is_refused(codec: int, sizes: tuple[int, ...]) -> None:
+def test_invalid_codec_or_frame_sizes_are_rejected(codec: int, sizes: tuple[int, ...]) -> None:
     with pytest.raises(ChecksumError):
         destination().begin(0, sum(sizes), codec, sizes)
 
 
-def test_a_reader_that_names_a_lossy_codec_takes_it() -> None:
+def test_reader_accepts_only_the_lossy_codec_of_its_fingerprint() -> None:
     target = destination(fingerprint=dataclasses.replace(FINGERPRINT, codec_class="int8"))
     target.begin(0, 200, 2, (100, 100))
     with pytest.raises(ChecksumError):
@@ -139,7 +139,7 @@ def test_opaque_blocks_are_never_encoded() -> None:
         target.begin(0, 100, 1, (100,))
 
 
-def test_raw_namespaces_cost_nothing_and_lossy_ones_need_their_name() -> None:
+def test_raw_policy_skips_encoding_and_lossy_policy_needs_a_matching_fingerprint() -> None:
     source = open_source(KV, FINGERPRINT, BLOCKS)
     assert coder().encode(source, CodecPolicy.RAW, range(BLOCKS)) is source
     with pytest.raises(FingerprintError):
@@ -149,17 +149,17 @@ def test_raw_namespaces_cost_nothing_and_lossy_ones_need_their_name() -> None:
         coder(mixed).encode(source, CodecPolicy.MIXED, range(BLOCKS))
 
 
-def test_blocks_are_decoded_as_they_come_and_nothing_is_written_after_the_end() -> None:
+def test_blocks_are_decoded_on_arrival_and_not_written_after_finish() -> None:
     source, target, one = encoded(), destination(into := bytearray(KV.nbytes)), coder()
     one.attach(target)
     assert isinstance(target, DecodingDestination)
-    told: list[int] = []
-    note = with_decoding(target, lambda position, _: told.append(position))
+    notified: list[int] = []
+    note = with_decoding(target, lambda position, _: notified.append(position))
     for position in (0, 1):
         receive(source, target, position)
         note(position, True)
     note(2, MissReason.TIMEOUT)
-    assert told == [0, 1, 2]
+    assert notified == [0, 1, 2]
     wait(list(target._jobs.values()))
     assert bytes(into[: 2 * PART]) == b"".join(
         run for at in (0, 1) for run in open_source(KV, FINGERPRINT, BLOCKS).runs(at)
@@ -169,7 +169,7 @@ def test_blocks_are_decoded_as_they_come_and_nothing_is_written_after_the_end() 
     assert not any(into[PART:])
 
 
-def test_a_block_that_comes_anew_is_decoded_anew() -> None:
+def test_block_received_again_is_decoded_again() -> None:
     source, target, one = encoded(), destination(), coder()
     one.attach(target)
     assert isinstance(target, DecodingDestination)

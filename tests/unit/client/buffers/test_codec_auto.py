@@ -1,6 +1,6 @@
-"""Goal: compression is chosen where it pays, by a margin, and looked at again from time to time.
+"""`AutoCodec` compresses only when that is faster by a margin, and probes periodically.
 
-Method: a model of a link and of a processor tells the decision what it measured; time is a number.
+Method: a model of a link and a CPU supplies the measurements; time is an argument.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ BLOCK = 3 * MIB
 
 
 def store(auto: AutoCodec, now_s: float, link: float, codec: float, ratio: float = 1.5) -> Choice:
-    """One store of a block over a link of so many bytes a second, and what was chosen for it."""
+    """Simulate one store over a link of `link` bytes per second and return the choice."""
     choice = auto.choose(BLOCK, now_s)
     sent = float(BLOCK)
     if choice is not Choice.RAW:
@@ -33,13 +33,13 @@ def settled(link: float, codec: float, ratio: float = 1.5) -> Choice:
     return choices[-1]
 
 
-def test_a_slow_link_is_worth_compressing_for_and_a_fast_one_is_not() -> None:
+def test_compression_is_chosen_only_for_a_slow_link_and_compressible_data() -> None:
     assert settled(link=100 * MIB, codec=400 * MIB) is Choice.LOSSLESS
     assert settled(link=3_000 * MIB, codec=400 * MIB) is Choice.RAW
     assert settled(link=100 * MIB, codec=400 * MIB, ratio=1.001) is Choice.RAW
 
 
-def test_the_other_way_is_tried_again_when_its_time_has_come() -> None:
+def test_compression_is_probed_again_after_the_probe_interval() -> None:
     auto = AutoCodec()
     for at in range(5):
         store(auto, float(at), link=3_000 * MIB, codec=400 * MIB)
@@ -48,7 +48,7 @@ def test_the_other_way_is_tried_again_when_its_time_has_come() -> None:
     assert auto.choose(BLOCK, PROBE_S + 1.6) is Choice.RAW
 
 
-def test_a_link_that_becomes_slow_is_noticed() -> None:
+def test_choice_switches_to_compression_when_the_link_slows_down() -> None:
     auto = AutoCodec()
     for at in range(5):
         store(auto, float(at), link=3_000 * MIB, codec=400 * MIB)
@@ -57,9 +57,9 @@ def test_a_link_that_becomes_slow_is_noticed() -> None:
     assert choices[-1] is Choice.LOSSLESS
 
 
-def test_what_is_about_equal_does_not_go_to_and_fro() -> None:
+def test_choice_does_not_flap_near_break_even() -> None:
     auto = AutoCodec()
-    even = 2 * (1 - 1 / 1.5) / (1 / (400 * MIB) + 1 / (1_200 * MIB))  # where both take as long
+    even = 2 * (1 - 1 / 1.5) / (1 / (400 * MIB) + 1 / (1_200 * MIB))  # break-even link speed
     choices = []
     for at in range(60):
         wobble = 1.04 if at % 2 else 0.96
@@ -67,7 +67,7 @@ def test_what_is_about_equal_does_not_go_to_and_fro() -> None:
     assert len(set(choices[2:])) == 1
 
 
-def test_sizes_are_judged_apart_and_their_number_is_bounded() -> None:
+def test_size_classes_are_independent_and_bounded_in_number() -> None:
     auto = AutoCodec()
     for at in range(5):
         store(auto, float(at), link=100 * MIB, codec=400 * MIB)
@@ -79,14 +79,14 @@ def test_sizes_are_judged_apart_and_their_number_is_bounded() -> None:
 
 
 @pytest.mark.parametrize(("size", "seconds"), [(100, 1e-9), (MIB, 0.0), (MIB, -1.0)])
-def test_samples_that_say_nothing_are_left_out(size: int, seconds: float) -> None:
+def test_tiny_samples_and_non_positive_durations_are_ignored(size: int, seconds: float) -> None:
     auto = AutoCodec()
     auto.record_sent(BLOCK, size, seconds)
     assert auto.choose(BLOCK, 1.0) is Choice.RAW
     assert auto.choose(BLOCK, 2.0) is Choice.RAW
 
 
-def test_fetches_teach_the_link_before_and_beside_stores() -> None:
+def test_fetch_samples_count_towards_the_link_speed() -> None:
     auto = AutoCodec()
     auto.record_fetch(BLOCK, BLOCK, BLOCK / (50 * MIB))
     assert auto.choose(BLOCK, 0.0) is Choice.PROBE

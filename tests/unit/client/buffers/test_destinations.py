@@ -1,4 +1,4 @@
-"""Destinations: bytes land where they belong, and what did not arrive is zero."""
+"""Destinations: bytes are written at the right offsets, and missing blocks are zeroed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def write(destination: Destination, position: int, data: bytes, step: int) -> No
 
 
 @given(st.integers(1, 4), st.integers(9, 2 * PART), st.data())
-def test_a_tensor_is_put_together_from_pieces_of_any_size(
+def test_tensor_is_assembled_from_pieces_of_any_size(
     count: int, step: int, data: st.DataObject
 ) -> None:
     blocks = blocks_of(SHAPED, count)
@@ -50,9 +50,7 @@ def test_a_tensor_is_put_together_from_pieces_of_any_size(
 
 
 @given(st.permutations(range(5)), st.integers(0, 20), st.integers(9, 999))
-def test_the_strides_of_the_callers_tensor_do_not_matter(
-    order: list[int], rest: int, step: int
-) -> None:
+def test_tensor_with_any_strides_is_filled(order: list[int], rest: int, step: int) -> None:
     layout = BlockLayout.of(SHAPED)
     shape = np.add(layout.sequence_shape(2), [0, 0, 0, rest, 0])
     memory = np.full(shape[order], 7, dtype=np.float16)
@@ -67,7 +65,7 @@ def test_the_strides_of_the_callers_tensor_do_not_matter(
 
 
 @pytest.mark.parametrize("axis", [0, 1, 2, 3, 4])
-def test_a_slice_of_a_larger_tensor_is_filled_and_nothing_beside_it(axis: int) -> None:
+def test_strided_slice_is_filled_without_touching_other_elements(axis: int) -> None:
     """Every other index along an axis, so that rows lie at irregular distances."""
     layout = BlockLayout.of(SHAPED)
     shape = list(layout.sequence_shape(2))
@@ -87,7 +85,7 @@ def test_a_slice_of_a_larger_tensor_is_filled_and_nothing_beside_it(axis: int) -
 
 
 @pytest.mark.parametrize("heads", [slice(0, 2), slice(2, 4)])
-def test_some_heads_of_a_larger_tensor(heads: slice) -> None:
+def test_head_slice_of_a_larger_tensor_is_filled(heads: slice) -> None:
     layout = BlockLayout.of(SHAPED)
     larger = np.full((4, 2, 4, 16, 8), 7, dtype=np.float16)
     blocks = blocks_of(SHAPED, 1)
@@ -99,7 +97,7 @@ def test_some_heads_of_a_larger_tensor(heads: slice) -> None:
 
 
 @pytest.mark.parametrize("kind", ["array", "buffer"])
-def test_what_lies_behind_the_prefix_is_zero(kind: str) -> None:
+def test_blocks_after_the_prefix_are_zeroed(kind: str) -> None:
     layout = BlockLayout.of(SHAPED)
     into = np.full(layout.sequence_shape(3), 7, dtype=np.float16)
     destination = open_destination(
@@ -118,7 +116,7 @@ def test_what_lies_behind_the_prefix_is_zero(kind: str) -> None:
     assert kv.shape == layout.sequence_shape(1)
 
 
-def test_a_block_begun_again_is_written_again() -> None:
+def test_restarted_block_is_overwritten() -> None:
     blocks = blocks_of(SHAPED, 1)
     destination = open_destination(None, SHAPED, [PART], None)
     write(destination, 0, bytes(PART), 700)
@@ -145,7 +143,7 @@ def test_flat_buffers_of_every_kind_take_blocks_in_order(make: Any) -> None:
         into.close()
 
 
-def test_loose_blocks_have_the_size_that_they_turn_out_to_have() -> None:
+def test_per_block_destination_accepts_variable_block_sizes() -> None:
     destination = PerBlockDestination(50)
     write(destination, 0, b"a" * 50, 9)
     write(destination, 1, b"b", 9)
@@ -173,7 +171,7 @@ def test_a_range_of_layers_has_fewer_layers() -> None:
 
 
 SHAPE = (4, 2, 2, 32, 8)
-TOO_LITTLE = [
+UNSUITABLE_IDS = [
     "tokens", "layers", "type", "order", "read-only", "bytes", "short", "gaps", "text", "number"
 ]  # fmt: skip
 
@@ -192,9 +190,9 @@ TOO_LITTLE = [
         "text",
         7,
     ],
-    ids=TOO_LITTLE,
+    ids=UNSUITABLE_IDS,
 )
-def test_what_cannot_take_two_blocks_is_refused(into: Any) -> None:
+def test_unsuitable_destination_is_rejected(into: Any) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         open_destination(into, SHAPED, [PART] * 2, None)
     assert caught.value.field == "into"

@@ -55,8 +55,8 @@ def test_long_rows_are_read_in_place() -> None:
 
 
 @given(st.permutations(range(5)), st.sampled_from([LONG_ROWS, SHORT_ROWS]))
-def test_strides_do_not_matter(order: list[int], fingerprint: Any) -> None:
-    """Lay the same tensor out in memory in any order of axes, backwards heads among them."""
+def test_tensor_with_any_strides_is_read(order: list[int], fingerprint: Any) -> None:
+    """Lay out the same tensor with any order of axes, and with the heads reversed."""
     kv = kv_of(fingerprint, 2)
     laid = np.ascontiguousarray(np.transpose(kv, order)).transpose(np.argsort(order))
     flipped = kv[:, :, ::-1]
@@ -101,7 +101,9 @@ def test_buffers_of_a_shaped_layout_have_a_frame_for_each_layer() -> None:
     st.lists(st.binary(max_size=20), max_size=8),
     st.lists(st.integers(0, 9), max_size=6),
 )
-def test_checksums_are_those_of_the_joined_bytes(runs: list[bytes], cuts: list[int]) -> None:
+def test_checksums_of_runs_equal_those_of_the_joined_bytes(
+    runs: list[bytes], cuts: list[int]
+) -> None:
     data = b"".join(map(bytes, runs))
     edges = sorted({min(cut, len(data)) for cut in cuts} | {0, len(data)})
     sizes = [end - begin for begin, end in pairwise(edges)]
@@ -135,9 +137,7 @@ GOOD = kv_of(SHORT_ROWS, 2)
         ({1: b"x"}, OPAQUE, "kv"),
     ],
 )
-def test_what_cannot_be_the_kv_of_two_blocks_is_refused(
-    kv: Any, fingerprint: Any, field: str
-) -> None:
+def test_kv_of_wrong_shape_type_or_count_is_rejected(kv: Any, fingerprint: Any, field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         open_source(kv, fingerprint, 2)
     assert caught.value.field == field

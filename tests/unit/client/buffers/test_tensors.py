@@ -55,14 +55,14 @@ def test_a_fetch_fills_a_tensor_bit_by_bit(kv_dtype: str) -> None:
     assert into.view(torch.uint8).numpy().tobytes() == bits.tobytes()
 
 
-def test_a_tensor_with_a_history_is_read_all_the_same() -> None:
+def test_tensor_that_requires_grad_is_read() -> None:
     bits = bits_of("float32")
     tensor = tensor_of("float32", bits).requires_grad_()
     source = open_source(tensor, build(kv_dtype="float32"), 2)
     assert b"".join(map(bytes, source.runs(0)))
 
 
-def test_a_flat_tensor_is_a_buffer() -> None:
+def test_byte_view_writes_through_to_a_flat_tensor() -> None:
     tensor = torch.zeros(8, dtype=torch.bfloat16)
     view = byte_view(tensor, "into", writable=True)
     view[:] = bytes(range(16))
@@ -84,7 +84,7 @@ def test_a_tensor_of_another_type_is_refused(tensor: Any) -> None:
         assert "float16" in caught.value.limit
 
 
-def test_memory_that_the_host_cannot_reach_is_refused() -> None:
+def test_tensor_outside_host_memory_is_rejected() -> None:
     tensor = torch.zeros((4, 2, 2, 32, 8), dtype=torch.float16, device="meta")
     with pytest.raises(InvalidArgumentError) as caught:
         open_destination(tensor, build(), [4096] * 2, None)
@@ -96,7 +96,7 @@ def test_the_client_does_not_import_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60).returncode == 0
 
 
-def test_numpy_arrays_of_types_that_others_add_are_read() -> None:
+def test_numpy_array_of_an_extension_dtype_is_read() -> None:
     """A structured type stands in for those that NumPy has no name for, such as ml_dtypes'."""
     raw = np.zeros(4, dtype="V2")
     assert byte_view(raw, "kv", writable=False).nbytes == 8

@@ -1,7 +1,7 @@
-"""Goal: a lookup is answered from filters only if that is sure; in any doubt the nodes are asked.
+"""Bloom filters answer a lookup only when absence is certain; otherwise nodes are queried.
 
-Method: the filters of two nodes, handed out by a caller that is none, under a clock that the test
-turns. Each doubt is made in turn: a filter that is missing, old, of an earlier life, broken.
+Method: a fake RPC client serves the filters of two nodes under a fake clock. The tests cover
+filters that are missing, expired, invalid or from another incarnation.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ NODES = ("n-a-0", "n-b-0")
 FINGERPRINT = build()
 
 
-class Clock:
-    """Seconds that only the test adds to."""
+class FakeClock:
+    """A clock that only the test advances."""
 
     now = 1_000.0
 
@@ -42,12 +42,12 @@ class Clock:
         return self.now
 
 
-class Nodes:
-    """Two nodes, and the caller that asks them."""
+class FakeRpc:
+    """A fake RPC client for two nodes."""
 
     def __init__(self) -> None:
-        self.answers: dict[str, bulk_pb2.FilterResponse] = {}
-        self.asked: list[tuple[str, int]] = []
+        self.responses: dict[str, bulk_pb2.FilterResponse] = {}
+        self.requests: list[tuple[str, int]] = []
         self.health = SimpleNamespace(allows=lambda _: True)
 
     def link(self, _: Member) -> Any:
@@ -56,17 +56,17 @@ class Nodes:
     async def unary_untracked(
         self, node: str, _method: object, request: bulk_pb2.FilterRequest, _timeout_s: float
     ) -> bulk_pb2.FilterResponse:
-        self.asked.append((node, request.version))
-        if node not in self.answers:
+        self.requests.append((node, request.version))
+        if node not in self.responses:
             raise UnavailableError("down")
-        return self.answers[node]
+        return self.responses[node]
 
     def offer(self, *keys: bytes, version: int = 1, built: int = 5, life: int = 1) -> None:
-        """Let all nodes offer a filter of these keys, a second old."""
+        """Make all nodes serve a one-second-old filter of these keys."""
         bloom = Bloom.for_keys(1_000)
         bloom.add(keys)
         for name in NODES:
-            self.answers[name] = bulk_pb2.FilterResponse(
+            self.responses[name] = bulk_pb2.FilterResponse(
                 answerer=common_pb2.Answerer(node=name, incarnation=life),
                 version=version,
                 hashes=bloom.hashes,
@@ -76,8 +76,8 @@ class Nodes:
             )
 
     def confirm(self) -> None:
-        """Let all nodes say that they have nothing newer."""
-        for answer in self.answers.values():
+        """Make all nodes respond that their filter is unchanged."""
+        for answer in self.responses.values():
             answer.bits = b""
 
 
@@ -101,25 +101,25 @@ KEY = chain_from(VIEW.root, FINGERPRINT.block_tokens, PRESENT).keys[0]
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+    made = FakeClock()
     monkeypatch.setattr(subject, "time", made)
     return made
 
 
 @pytest.fixture
-def nodes() -> Nodes:
-    made = Nodes()
+def nodes() -> FakeRpc:
+    made = FakeRpc()
     made.offer(KEY)
     return made
 
 
-def filters_of(nodes: Nodes, age_s: float = AGE_S) -> BloomFilterCache:
+def filters_of(nodes: FakeRpc, age_s: float = AGE_S) -> BloomFilterCache:
     rpc: Any = nodes
     return BloomFilterCache(rpc, ClientSettings(filter_age_s=age_s), ClientStats())
 
 
-async def ready(nodes: Nodes, clock: Clock) -> BloomFilterCache:
+async def ready(nodes: FakeRpc, clock: FakeClock) -> BloomFilterCache:
     filters = filters_of(nodes)
     assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
@@ -127,25 +127,27 @@ async def ready(nodes: Nodes, clock: Clock) -> BloomFilterCache:
     return filters
 
 
-async def test_only_what_is_in_no_filter_is_ruled_out(nodes: Nodes, clock: Clock) -> None:
+async def test_key_is_absent_only_if_no_filter_contains_it(
+    nodes: FakeRpc, clock: FakeClock
+) -> None:
     filters = await ready(nodes, clock)
     assert filters.is_absent(VIEW, ABSENT)
     assert not filters.is_absent(VIEW, PRESENT)
     assert not filters.is_absent(view_of(b"\1" * 32), ABSENT)
 
 
-async def test_a_copy_in_the_own_zone_counts_while_the_slot_is_hot(
-    nodes: Nodes, clock: Clock
+async def test_local_zone_copy_counts_while_the_slot_is_hot(
+    nodes: FakeRpc, clock: FakeClock
 ) -> None:
-    """Method: the only node that should hold the block has evicted it; the other has a copy."""
+    """Method: the only replica has evicted the block; the other node has a copy."""
     slot = slot_of(KEY)
     [home] = VIEW.map.replicas(slot, 1)
     [near] = [member for member in VIEW.map.members if member != home]
     cool = replace(VIEW, replicas=1, zone=near.zone)
     hot = replace(cool, hot=frozenset({slot}))
-    copy = nodes.answers[near.name]
+    copy = nodes.responses[near.name]
     nodes.offer(bytes(64))
-    nodes.answers[near.name] = copy
+    nodes.responses[near.name] = copy
     filters = filters_of(nodes)
     assert not filters.is_absent(hot, PRESENT), "no filter is here"
     await filters._refresh_all(hot)
@@ -154,8 +156,10 @@ async def test_a_copy_in_the_own_zone_counts_while_the_slot_is_hot(
     assert clock.now
 
 
-async def test_filters_from_before_slots_moved_do_not_count(nodes: Nodes, clock: Clock) -> None:
-    """Goal: what a slot's new owner was brought is found, though its filter is older than that."""
+async def test_filters_built_before_a_slot_migration_are_ignored(
+    nodes: FakeRpc, clock: FakeClock
+) -> None:
+    """Goal: a migrated block is found although the new owner's filter predates the migration."""
     filters = await ready(nodes, clock)
     assert filters.is_absent(VIEW, ABSENT)
     moved = replace(VIEW, map=replace(VIEW.map, epoch=VIEW.map.epoch + 1))
@@ -167,21 +171,23 @@ async def test_filters_from_before_slots_moved_do_not_count(nodes: Nodes, clock:
     assert filters.is_absent(moved, ABSENT)
 
 
-async def test_without_the_setting_nothing_is_ruled_out_or_asked(nodes: Nodes) -> None:
+async def test_disabled_filters_exclude_nothing_and_send_no_request(nodes: FakeRpc) -> None:
     filters = filters_of(nodes, 0.0)
     assert not filters.enabled
     assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
-    assert not nodes.asked
+    assert not nodes.requests
 
 
-async def test_one_replica_without_a_filter_is_a_doubt(nodes: Nodes, clock: Clock) -> None:
-    del nodes.answers["n-b-0"]
+async def test_key_is_not_absent_if_a_replica_has_no_filter(
+    nodes: FakeRpc, clock: FakeClock
+) -> None:
+    del nodes.responses["n-b-0"]
     filters = await ready(nodes, clock)
     assert not filters.is_absent(VIEW, ABSENT)
 
 
-async def test_a_filter_counts_until_it_is_too_old(nodes: Nodes, clock: Clock) -> None:
+async def test_filter_expires_after_its_maximum_age(nodes: FakeRpc, clock: FakeClock) -> None:
     filters = await ready(nodes, clock)
     clock.now += AGE_S - 1.001
     assert filters.is_absent(VIEW, ABSENT)
@@ -189,20 +195,18 @@ async def test_a_filter_counts_until_it_is_too_old(nodes: Nodes, clock: Clock) -
     assert not filters.is_absent(VIEW, ABSENT)
 
 
-async def test_a_confirmed_filter_is_no_older_than_its_node_says(
-    nodes: Nodes, clock: Clock
-) -> None:
+async def test_unchanged_response_renews_the_filter_age(nodes: FakeRpc, clock: FakeClock) -> None:
     filters = await ready(nodes, clock)
     clock.now += AGE_S
     nodes.confirm()
     await filters._refresh_all(VIEW)
-    assert nodes.asked[-1] == ("n-b-0", 1)
+    assert nodes.requests[-1] == ("n-b-0", 1)
     assert filters.is_absent(VIEW, ABSENT)
 
 
 @pytest.mark.parametrize("change", [{"life": 2}, {"built": 6}])
-async def test_a_number_of_another_life_confirms_nothing(
-    nodes: Nodes, clock: Clock, change: dict[str, int]
+async def test_unchanged_response_for_another_incarnation_or_build_is_ignored(
+    nodes: FakeRpc, clock: FakeClock, change: dict[str, int]
 ) -> None:
     filters = await ready(nodes, clock)
     nodes.offer(KEY, **change)
@@ -210,18 +214,22 @@ async def test_a_number_of_another_life_confirms_nothing(
     await filters._refresh_all(VIEW)
     assert not filters.is_absent(VIEW, ABSENT)
     await filters._refresh_all(VIEW)
-    assert nodes.asked[-1] == ("n-b-0", 0)
+    assert nodes.requests[-1] == ("n-b-0", 0)
 
 
-async def test_what_is_no_filter_is_not_taken(nodes: Nodes, clock: Clock) -> None:
-    nodes.answers["n-a-0"].hashes = 0
-    nodes.answers["n-b-0"].answerer.node = "n-a-0"
+async def test_invalid_filter_responses_are_rejected_and_counted(
+    nodes: FakeRpc, clock: FakeClock
+) -> None:
+    nodes.responses["n-a-0"].hashes = 0
+    nodes.responses["n-b-0"].answerer.node = "n-a-0"
     filters = await ready(nodes, clock)
     assert not filters.is_absent(VIEW, ABSENT)
     assert filters._stats.filter_failures == 2
 
 
-async def test_own_stores_are_seen_until_filters_have_them(nodes: Nodes, clock: Clock) -> None:
+async def test_own_stores_are_not_absent_until_the_filters_are_renewed(
+    nodes: FakeRpc, clock: FakeClock
+) -> None:
     filters = await ready(nodes, clock)
     filters.record_store(VIEW, ABSENT)
     assert not filters.is_absent(VIEW, ABSENT)
@@ -232,8 +240,8 @@ async def test_own_stores_are_seen_until_filters_have_them(nodes: Nodes, clock: 
     assert filters.is_absent(VIEW, ABSENT)
 
 
-async def test_more_own_stores_than_it_remembers_are_a_doubt(
-    nodes: Nodes, clock: Clock, monkeypatch: pytest.MonkeyPatch
+async def test_no_key_is_absent_after_recent_stores_overflow(
+    nodes: FakeRpc, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FILTER_OWN_BLOCKS_MAX", 2)
     filters = await ready(nodes, clock)
@@ -243,17 +251,17 @@ async def test_more_own_stores_than_it_remembers_are_a_doubt(
     assert len(filters._recent_stores) == 2
 
 
-async def test_filters_take_no_more_memory_than_their_bound(
-    nodes: Nodes, clock: Clock, monkeypatch: pytest.MonkeyPatch
+async def test_filter_memory_is_bounded(
+    nodes: FakeRpc, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    size = len(nodes.answers["n-a-0"].bits)
+    size = len(nodes.responses["n-a-0"].bits)
     monkeypatch.setattr(limits, "FILTERS_BYTES_MAX", size + 1)
     filters = await ready(nodes, clock)
     assert list(filters._filters) == ["n-a-0"]
     assert not filters.is_absent(VIEW, ABSENT)
 
 
-def test_fewer_than_one_absent_key_in_a_thousand_is_in_a_full_filter() -> None:
+def test_false_positive_rate_of_a_full_filter_is_below_one_in_a_thousand() -> None:
     keys = [hashlib.sha3_512(number.to_bytes(4, "big")).digest() for number in range(40_000)]
     bloom = Bloom.for_keys(20_000)
     bloom.add(keys[:20_000])

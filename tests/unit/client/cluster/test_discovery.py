@@ -1,4 +1,4 @@
-"""Races: the first good answer wins, or all in good time; nothing goes on behind their back."""
+"""`first_success` and `successes`: results, errors and cancellation of racing attempts."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from kvorum.core.errors import KvorumError, PermissionDeniedError, UnavailableEr
 LONG_S = 60.0
 
 
-class Scripted:
-    """Attempts that answer, fail or hang, and say what became of them."""
+class ScriptedAttempts:
+    """Attempts that succeed, fail or hang, and record their start and cancellation."""
 
     def __init__(self) -> None:
         self.started: list[str] = []
         self.cancelled: list[str] = []
 
-    def answers(self, name: str) -> str:
+    def record_start(self, name: str) -> str:
         self.started.append(name)
         return name
 
     async def succeed(self) -> str:
-        return self.answers("good")
+        return self.record_start("good")
 
     async def fail(self) -> str:
-        self.answers("down")
+        self.record_start("down")
         raise UnavailableError("down")
 
     async def deny(self) -> str:
-        self.answers("denied")
+        self.record_start("denied")
         raise PermissionDeniedError("denied")
 
     async def hang(self) -> str:
-        self.answers("hung")
+        self.record_start("hung")
         try:
             await asyncio.sleep(LONG_S)
         except asyncio.CancelledError:
@@ -44,55 +44,55 @@ class Scripted:
         raise AssertionError("nobody waits that long")
 
 
-async def test_the_first_success_counts_and_later_attempts_are_not_made() -> None:
-    script = Scripted()
+async def test_first_success_skips_later_attempts() -> None:
+    script = ScriptedAttempts()
     assert await first_success([script.succeed, script.fail], LONG_S) == "good"
     assert script.started == ["good"]
 
 
 async def test_a_failure_starts_the_next_attempt_at_once() -> None:
-    script = Scripted()
+    script = ScriptedAttempts()
     async with asyncio.timeout(LONG_S / 2):
         assert await first_success([script.fail, script.succeed], LONG_S) == "good"
 
 
 async def test_a_slow_attempt_is_overtaken_and_cancelled() -> None:
-    script = Scripted()
+    script = ScriptedAttempts()
     async with asyncio.timeout(LONG_S / 2):
         assert await first_success([script.hang, script.succeed], 0.001) == "good"
     assert script.cancelled == ["hung"]
 
 
-async def test_the_error_that_no_retry_cures_is_the_one_to_tell() -> None:
-    script = Scripted()
+async def test_first_success_prefers_a_non_retryable_error() -> None:
+    script = ScriptedAttempts()
     with pytest.raises(PermissionDeniedError):
         await first_success([script.fail, script.deny, script.fail], 0.001)
     assert len(script.started) == 3
 
 
-async def test_nothing_to_ask_is_an_error() -> None:
+async def test_first_success_without_attempts_raises() -> None:
     nothing: list[object] = []
     with pytest.raises(KvorumError):
         await first_success(nothing, 1.0)  # type: ignore[arg-type]  # there is no attempt to type
 
 
-async def test_being_cancelled_cancels_the_attempts() -> None:
-    script = Scripted()
+async def test_cancelling_first_success_cancels_its_attempts() -> None:
+    script = ScriptedAttempts()
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
             await first_success([script.hang], LONG_S)
     assert script.cancelled == ["hung"]
 
 
-async def test_all_successes_in_good_time_are_returned_in_order() -> None:
-    script = Scripted()
+async def test_successes_returns_timely_results_and_cancels_hung_attempts() -> None:
+    script = ScriptedAttempts()
     async with asyncio.timeout(LONG_S / 2):
         got = await successes([script.hang, script.fail, script.succeed, script.succeed], 0.01)
     assert got == ["good", "good"]
     assert script.cancelled == ["hung"]
 
 
-async def test_when_none_succeeds_the_most_telling_error_is_raised() -> None:
-    script = Scripted()
+async def test_successes_prefers_a_non_retryable_error_when_all_fail() -> None:
+    script = ScriptedAttempts()
     with pytest.raises(PermissionDeniedError):
         await successes([script.fail, script.deny], LONG_S)

@@ -55,7 +55,7 @@ async def completes(
     return True
 
 
-def test_a_silent_node_is_abandoned() -> None:
+def test_request_to_a_silent_node_is_abandoned() -> None:
     assert not virtual.run(completes())
 
 
@@ -70,5 +70,7 @@ def test_a_silent_node_is_abandoned() -> None:
     ],
     ids=str,
 )
-def test_any_other_request_is_awaited(case: dict[str, Any]) -> None:
+def test_request_is_awaited_if_the_node_is_alive_or_cannot_be_abandoned(
+    case: dict[str, Any],
+) -> None:
     assert virtual.run(completes(**case))

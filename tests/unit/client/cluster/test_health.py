@@ -1,4 +1,4 @@
-"""Health: other threads may ask for nodes that are new while somebody looks at all of them."""
+"""`HealthTracker`: other threads may add nodes while one thread iterates over them."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from kvorum.core.pacing.circuit_breaker import CircuitBreaker
 
 @pytest.fixture
 def health(monkeypatch: pytest.MonkeyPatch) -> HealthTracker:
-    """Return the health of two nodes; each look at one makes another node known."""
+    """Return a tracker of two nodes that gains a node whenever a breaker is inspected."""
     made = HealthTracker(ClientSettings(), ClientStats())
     made.of("a")
     made.of("b")
 
-    def meet(_: CircuitBreaker) -> float:
+    def add_node(_: CircuitBreaker) -> float:
         made.of(f"n-{len(made._nodes)}")
         return math.inf
 
-    monkeypatch.setattr(CircuitBreaker, "probe_at", property(meet))
+    monkeypatch.setattr(CircuitBreaker, "probe_at", property(add_node))
     return made
 
 
-def test_a_node_that_comes_meanwhile_does_not_end_the_search_for_the_next_probe(
+def test_probe_at_tolerates_a_node_added_during_iteration(
     health: HealthTracker,
 ) -> None:
     assert health.probe_at() == math.inf
 
 
-def test_a_node_that_comes_meanwhile_does_not_end_the_search_for_probes_due(
+def test_probes_due_tolerates_a_node_added_during_iteration(
     health: HealthTracker,
 ) -> None:
     assert health.probes_due(0.0) == []

@@ -17,7 +17,7 @@ def test_a_node_that_was_not_measured_has_the_initial_delay() -> None:
     assert tracker.hedge_delay_s == 0.002
 
 
-def test_the_delay_is_what_five_of_a_hundred_answers_exceed() -> None:
+def test_hedge_delay_is_the_95th_percentile_of_latency() -> None:
     tracker = LatencyTracker(SETTINGS, 0.002)
     for at in range(128):
         tracker.add(0.020 if at % 32 == 0 else 0.010)  # 3 % are slow
@@ -28,14 +28,14 @@ def test_the_delay_is_what_five_of_a_hundred_answers_exceed() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "delay"), [(0.0, 0.001), (5.0, 0.1)])
-def test_the_delay_has_bounds(seconds: float, delay: float) -> None:
+def test_hedge_delay_is_clamped(seconds: float, delay: float) -> None:
     tracker = LatencyTracker(SETTINGS, 0.002)
     for _ in range(64):
         tracker.add(seconds)
     assert tracker.hedge_delay_s == delay
 
 
-def test_the_past_is_forgotten() -> None:
+def test_hedge_delay_ignores_old_samples() -> None:
     tracker = LatencyTracker(SETTINGS, 0.002)
     for seconds in [0.05] * 128 + [0.01] * 128:
         tracker.add(seconds)

@@ -1,4 +1,4 @@
-"""View: the cluster map as clients use it, and what is refused of what nodes say."""
+"""`ClusterMetadata`: the client's view of the cluster map, and validation of node responses."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def meta(zone: str | None, replicas: int = 2) -> ClusterMetadata:
     )
 
 
-def test_a_map_survives_the_way() -> None:
+def test_cluster_map_round_trips_through_the_topology_response() -> None:
     assert parse_map(topology()) == build_map()
     made = to_topology(topology())
     assert made.zones == ("a", "b", "c")
@@ -70,8 +70,8 @@ def test_a_map_survives_the_way() -> None:
     assert {node.state for node in made.nodes} == {NodeState.UP}
 
 
-def test_what_is_no_map_is_refused() -> None:
-    for spoil in (
+def test_invalid_topology_response_is_rejected() -> None:
+    for corrupt in (
         lambda answer: answer.ClearField("map_digest"),
         lambda answer: answer.ClearField("members"),
         lambda answer: answer.slots.pop(),
@@ -79,12 +79,12 @@ def test_what_is_no_map_is_refused() -> None:
         lambda answer: setattr(answer.members[0], "address", "nowhere"),
     ):
         answer = topology()
-        spoil(answer)
+        corrupt(answer)
         with pytest.raises(InternalError):
             parse_map(answer)
 
 
-def test_the_map_on_which_most_nodes_agree_counts() -> None:
+def test_choose_map_prefers_the_majority_then_the_newer_epoch() -> None:
     ours, strange = topology(), topology()
     strange.map_digest, strange.epoch = b"s" * 32, 9
     assert choose_map([strange, ours, ours]) == ours
@@ -102,13 +102,13 @@ def test_segments_cover_the_blocks_and_start_where_slots_change() -> None:
         assert segment.replicas == seen.replicas_of(segment.slot)
 
 
-def test_a_chain_of_no_block_has_no_segment() -> None:
+def test_empty_chain_has_no_segments() -> None:
     seen = meta("b")
     assert seen.segments(chain(seen.fingerprint, SALT, [1, 2, 3])) == ()
 
 
 @pytest.mark.parametrize("zone", ["a", "b", "c", None])
-def test_replicas_are_the_slots_own_with_the_nearest_first(zone: str | None) -> None:
+def test_replicas_of_a_slot_list_the_local_zone_first(zone: str | None) -> None:
     seen = meta(zone)
     for slot in range(0, 16_384, 97):
         replicas = seen.replicas_of(slot)
@@ -119,9 +119,7 @@ def test_replicas_are_the_slots_own_with_the_nearest_first(zone: str | None) -> 
 
 @pytest.mark.parametrize("kept", [2, 3])
 @pytest.mark.parametrize("zones", ["abc", [None]])
-def test_what_a_lost_zone_leaves_is_spread_over_the_others(
-    kept: int, zones: Sequence[str | None]
-) -> None:
+def test_load_of_a_lost_zone_is_spread_evenly(kept: int, zones: Sequence[str | None]) -> None:
     firsts: Counter[str] = Counter()
     for zone in zones:
         seen = replace(meta(zone), replicas=kept)
@@ -131,7 +129,7 @@ def test_what_a_lost_zone_leaves_is_spread_over_the_others(
 
 
 @pytest.mark.parametrize("kept", [1, 2, 3])
-def test_a_hot_slot_is_read_in_the_own_zone_first_and_stored_as_ever(kept: int) -> None:
+def test_hot_slot_is_read_in_the_local_zone_first_and_keeps_its_replicas(kept: int) -> None:
     calm = replace(meta("b"), replicas=kept)
     seen = replace(calm, hot=frozenset({3, 4, 5}))
     for slot in range(9):
@@ -148,7 +146,7 @@ def test_a_hot_slot_is_read_in_the_own_zone_first_and_stored_as_ever(kept: int) 
     assert far.readers_of(3) == far.replicas_of(3)
 
 
-def test_parts_of_all_ranks_are_stored_in_one_order_whatever_their_zones() -> None:
+def test_store_order_is_the_same_for_ranks_in_all_zones() -> None:
     ranks = [replace(meta(zone), fingerprint=build(tp_size=2)) for zone in "abc"]
     for slot in range(0, 16_384, 97):
         assert len({rank.store_order(slot) for rank in ranks}) == 1
@@ -182,12 +180,12 @@ def test_a_namespace_without_its_salt_is_refused() -> None:
 @pytest.mark.parametrize(
     ("asked", "zones", "kept"), [(0, "abc", 2), (0, "a", 1), (3, "ab", 2), (1, "abc", 1)]
 )
-def test_replicas_are_never_more_than_zones(asked: int, zones: str, kept: int) -> None:
+def test_replica_count_is_capped_by_the_zone_count(asked: int, zones: str, kept: int) -> None:
     assert replica_count(namespace_pb2.NamespacePolicy(replicas=asked), zones) == kept
 
 
-class Changing(np.ndarray):
-    """Ids that their owner changes, as another thread may, as soon as they were copied once."""
+class MutatingIds(np.ndarray):
+    """Token ids that change right after their first copy, as if written by another thread."""
 
     def tobytes(self, *args: Any, **kwargs: Any) -> bytes:
         data = super().tobytes(*args, **kwargs)
@@ -195,8 +193,8 @@ class Changing(np.ndarray):
         return data
 
 
-def test_ids_that_change_while_they_are_hashed_do_not_get_into_the_chains_of_others() -> None:
+def test_token_ids_mutated_during_hashing_do_not_corrupt_the_key_cache() -> None:
     known, ids = meta("a"), np.arange(1024, dtype=np.uint32)
-    known.chain(ids.copy().view(Changing))
+    known.chain(ids.copy().view(MutatingIds))
     fingerprint = build(block_tokens=1024)
     assert known.chain(ids).keys == chain(fingerprint, SALT, ids).keys

@@ -1,4 +1,4 @@
-"""The keeper: no defect is hidden, no older map counts, and a slot that moved is looked for."""
+"""The metadata refresher reports bugs, ignores older maps and follows migrated slots."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.integration.support.values import OPAQUE, draw_tokens
 from tests.unit.client.samples import build, build_map
 
 
-async def test_a_defect_is_raised_where_that_is_allowed_and_logged_in_any_case(
+async def test_background_bug_is_logged_and_raised_by_connect_but_not_by_lookup(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def broken(finder: Bootstrap, known: ClusterMetadata | None) -> ClusterMetadata:  # noqa: ARG001  # as `find`
@@ -32,13 +32,13 @@ async def test_a_defect_is_raised_where_that_is_allowed_and_logged_in_any_case(
     monkeypatch.setattr(Bootstrap, "find", broken)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE) as client:
         assert not await client.lookup(draw_tokens(16, 1))
-        with pytest.raises(InternalError, match="background"):  # at once, so within the test's time
+        with pytest.raises(InternalError, match="background"):  # long before the timeout
             await client.connect(3_000.0)
         assert "ZeroDivisionError: a defect" in caplog.text
 
 
 @pytest.mark.parametrize("strong", [True, False])
-def test_what_the_strong_tier_does_not_find_because_its_slot_moved_is_looked_for(
+def test_refresh_is_needed_after_not_owner_or_a_strong_stale_epoch_miss(
     strong: bool,  # a parameter
 ) -> None:
     meta = replace(view_at(1), strong=strong)
@@ -48,8 +48,8 @@ def test_what_the_strong_tier_does_not_find_because_its_slot_moved_is_looked_for
     assert not needs_refresh(meta, None, [NotOwnerError("another replica had it")])
 
 
-class Found:
-    """What asking the cluster comes to: always the first map."""
+class FakeFind:
+    """A fake `Bootstrap.find` that counts its calls and always returns epoch 1."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -73,8 +73,8 @@ def view_at(epoch: int) -> ClusterMetadata:
     )
 
 
-def answer(epoch: int) -> cluster_pb2.GetTopologyResponse:
-    """Return a map as a node tells of it."""
+def topology_response(epoch: int) -> cluster_pb2.GetTopologyResponse:
+    """Return a node's topology response for `epoch`."""
     cluster_map = build_map()
     return cluster_pb2.GetTopologyResponse(
         cluster=cluster_map.cluster,
@@ -85,40 +85,40 @@ def answer(epoch: int) -> cluster_pb2.GetTopologyResponse:
     )
 
 
-async def test_a_node_that_lags_does_not_bring_an_older_map_back(
+async def test_lagging_node_does_not_roll_the_map_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Goal: epochs only grow, whoever is asked. Method: one node tells, the others know nothing."""
-    found = Found()
+    """Goal: the epoch never decreases. Method: the watch sends new maps; refreshes get epoch 1."""
+    found = FakeFind()
     monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
         refresher = client.operations._refresher
         await refresher.connect(10.0)
         for epoch, known in ((3, 3), (2, 3), (4, 4)):
-            await refresher._on_topology(answer(epoch))
+            await refresher._on_topology(topology_response(epoch))
             assert (await refresher.refresh(10.0)).map.epoch == known
         assert found.times >= 4
 
 
-async def test_keys_of_prompts_are_known_on_whatever_else_is_heard(
+async def test_key_cache_survives_topology_and_hot_slot_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Bootstrap, "find", Found())
+    monkeypatch.setattr(Bootstrap, "find", FakeFind())
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
         refresher = client.operations._refresher
         await refresher.connect(10.0)
         assert refresher.meta is not None
         known = refresher.meta.chain(np.arange(1024, dtype=np.uint32))
         refresher._on_hot_slots((1, 2), {})
-        await refresher._on_topology(answer(4))
+        await refresher._on_topology(topology_response(4))
         meta = await refresher.refresh(10.0)
         assert meta.map.epoch == 4
         assert meta.chain(np.arange(1024, dtype=np.uint32)) is known
 
 
-async def test_a_block_of_a_slot_that_moved_makes_it_ask(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Method: the miss is told in another thread, as synchronous clients do."""
-    found = Found()
+async def test_stale_epoch_miss_triggers_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Method: the miss is reported from another thread, as in the synchronous client."""
+    found = FakeFind()
     monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
         refresher = client.operations._refresher
@@ -131,12 +131,12 @@ async def test_a_block_of_a_slot_that_moved_makes_it_ask(monkeypatch: pytest.Mon
         await eventually_async(lambda: found.times != times)
 
 
-async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: what one shard refuses is asked of the next, by a fresh map each time."""
-    monkeypatch.setattr(Bootstrap, "find", Found())
-    hasty = ClientSettings(backoff_min_s=0.01, backoff_max_s=0.02)
+async def test_redirects_are_followed_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: after `NotOwnerError` the call is retried, each time with a refreshed map."""
+    monkeypatch.setattr(Bootstrap, "find", FakeFind())
+    short_backoff = ClientSettings(backoff_min_s=0.01, backoff_max_s=0.02)
     async with AsyncClient(
-        "127.0.0.1:9", namespace="n", fingerprint=build(), settings=hasty
+        "127.0.0.1:9", namespace="n", fingerprint=build(), settings=short_backoff
     ) as client:
         refresher = client.operations._refresher
         meta, tries = await refresher.connect(10.0), 0
@@ -159,16 +159,18 @@ async def test_a_call_follows_its_slot_but_not_for_ever(monkeypatch: pytest.Monk
             await refresher.with_redirects(meta, time.monotonic(), attempt)
 
 
-async def test_a_map_that_was_told_is_not_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redirect_uses_a_watched_map_without_a_refresh(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Goal: a write that waited for a switch does not wait for the next refresh as well."""
-    found = Found()
+    found = FakeFind()
     monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:
         refresher = client.operations._refresher
 
         async def attempt(meta: ClusterMetadata) -> int:
             if meta.map.epoch == 1:
-                await refresher._on_topology(answer(2))
+                await refresher._on_topology(topology_response(2))
                 raise NotOwnerError("another shard owns the slot")
             return found.times
 
@@ -180,7 +182,7 @@ async def test_a_map_that_was_told_is_not_asked_for(monkeypatch: pytest.MonkeyPa
         )
 
 
-async def test_a_strong_store_outlasts_an_owner_that_hears_last(
+async def test_strong_store_retries_until_the_new_owner_has_the_map(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refusals = [NotOwnerError("another shard owns the slot")] * 3

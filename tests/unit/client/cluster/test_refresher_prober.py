@@ -1,6 +1,6 @@
-"""Goal: nodes in doubt are probed soon, from whatever thread the doubt comes, and nothing else is.
+"""`HealthProber` promptly probes suspect nodes, reported from any thread, and no others.
 
-Method: the health of two nodes and a caller that is none; looks at the nodes are counted.
+Method: a health tracker of two nodes that counts its scans, and a fake RPC client.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from tests.unit.client.samples import build_map
 SETTINGS = ClientSettings(breaker_failures=1, breaker_timeouts=1, breaker_open_s=0.05)
 
 
-class Counted(HealthTracker):
-    """Counts how often somebody looks for nodes to probe."""
+class CountingHealthTracker(HealthTracker):
+    """Counts the scans for nodes to probe."""
 
-    looks = 0
+    scans = 0
 
     def probe_at(self) -> float:
-        self.looks += 1
+        self.scans += 1
         return super().probe_at()
 
 
-class Calls:
-    """What probes find."""
+class FakeRpc:
+    """A fake RPC client that records probes and returns the configured result."""
 
     def __init__(self) -> None:
-        self.health = Counted(SETTINGS, ClientStats())
+        self.health = CountingHealthTracker(SETTINGS, ClientStats())
         self.error: KvorumError | None = None
-        self.asked: list[str] = []
+        self.probed: list[str] = []
         self.dropped: list[str] = []
         self.recovered: list[object] = []
         self.answerer = ""
@@ -57,7 +57,7 @@ class Calls:
     async def unary_untracked(
         self, node: str, *_: object, **__: object
     ) -> cluster_pb2.GetTopologyResponse:
-        self.asked.append(node)
+        self.probed.append(node)
         if self.error is not None:
             raise self.error
         answerer = common_pb2.Answerer(node=self.answerer or node, incarnation=1)
@@ -65,8 +65,8 @@ class Calls:
 
 
 @pytest.fixture
-async def calls() -> AsyncIterator[Calls]:
-    made = Calls()
+async def calls() -> AsyncIterator[FakeRpc]:
+    made = FakeRpc()
     rpc: Any = made
 
     async def run() -> None:
@@ -83,30 +83,30 @@ async def calls() -> AsyncIterator[Calls]:
         await task
 
 
-async def test_without_doubt_nobody_looks(calls: Calls) -> None:
-    before = calls.health.looks
+async def test_prober_is_idle_while_all_nodes_are_healthy(calls: FakeRpc) -> None:
+    before = calls.health.scans
     await asyncio.sleep(0.2)
-    assert calls.health.looks == before
-    assert not calls.asked
+    assert calls.health.scans == before
+    assert not calls.probed
 
 
-async def test_a_doubt_from_another_thread_is_looked_at(calls: Calls) -> None:
+async def test_timeout_recorded_by_another_thread_triggers_a_probe(calls: FakeRpc) -> None:
     await asyncio.to_thread(calls.health.record_timeout, "n-a-0")
-    await eventually_async(lambda: calls.asked)
+    await eventually_async(lambda: calls.probed)
     await eventually_async(lambda: calls.health.of("n-a-0").breaker.healthy)
-    assert calls.asked == ["n-a-0"]
+    assert calls.probed == ["n-a-0"]
 
 
-async def test_a_node_that_is_down_is_probed_until_it_answers(calls: Calls) -> None:
+async def test_a_node_that_is_down_is_probed_until_it_answers(calls: FakeRpc) -> None:
     calls.error = UnavailableError("down")
     calls.health.record_failure("n-b-0", calls.error, time.monotonic())
-    await eventually_async(lambda: len(calls.asked) >= 2)
+    await eventually_async(lambda: len(calls.probed) >= 2)
     assert not calls.health.allows("n-b-0")
     calls.error = None
     await eventually_async(lambda: calls.health.allows("n-b-0"))
 
 
-async def test_a_connection_to_another_node_is_dropped(calls: Calls) -> None:
+async def test_connection_is_dropped_if_another_node_answers_the_probe(calls: FakeRpc) -> None:
     calls.answerer = "n-a-0"
     calls.health.record_timeout("n-b-0")
     await eventually_async(lambda: calls.dropped)
@@ -115,8 +115,8 @@ async def test_a_connection_to_another_node_is_dropped(calls: Calls) -> None:
     await eventually_async(lambda: calls.recovered)
 
 
-async def test_a_node_that_is_no_member_is_no_reason_to_spin(calls: Calls) -> None:
+async def test_suspect_non_member_does_not_cause_a_busy_loop(calls: FakeRpc) -> None:
     calls.health.record_timeout("stranger")
     await asyncio.sleep(0.3)
-    assert calls.health.looks < 10
-    assert not calls.asked
+    assert calls.health.scans < 10
+    assert not calls.probed

@@ -1,6 +1,6 @@
-"""Watching: newer maps arrive by themselves, from whichever node tells.
+"""`TopologyWatcher` receives newer maps and changes node when a stream fails.
 
-Method: nodes that are no more than their streams.
+Method: fake nodes that consist of a response stream each.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2
 from tests.unit.client.samples import build_map
 
-NEWS = [
+RESPONSES = [
     cluster_pb2.WatchTopologyResponse(),
     *(
         cluster_pb2.WatchTopologyResponse(topology=cluster_pb2.GetTopologyResponse(epoch=epoch))
@@ -33,17 +33,17 @@ NEWS = [
 SILENT: list[Any] = []
 
 
-class SocketStream:
-    """Says what it has to say, then ends, or is silent for ever."""
+class FakeWatchStream:
+    """Yields its responses, then ends or hangs."""
 
-    def __init__(self, words: Iterable[Any], *, ends: bool) -> None:
-        self.words = list(words)
+    def __init__(self, responses: Iterable[Any], *, ends: bool) -> None:
+        self.responses = list(responses)
         self.ends = ends
         self.cancelled = False
 
     async def read(self) -> Any:
-        if self.words:
-            return self.words.pop(0)
+        if self.responses:
+            return self.responses.pop(0)
         if not self.ends:
             await asyncio.Event().wait()
         return grpc.aio.EOF
@@ -52,31 +52,31 @@ class SocketStream:
         self.cancelled = True
 
 
-class Nodes:
-    """The ways to nodes whose streams are these, one after the other."""
+class FakeRpc:
+    """A fake RPC client whose successive watch calls return these streams."""
 
-    def __init__(self, *streams: SocketStream) -> None:
+    def __init__(self, *streams: FakeWatchStream) -> None:
         self.streams = streams
         self.health = HealthTracker(ClientSettings(), ClientStats())
         self.metadata = ()
-        self.asked: list[tuple[str, int]] = []
+        self.requests: list[tuple[str, int]] = []
 
     def link(self, member: Member) -> Any:
-        def watch(request: cluster_pb2.WatchTopologyRequest, **_: object) -> SocketStream:
-            self.asked.append((member.zone, request.after_epoch))
-            return self.streams[len(self.asked) - 1]
+        def watch(request: cluster_pb2.WatchTopologyRequest, **_: object) -> FakeWatchStream:
+            self.requests.append((member.zone, request.after_epoch))
+            return self.streams[len(self.requests) - 1]
 
         return SimpleNamespace(cluster=SimpleNamespace(WatchTopology=watch))
 
 
 @contextlib.asynccontextmanager
 async def watched(
-    nodes: Nodes, on_hot_slots: Callable[[Collection[int]], None] = lambda _: None
+    nodes: FakeRpc, on_hot_slots: Callable[[Collection[int]], None] = lambda _: None
 ) -> AsyncIterator[asyncio.Queue[int]]:
-    heard: asyncio.Queue[int] = asyncio.Queue()
+    epochs: asyncio.Queue[int] = asyncio.Queue()
 
     async def on_topology(answer: cluster_pb2.GetTopologyResponse) -> None:
-        heard.put_nowait(answer.epoch)
+        epochs.put_nowait(answer.epoch)
 
     meta: Any = SimpleNamespace(map=build_map("abc", 1), map_digest=bytes(32), zone="b")
     rpc: Any = nodes
@@ -86,36 +86,40 @@ async def watched(
     task = asyncio.ensure_future(watcher.run(lambda: meta))
     try:
         async with asyncio.timeout(10):
-            yield heard
+            yield epochs
     finally:
         task.cancel()
 
 
-async def test_it_watches_a_node_of_its_zone_and_hears_every_map() -> None:
-    nodes = Nodes(SocketStream(NEWS, ends=False))
-    async with watched(nodes) as heard:
-        assert [await heard.get(), await heard.get()] == [2, 3]
-    assert nodes.asked == [("b", 1)]
+async def test_watcher_uses_a_local_zone_node_and_receives_every_map() -> None:
+    nodes = FakeRpc(FakeWatchStream(RESPONSES, ends=False))
+    async with watched(nodes) as epochs:
+        assert [await epochs.get(), await epochs.get()] == [2, 3]
+    assert nodes.requests == [("b", 1)]
 
 
 @pytest.mark.parametrize("ends", [True, False])
-async def test_a_node_that_says_no_more_is_left_for_another(
+async def test_watcher_changes_node_when_the_stream_ends_or_is_silent(
     monkeypatch: pytest.MonkeyPatch, *, ends: bool
 ) -> None:
     monkeypatch.setattr(refresher, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(refresher, "SILENCE_S_MAX", 0.01)
-    mute = SocketStream(SILENT, ends=ends)
-    nodes = Nodes(
-        mute, SocketStream(NEWS[1:], ends=False), *[SocketStream(SILENT, ends=False)] * 1_000
+    silent = FakeWatchStream(SILENT, ends=ends)
+    nodes = FakeRpc(
+        silent,
+        FakeWatchStream(RESPONSES[1:], ends=False),
+        *[FakeWatchStream(SILENT, ends=False)] * 1_000,
     )
-    async with watched(nodes) as heard:
-        assert await heard.get() == 2
-    assert mute.cancelled
+    async with watched(nodes) as epochs:
+        assert await epochs.get() == 2
+    assert silent.cancelled
 
 
-async def test_hot_slots_count_as_long_as_a_node_tells_of_them() -> None:
-    told: asyncio.Queue[list[int]] = asyncio.Queue()
-    words = [cluster_pb2.WatchTopologyResponse(hot_slots=slots) for slots in ([7, 9], [9])]
-    nodes = Nodes(SocketStream(words, ends=True), *[SocketStream(SILENT, ends=False)] * 1_000)
-    async with watched(nodes, lambda slots: told.put_nowait(list(slots))):
-        assert [await told.get() for _ in range(3)] == [[7, 9], [9], []]
+async def test_hot_slots_follow_the_stream_and_are_cleared_when_it_ends() -> None:
+    updates: asyncio.Queue[list[int]] = asyncio.Queue()
+    responses = [cluster_pb2.WatchTopologyResponse(hot_slots=slots) for slots in ([7, 9], [9])]
+    nodes = FakeRpc(
+        FakeWatchStream(responses, ends=True), *[FakeWatchStream(SILENT, ends=False)] * 1_000
+    )
+    async with watched(nodes, lambda slots: updates.put_nowait(list(slots))):
+        assert [await updates.get() for _ in range(3)] == [[7, 9], [9], []]

@@ -1,7 +1,7 @@
-"""Goal: a calibration names the heads that lean on the cached tokens, and is written as its file.
+"""Calibration selects the heads that attend most to cached tokens and writes its file.
 
-Method: a tiny model with random weights tells its attention; masses are checked against attention
-that is made by hand.
+Method: a tiny model with random weights outputs its attention; masses are checked against a hand-
+built attention tensor.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def test_every_kv_head_of_every_layer_has_a_mass() -> None:
     assert len(Calibration.choose("m", mass, 0.5).precise_heads) == 3
 
 
-def test_mass_is_what_later_tokens_pay_to_all_but_the_first() -> None:
+def test_layer_mass_is_the_attention_of_later_tokens_excluding_the_first_token() -> None:
     attention = torch.zeros((1, 4, 8, 8))
     attention[0, :, :, 0] = 1.0
     attention[0, 2, 4:] = 0.0
@@ -45,7 +45,7 @@ def test_mass_is_what_later_tokens_pay_to_all_but_the_first() -> None:
     assert calibrate._layer_mass(attention, 2) == [0.0, 0.5]
 
 
-def test_a_model_that_does_not_tell_its_attention_is_refused() -> None:
+def test_attention_mass_rejects_too_few_tokens() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         calibrate.attention_mass(model("eager"), [1, 2])
     assert caught.value.field == "tokens"

@@ -1,4 +1,4 @@
-"""Goal: options that would go around the cache, or ask for several sequences, are refused."""
+"""Generation options that bypass the cache or request several sequences are rejected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MODEL = SimpleNamespace(generation_config=SimpleNamespace(num_beams=1, num_retur
     "option",
     ["past_key_values", "cache", "use_cache", "attention_mask", "input_ids", "assistant_model"],
 )
-def test_options_of_the_cache_are_refused(option: str) -> None:
+def test_options_that_bypass_the_cache_are_rejected(option: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         generate_arguments(MODEL, {option: 1}, FirstLogits(), greedy=True, max_new_tokens=1)
     assert caught.value.field == option
@@ -60,13 +60,13 @@ def test_other_options_pass_and_processors_are_kept() -> None:
     assert "do_sample" not in arguments
 
 
-def test_there_must_be_something_to_generate() -> None:
+def test_zero_max_new_tokens_is_rejected() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         generate_arguments(MODEL, {}, FirstLogits(), greedy=True, max_new_tokens=0)
     assert caught.value.field == "max_new_tokens"
 
 
-def test_the_first_logits_are_noted_once_and_unchanged() -> None:
+def test_first_logits_records_the_time_once_and_leaves_scores_unchanged() -> None:
     first = FirstLogits()
     scores = torch.tensor([[1.0, 2.0]])
     assert first(torch.tensor([[1]]), scores) is scores

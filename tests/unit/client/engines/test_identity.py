@@ -72,7 +72,7 @@ def test_one_bit_of_one_weight_changes_the_revision(make_llama: Callable[..., An
     assert weights_checksum(model) != weights_checksum(other)
 
 
-def test_a_weight_that_is_written_later_is_noticed(make_llama: Callable[..., Any]) -> None:
+def test_weights_checksum_follows_later_changes_to_a_weight(make_llama: Callable[..., Any]) -> None:
     model = make_llama()
     before = weights_checksum(model)
     assert weights_checksum(model) == before
@@ -84,7 +84,7 @@ def test_a_weight_that_is_written_later_is_noticed(make_llama: Callable[..., Any
     assert weights_checksum(model) == before
 
 
-def test_the_type_of_the_weights_counts(make_llama: Callable[..., Any]) -> None:
+def test_weight_dtype_changes_the_fingerprint(make_llama: Callable[..., Any]) -> None:
     wide = fingerprint_of(make_llama())
     narrow = fingerprint_of(make_llama().to(torch.bfloat16))
     assert wide.kv_dtype == "float32"
@@ -92,13 +92,13 @@ def test_the_type_of_the_weights_counts(make_llama: Callable[..., Any]) -> None:
     assert wide.weights_revision != narrow.weights_revision
 
 
-def test_weights_that_are_elsewhere_are_refused(make_llama: Callable[..., Any]) -> None:
+def test_weights_that_are_not_in_memory_are_rejected(make_llama: Callable[..., Any]) -> None:
     with pytest.raises(FingerprintError, match="not in memory") as caught:
         weights_checksum(make_llama().to("meta"))
     assert caught.value.field == "fingerprint.weights_revision"
 
 
-def test_a_known_commit_is_taken_and_a_given_revision_wins(
+def test_revision_defaults_to_the_commit_hash_and_can_be_overridden(
     make_llama: Callable[..., Any],
 ) -> None:
     model = make_llama()
@@ -110,14 +110,18 @@ def test_a_known_commit_is_taken_and_a_given_revision_wins(
     assert quantized.startswith("0123abc quantized sha256:")
 
 
-def test_merged_adapters_void_the_commit(make_llama: Callable[..., Any]) -> None:
+def test_merged_adapter_replaces_the_commit_hash_with_a_checksum(
+    make_llama: Callable[..., Any],
+) -> None:
     model = make_llama()
     model.config._commit_hash = "0123abc"
     model.model.layers[0].mlp.merged = True
     assert fingerprint_of(model).weights_revision == weights_checksum(model)
 
 
-def test_a_folder_is_named_without_its_path(make_llama: Callable[..., Any], tmp_path: Path) -> None:
+def test_local_model_is_named_after_its_directory_without_the_path(
+    make_llama: Callable[..., Any], tmp_path: Path
+) -> None:
     for parent in ("one", "two"):
         make_llama().save_pretrained(tmp_path / parent / "llama-x")
     names = {
@@ -131,7 +135,7 @@ def test_a_folder_is_named_without_its_path(make_llama: Callable[..., Any], tmp_
     assert fingerprint_of(make_llama(), name="mine").model == "mine"
 
 
-def test_rotary_settings_count(make_llama: Callable[..., Any]) -> None:
+def test_rope_settings_change_the_fingerprint(make_llama: Callable[..., Any]) -> None:
     plain = fingerprint_of(make_llama())
     far = fingerprint_of(
         make_llama(rope_parameters={"rope_type": "linear", "factor": 4.0, "rope_theta": 1e4})
@@ -140,7 +144,7 @@ def test_rotary_settings_count(make_llama: Callable[..., Any]) -> None:
     assert json.loads(far.rope)["layers"][0]["factor"] == 4.0
 
 
-def test_old_and_new_forms_of_rotary_settings_are_one() -> None:
+def test_old_and_new_rope_config_formats_have_the_same_canonical_text() -> None:
     new = SimpleNamespace(
         rope_parameters={"rope_type": "linear", "rope_theta": 10_000.0, "factor": 2.0},
         max_position_embeddings=64,
@@ -153,7 +157,7 @@ def test_old_and_new_forms_of_rotary_settings_are_one() -> None:
     assert rope.canonical_text(new) == rope.canonical_text(old)
 
 
-def test_settings_that_are_too_long_are_hashed_and_still_count() -> None:
+def test_long_rope_settings_are_hashed_and_stay_distinct() -> None:
     def text(last: float) -> str:
         factors = [1.0] * 500 + [last]
         return rope.canonical_text(
@@ -165,11 +169,13 @@ def test_settings_that_are_too_long_are_hashed_and_still_count() -> None:
     assert text(1.0) != text(2.0)
 
 
-def test_a_model_without_rotary_embedding_says_none() -> None:
+def test_rope_text_is_none_without_a_rotary_embedding() -> None:
     assert rope.canonical_text(SimpleNamespace()) == "none"
 
 
-def test_the_tokenizer_counts_but_not_how_it_was_last_used(tmp_path: Path) -> None:
+def test_tokenizer_checksum_covers_the_vocabulary_but_not_padding_or_truncation(
+    tmp_path: Path,
+) -> None:
     first, same = tokenizer(tmp_path), tokenizer(tmp_path)
     other = tokenizer(tmp_path, c=3)
     checksum = tokenizer_checksum(first)
@@ -179,7 +185,7 @@ def test_the_tokenizer_counts_but_not_how_it_was_last_used(tmp_path: Path) -> No
     assert tokenizer_checksum(first) == checksum
 
 
-def test_a_slow_tokenizer_is_known_by_its_vocabulary() -> None:
+def test_slow_tokenizer_checksum_covers_its_vocabulary() -> None:
     def slow(vocabulary: dict[str, int]) -> Any:
         return SimpleNamespace(
             get_vocab=lambda: vocabulary, added_tokens_decoder={0: "?"}, init_kwargs={"unk": "?"}
@@ -189,8 +195,8 @@ def test_a_slow_tokenizer_is_known_by_its_vocabulary() -> None:
     assert tokenizer_checksum(slow({"a": 1})) != tokenizer_checksum(slow({"a": 2}))
 
 
-class Adapted(Module):  # type: ignore[misc]  # torch has no types here
-    """Looks as a model does that PEFT has put an adapter into."""
+class FakePeftModel(Module):  # type: ignore[misc]  # torch has no types here
+    """A fake of a model with a PEFT adapter."""
 
     def __init__(self, scale: float) -> None:
         super().__init__()
@@ -203,19 +209,19 @@ class Adapted(Module):  # type: ignore[misc]  # torch has no types here
         self.active_adapters = ["one"]
 
 
-def test_an_active_adapter_is_named_with_its_weights() -> None:
-    model = Adapted(0.5)
+def test_adapter_identity_covers_the_active_name_and_weights() -> None:
+    model = FakePeftModel(0.5)
     assert active_adapters(model) == ("one",)
     identity = adapter_identity(model)
     assert identity.startswith("one sha256:")
-    assert identity == adapter_identity(Adapted(0.5))
-    assert identity != adapter_identity(Adapted(0.25))
+    assert identity == adapter_identity(FakePeftModel(0.5))
+    assert identity != adapter_identity(FakePeftModel(0.25))
     model.active_adapters = ["two"]
     assert adapter_identity(model) != identity
 
 
-def test_an_adapter_that_is_off_is_none() -> None:
-    model = Adapted(0.5)
+def test_disabled_adapter_has_the_identity_none() -> None:
+    model = FakePeftModel(0.5)
     model.lora_A.disable_adapters = True
     assert active_adapters(model) == ()
     assert adapter_identity(model) == "none"
@@ -230,7 +236,7 @@ def test_an_adapter_that_is_off_is_none() -> None:
     ],
     ids=["name", "shape", "type"],
 )
-def test_the_same_bytes_under_another_name_shape_or_type_differ(other: dict[str, Any]) -> None:
+def test_weights_checksum_covers_name_shape_and_dtype(other: dict[str, Any]) -> None:
     one = weights_checksum(torch.nn.ParameterDict({"a": torch.zeros(2, 4)}))
     assert one == weights_checksum(torch.nn.ParameterDict({"a": torch.zeros(2, 4)}))
     assert one != weights_checksum(torch.nn.ParameterDict(other))

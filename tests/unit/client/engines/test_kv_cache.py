@@ -151,6 +151,6 @@ def test_filling_in_shares_memory_and_the_forward_pass_does_not_write_to_it(
     assert torch.equal(kv, copy)
 
 
-def test_bytes_held_are_counted() -> None:
+def test_nbytes_sums_keys_and_values_of_all_layers() -> None:
     layers = [(torch.zeros(1, 2, 3, 4), torch.zeros(1, 2, 3, 4))] * 2
     assert kv_cache.nbytes(layers) == 2 * 2 * 24 * 4

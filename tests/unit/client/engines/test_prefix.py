@@ -1,6 +1,6 @@
-"""Goal: reading a prefix is bounded in time, and trouble becomes a shorter prefix, never an error.
+"""`PrefixReader` is bounded in time, and a failure shortens the prefix instead of raising.
 
-Method: a client that records what it was asked and answers what the test says.
+Method: a fake client records its arguments and returns the configured results.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ SHAPE = CacheShape(
 
 
 @dataclass
-class Arrived:
-    """What the recorded fetch returns."""
+class FakeFetched:
+    """The result of the fake client's fetch."""
 
     tokens: int
     reason: MissReason | None = None
@@ -43,21 +43,21 @@ class Arrived:
 
 
 @dataclass
-class Recorder:
-    """Stands where the client does."""
+class FakeClient:
+    """A fake client that records its arguments."""
 
     hit: Hit | KvorumError
-    arrived: Arrived | KvorumError | None = None
-    asked: dict[str, Any] = field(default_factory=dict)
+    arrived: FakeFetched | KvorumError | None = None
+    arguments: dict[str, Any] = field(default_factory=dict)
 
     def lookup(self, tokens: Any, *, budget_s: float | None, lease_s: float, extras: Any) -> Hit:
-        self.asked.update(tokens=tokens, budget_s=budget_s, lease_s=lease_s, extras=extras)
+        self.arguments.update(tokens=tokens, budget_s=budget_s, lease_s=lease_s, extras=extras)
         if isinstance(self.hit, KvorumError):
             raise self.hit
         return self.hit
 
-    def fetch(self, hit: Hit, *, into: Any, deadline_s: float) -> Arrived:
-        self.asked.update(hit=hit, deadline_s=deadline_s, shape=tuple(into.shape))
+    def fetch(self, hit: Hit, *, into: Any, deadline_s: float) -> FakeFetched:
+        self.arguments.update(hit=hit, deadline_s=deadline_s, shape=tuple(into.shape))
         if isinstance(self.arrived, KvorumError):
             raise self.arrived
         assert self.arrived is not None
@@ -65,18 +65,18 @@ class Recorder:
         return self.arrived
 
 
-def reader(recorder: Recorder, settings: GeneratorSettings | None = None) -> PrefixReader:
+def reader(recorder: FakeClient, settings: GeneratorSettings | None = None) -> PrefixReader:
     return PrefixReader(cast(Client, recorder), SHAPE, settings or GeneratorSettings())
 
 
 def test_a_hit_is_fetched_into_memory_of_the_caches_shape() -> None:
-    recorder = Recorder(Hit(48, reason=MissReason.NEVER_STORED), Arrived(48))
+    recorder = FakeClient(Hit(48, reason=MissReason.NEVER_STORED), FakeFetched(48))
     settings = GeneratorSettings(lookup_budget_s=0.25, lease_s=3.0, fetch_deadline_s=2.0)
     prefix = reader(recorder, settings).read(TOKENS)
-    assert recorder.asked["budget_s"] == 0.25
-    assert recorder.asked["lease_s"] == 3.0
-    assert recorder.asked["deadline_s"] == 2.0
-    assert recorder.asked["shape"] == (2, 2, 1, 48, 4)
+    assert recorder.arguments["budget_s"] == 0.25
+    assert recorder.arguments["lease_s"] == 3.0
+    assert recorder.arguments["deadline_s"] == 2.0
+    assert recorder.arguments["shape"] == (2, 2, 1, 48, 4)
     assert prefix.tokens == 48
     assert prefix.kv is not None
     assert tuple(prefix.kv.shape) == (2, 2, 1, 48, 4)
@@ -85,8 +85,8 @@ def test_a_hit_is_fetched_into_memory_of_the_caches_shape() -> None:
     assert prefix.bytes_by_zone == {"a": 7}
 
 
-def test_a_fetch_that_falls_short_gives_what_arrived_and_why() -> None:
-    recorder = Recorder(Hit(48), Arrived(16, MissReason.CHECKSUM))
+def test_partial_fetch_returns_the_received_tokens_and_the_miss_reason() -> None:
+    recorder = FakeClient(Hit(48), FakeFetched(16, MissReason.CHECKSUM))
     prefix = reader(recorder).read(TOKENS)
     assert prefix.tokens == 16
     assert prefix.kv is not None
@@ -94,25 +94,25 @@ def test_a_fetch_that_falls_short_gives_what_arrived_and_why() -> None:
     assert prefix.reason is MissReason.CHECKSUM
 
 
-def test_a_fetch_in_vain_gives_nothing() -> None:
-    prefix = reader(Recorder(Hit(48), Arrived(0, MissReason.TIMEOUT))).read(TOKENS)
+def test_failed_fetch_returns_an_empty_prefix() -> None:
+    prefix = reader(FakeClient(Hit(48), FakeFetched(0, MissReason.TIMEOUT))).read(TOKENS)
     assert prefix.kv is None
     assert prefix.tokens == 0
     assert prefix.reason is MissReason.TIMEOUT
 
 
 def test_a_miss_is_not_fetched() -> None:
-    recorder = Recorder(Hit(0, reason=MissReason.NODE_DOWN))
+    recorder = FakeClient(Hit(0, reason=MissReason.NODE_DOWN))
     prefix = reader(recorder).read(TOKENS)
-    assert "hit" not in recorder.asked
+    assert "hit" not in recorder.arguments
     assert prefix.kv is None
     assert prefix.reason is MissReason.NODE_DOWN
 
 
 @pytest.mark.parametrize("call", ["lookup", "fetch"])
-def test_what_the_client_raises_is_counted_and_costs_only_the_hit(call: str) -> None:
+def test_client_error_is_counted_and_becomes_a_miss(call: str) -> None:
     error = InternalError("closed")
-    recorder = Recorder(error) if call == "lookup" else Recorder(Hit(48), error)
+    recorder = FakeClient(error) if call == "lookup" else FakeClient(Hit(48), error)
     under_test = reader(recorder)
     prefix = under_test.read(TOKENS)
     assert prefix.kv is None
@@ -120,8 +120,8 @@ def test_what_the_client_raises_is_counted_and_costs_only_the_hit(call: str) -> 
     assert under_test.failures == {"InternalError": 1}
 
 
-def test_other_errors_are_defects_and_pass() -> None:
-    class Broken(Recorder):
+def test_non_kvorum_error_propagates() -> None:
+    class Broken(FakeClient):
         def lookup(self, *_: Any, **__: Any) -> Hit:
             raise ZeroDivisionError
 
@@ -129,9 +129,9 @@ def test_other_errors_are_defects_and_pass() -> None:
         reader(Broken(UnavailableError("unused"))).read(TOKENS)
 
 
-def test_a_fetch_may_take_a_share_of_the_time_to_recompute() -> None:
+def test_fetch_deadline_is_a_clamped_share_of_the_recompute_time() -> None:
     settings = GeneratorSettings(fetch_min_s=0.01, fetch_deadline_s=2.0, fetch_share=0.25)
-    under_test = reader(Recorder(Hit(0)), settings)
+    under_test = reader(FakeClient(Hit(0)), settings)
     assert under_test.deadline_s(1000) == 2.0  # nothing is known yet
     under_test.break_even.observe_prefill(1000, 1.0)
     assert under_test.deadline_s(1000) == pytest.approx(0.25)
@@ -143,7 +143,7 @@ def test_a_fetch_may_take_a_share_of_the_time_to_recompute() -> None:
     ("prefill_s", "enabled", "skipped"), [(1e-9, True, 48), (1e-9, False, 0), (1e9, True, 0)]
 )
 def test_a_fetch_that_is_slower_than_recomputing_is_skipped(prefill_s, enabled, skipped):
-    under_test = reader(Recorder(Hit(48), Arrived(48)), GeneratorSettings(break_even=enabled))
+    under_test = reader(FakeClient(Hit(48), FakeFetched(48)), GeneratorSettings(break_even=enabled))
     under_test.break_even.observe_prefill(1000, prefill_s)
     assert under_test.read(TOKENS).tokens == 48  # measures the fetch speed
     last = [under_test.read(TOKENS) for _ in range(4)][-1]
@@ -151,7 +151,7 @@ def test_a_fetch_that_is_slower_than_recomputing_is_skipped(prefill_s, enabled, 
 
 
 def test_default_deadline_grows_with_size_however_fast_the_model_is():
-    under_test = reader(Recorder(Hit(0)))
+    under_test = reader(FakeClient(Hit(0)))
     under_test.break_even.observe_prefill(1000, 1e-9)
     assert under_test.deadline_s(16) == pytest.approx(0.5, abs=0.01)
     assert under_test.deadline_s((4 << 30) // SHAPE.token_bytes) == pytest.approx(41.46)

@@ -1,8 +1,8 @@
-"""Goal: keys moved to another position are those that the model would have computed there.
+"""Keys rotated to another position equal those that the model would compute there.
 
-Method: the rotary embedding of transformers rotates random keys at both positions, and so do
-complex numbers; the shared tables have to turn one into the other. Bounds and errors are tested
-without any of them.
+Method: random keys are rotated at both positions by transformers' rotary embedding and by complex
+multiplication; the shared tables must map one to the other. Bounds and errors are tested without
+either reference.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ KINDS: dict[str, dict[str, Any]] = {
 @pytest.mark.engine
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("start", "end"), [(0, 1), (7, 7), (3, 900), (1_500, 2)])
-def test_keys_move_as_the_model_would_have_rotated_them(kind: str, start: int, end: int) -> None:
+def test_rotate_matches_the_rotary_embedding_of_transformers(
+    kind: str, start: int, end: int
+) -> None:
     torch = pytest.importorskip("torch")
     llama = pytest.importorskip("transformers.models.llama.modeling_llama")
     config = llama.LlamaConfig(
@@ -58,7 +60,7 @@ def test_keys_move_as_the_model_would_have_rotated_them(kind: str, start: int, e
     assert np.abs(moved - at(end)).max() < 1e-3  # float32 angles of the model at far positions
 
 
-def directly(plain: Any, position: int, theta: float) -> Any:
+def reference_rotate(plain: Any, position: int, theta: float) -> Any:
     """Rotate keys of tokens from `position` on as the definition says: pairs as complex numbers."""
     half = plain.shape[-1] // 2
     positions = np.arange(position, position + plain.shape[-2])[:, None]
@@ -67,14 +69,16 @@ def directly(plain: Any, position: int, theta: float) -> Any:
     return np.concatenate([turned.real, turned.imag], -1).astype(np.float32)
 
 
-def test_the_example_for_connectors_moves_keys_as_they_would_have_been_computed() -> None:
+def test_documented_example_rotates_keys_correctly() -> None:
     (example,) = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
-    told: dict[str, Any] = {}
-    exec(example, told)  # noqa: S102  # it is ours
-    assert np.allclose(told["back"], told["keys"], atol=1e-5)
+    example_globals: dict[str, Any] = {}
+    exec(example, example_globals)  # noqa: S102  # it is ours
+    assert np.allclose(example_globals["back"], example_globals["keys"], atol=1e-5)
     plain = np.random.default_rng(2).standard_normal((3, 256, 64))
-    keys, wanted = (directly(plain, position, 100_000.0) for position in (0, 1_024))
-    moved = told["rotate"](told["settings"], keys, from_position=0, to_position=1_024)
+    keys, wanted = (reference_rotate(plain, position, 100_000.0) for position in (0, 1_024))
+    moved = example_globals["rotate"](
+        example_globals["settings"], keys, from_position=0, to_position=1_024
+    )
     assert np.abs(moved - wanted).max() < 1e-5
     assert np.abs(keys - wanted).max() > 1
 
@@ -90,7 +94,7 @@ def test_settings_are_read_from_the_fingerprint_of_a_model() -> None:
         assert caught.value.field == "fingerprint.rope"
 
 
-def test_a_rotation_and_its_inverse_leave_the_keys_and_what_is_not_rotated() -> None:
+def test_rotation_is_invertible_and_leaves_non_rotary_dimensions_unchanged() -> None:
     keys = np.random.default_rng(1).standard_normal((3, 4, 40)).astype(np.float32)
     settings = RopeSettings(dim=32)
     moved = rope_tables.rotate(settings, keys, 10, 400)
@@ -108,7 +112,7 @@ def test_angles_of_several_chunks_are_those_of_each_position() -> None:
     assert np.array_equal(sines, np.sin(expected).astype(np.float32))
 
 
-def test_tables_are_kept_up_to_their_bound_and_shared_read_only() -> None:
+def test_tables_are_cached_up_to_the_byte_limit_and_read_only() -> None:
     chunk_bytes = 2 * 1_024 * 4 * 4
     tables, settings = RopeTables(bytes_max=3 * chunk_bytes), RopeSettings(dim=8)
     first, _ = tables.angles(settings, 0, 5)
@@ -150,13 +154,13 @@ def test_threads_share_one_table() -> None:
         ({"dim": 8, "low_freq_factor": 4.0}, "rope"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(values: dict[str, Any], field: str) -> None:
+def test_invalid_rope_settings_are_rejected(values: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         RopeSettings(**values)
     assert caught.value.field == field
 
 
-def test_positions_and_keys_that_cannot_be_are_refused() -> None:
+def test_invalid_positions_and_key_shapes_are_rejected() -> None:
     tables, settings = RopeTables(), RopeSettings(dim=8)
     for start, stop in ((5, 5), (0, 2**21), (-(2**21), 0)):
         with pytest.raises(InvalidArgumentError):

@@ -1,6 +1,6 @@
-"""Goal: the background store is bounded, counts everything, and hides no failure.
+"""`StoreQueue` is bounded, counts every outcome and reports every failure.
 
-Method: jobs that wait for an event, so that the queue is full or idle when the test says so.
+Method: jobs wait for an event, so the test controls when the queue is full or idle.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def test_a_full_queue_drops_and_counts(gate: threading.Event) -> None:
     assert queue.close(WAIT_S)
 
 
-def test_bytes_are_bounded_too(gate: threading.Event) -> None:
+def test_queued_bytes_are_bounded(gate: threading.Event) -> None:
     queue = StoreQueue(10, 100)
     assert queue.submit(StoreJob(blocked(gate), 60, 1))
     assert not queue.submit(StoreJob(blocked(gate), 41, 1))
@@ -95,7 +95,7 @@ def test_an_error_of_the_cluster_is_counted_and_the_next_job_runs() -> None:
     assert queue.close(WAIT_S)
 
 
-def test_a_defect_is_raised_by_flush_and_close_and_nothing_runs_after_it(
+def test_bug_in_a_job_is_raised_by_flush_and_close_and_stops_the_queue(
     gate: threading.Event,
 ) -> None:
     def defect() -> StoreResult:
@@ -114,7 +114,7 @@ def test_a_defect_is_raised_by_flush_and_close_and_nothing_runs_after_it(
         queue.close(WAIT_S)
 
 
-def test_close_runs_what_is_queued_and_takes_no_more(gate: threading.Event) -> None:
+def test_close_runs_queued_jobs_and_rejects_new_ones(gate: threading.Event) -> None:
     gate.set()
     queue = StoreQueue(4, 100)
     for _ in range(3):
@@ -126,7 +126,7 @@ def test_close_runs_what_is_queued_and_takes_no_more(gate: threading.Event) -> N
     assert queue.close(WAIT_S)
 
 
-def test_close_in_vain_throws_away_what_waits(gate: threading.Event) -> None:
+def test_close_timeout_drops_waiting_jobs(gate: threading.Event) -> None:
     started = threading.Event()
     queue = StoreQueue(4, 100)
     assert queue.submit(StoreJob(blocked(gate, started), 1, 1))

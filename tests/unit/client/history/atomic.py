@@ -1,4 +1,4 @@
-"""Histories of a real register: what an atomic one answers clients that are lost and late."""
+"""Generates histories of an atomic register whose requests may be lost or delayed."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class Register:
         self.made = 0
 
     def operation(self, client: str, begin: int, end: int) -> Operation:
-        """The next one: it takes effect after those before."""
+        """Return a random operation that takes effect after all earlier ones."""
         kinds = [Kind.GET, Kind.PUT] if self.plain else [one for one in Kind if one != "truncated"]
         op = self.random.choice(kinds)
         fate = self.random.random()
         present = self.version if self.digest is not None else 0
-        asked = self.random.choice([present, max(self.newest - 1, 0)])
-        if_version = asked if op in ("put_if_version", "delete_if_version") else None
+        expected_version = self.random.choice([present, max(self.newest - 1, 0)])
+        if_version = expected_version if op in ("put_if_version", "delete_if_version") else None
         self.made += 1
         digest = f"v{self.made}" if "put" in op else self.digest if op is Kind.GET else None
         version: int | None = present if op is Kind.GET else None
@@ -38,7 +38,7 @@ class Register:
             )
             if refused:
                 outcome, version = Outcome.FAIL, present
-            elif fate >= self.lost / 2:  # else it was lost on its way
+            elif fate >= self.lost / 2:  # otherwise the request was lost
                 version = self.write(op, digest)
         if fate < self.lost:
             outcome, version = Outcome.UNKNOWN, None
@@ -59,15 +59,15 @@ class Register:
 def made(
     seed: int, count: int, clients: int, *, plain: bool, lost: float = 0.2, silent: float = 0.2
 ) -> list[Operation]:
-    """What some clients of one register wrote down.
+    """Return the history that the clients of one register recorded.
 
     Args:
-        seed: of everything.
-        count: operations.
-        clients: that overlap.
-        plain: whether there are reads and blind writes alone.
+        seed: seeds all randomness.
+        count: the number of operations.
+        clients: the number of concurrent clients.
+        plain: whether to use only reads and unconditional writes.
         lost: share of operations of unknown outcome; half of them took effect.
-        silent: share of the others that are not told their version.
+        silent: share of the others whose response has no version.
     """
     rng = random.Random(seed)
     register = Register(rng, plain=plain, lost=lost, silent=silent)

@@ -1,4 +1,4 @@
-"""The checkers' judge: tries every order of a short history, with its own idea of a register."""
+"""Reference checker: tries every order of a short history against its own register model."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ Cell = tuple[str | None, int]  # value and version; versions are given by the se
 
 
 def holds(operations: Sequence[Operation]) -> bool:
-    """Whether some order of the operations, kept by real time, explains every answer.
+    """Return whether some order consistent with real time explains every response.
 
-    Versions are not given by a formula: each write takes the one that it was told, and one without
-    takes any greater one than before, so that this tries those that somebody saw, and a fresh one.
+    A write takes the version in its response. A write without one may take any greater version, so
+    the search tries every observed version and one unobserved version.
     """
     seen = {one.version for one in operations if one.version} | {
         one.if_version for one in operations if one.if_version
@@ -28,7 +28,7 @@ def _search(left: list[Operation], cell: Cell, last: int, versions: list[int]) -
     first_end = min(one.complete_ns or 0 for one in must)
     for one in left:
         if one.invoke_ns > first_end:
-            continue  # something ended before this began, and is not done yet
+            continue  # a pending operation ended before this one began
         rest = [other for other in left if other is not one]
         for after, newest in _outcomes(one, cell, last, versions):
             if _search(rest, after, newest, versions):
@@ -40,8 +40,8 @@ def _outcomes(one: Operation, cell: Cell, last: int, versions: list[int]) -> lis
     value, version = cell
     present = version if value is not None else 0
     if one.outcome is Outcome.FAIL:
-        asked = 0 if one.op is Kind.PUT_IF_ABSENT else one.if_version
-        same = (one.version or 0) == present and present != asked
+        expected_version = 0 if one.op is Kind.PUT_IF_ABSENT else one.if_version
+        same = (one.version or 0) == present and present != expected_version
         return [(cell, last)] if same else []
     if one.op is Kind.GET:
         same = one.digest == value and (
@@ -55,11 +55,11 @@ def _outcomes(one: Operation, cell: Cell, last: int, versions: list[int]) -> lis
     if one.version is not None:
         given = [one.version] if one.version > last else []
     else:
-        given = [number for number in versions if number > last] + [last]  # one that nobody saw
+        given = [number for number in versions if number > last] + [last]  # an unobserved version
     deletes = one.op in (Kind.DELETE, Kind.DELETE_IF_VERSION)
     found = []
     for number in given:
-        # A version that nobody saw lies between two numbers: no one can ask for it.
+        # An unobserved version lies between two numbers, so no condition can match it.
         unseen = -1 if one.version is None and number == last else number
         found.append(((None, 0) if deletes else (one.digest, unseen), max(last, number)))
     return found

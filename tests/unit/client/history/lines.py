@@ -1,8 +1,8 @@
-"""Histories as tests write them: one short line an operation.
+"""A compact notation for histories, one line per operation.
 
-`p1 0-5 put A v3` is the client p1, from 0 to 5, that put the value A and was told the version 3.
-`0-` never ended. A get shows what it saw, `-` for nothing. `@2` is the version that was asked for,
-`!` a refusal, `?` an unknown outcome that ended all the same.
+`p1 0-5 put A v3`: client p1 put the value A from time 0 to 5 and received version 3. `0-` never
+completed. A get shows the value that it read, `-` for none. `@2` is the expected version, `!` a
+rejection, and `?` an operation that completed with an unknown outcome.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The checker: hand-made histories that cannot have happened, and ones that can."""
+"""The linearizability checker, on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def problems(text: str, tier: str = "strong") -> list[str]:
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_history_is_found_and_named(name: str) -> None:
+def test_invalid_history_is_reported_with_its_violation_kind(name: str) -> None:
     kind, text = BAD[name]
     assert problems(text) == [kind]
     assert not check({"k": history(text)}).ok
@@ -131,31 +131,31 @@ def test_a_good_history_passes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*BAD, *GOOD])
-def test_the_exhaustive_judge_agrees(name: str) -> None:
+def test_exhaustive_checker_agrees_on_the_examples(name: str) -> None:
     text = BAD[name][1] if name in BAD else GOOD[name]
-    telling = [one for one in history(text) if _tells(one)]
-    assert holds(telling) is (name in GOOD)
+    informative = [one for one in history(text) if _is_informative(one)]
+    assert holds(informative) is (name in GOOD)
 
 
-def _tells(one: Operation) -> bool:
+def _is_informative(one: Operation) -> bool:
     if one.outcome is Outcome.FAIL:
         return one.version is not None and one.op is not Kind.PUT
     return one.op is not Kind.GET or one.outcome is Outcome.OK
 
 
-def test_an_eventual_key_may_be_stale_but_never_show_what_nobody_wrote() -> None:
+def test_eventual_key_may_be_stale_but_never_returns_an_unwritten_value() -> None:
     assert problems("a 0-1 put A\n a 2-3 put B\n b 4-5 get A\n b 6-7 get -", "eventual") == []
     assert problems("a 0-1 put A\n a 2-3 put B\n b 4-5 get AB", "eventual") == [NEVER_WRITTEN]
     assert problems("b 0-1 get A\n a 2-3 put A", "eventual") == [NEVER_WRITTEN]
 
 
-def test_a_violation_shows_the_operations_that_cannot_be() -> None:
+def test_violation_lists_the_conflicting_operations() -> None:
     (violation,) = check({"k": history(BAD["stale read"][1])}).violations
     shown = {(one["op"], one["digest"]) for one in violation.as_json()["operations"]}
     assert shown == {("put", "A"), ("put", "B"), ("get", "A")}
 
 
-def test_giving_up_is_no_pass() -> None:
+def test_undecided_key_fails_the_check() -> None:
     hard = history("a 0-1 put_if_absent A v1\n b 2-3 get A v1")
     report = check({"k": hard}, steps_max=1)
     assert not report.ok
@@ -172,7 +172,7 @@ SMALL = st.tuples(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 4), s
 
 @settings(max_examples=300, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 60), st.integers(1, 6), st.booleans())
-def test_what_a_register_did_always_passes(
+def test_history_of_an_atomic_register_always_passes(
     seed: int, count: int, clients: int, plain: bool
 ) -> None:
     report = check({"k": made(seed, count, clients, plain=plain)})
@@ -182,20 +182,20 @@ def test_what_a_register_did_always_passes(
 @pytest.mark.slow
 @settings(max_examples=600, deadline=None)
 @given(SMALL, st.data())
-def test_what_was_changed_is_judged_as_the_exhaustive_judge_does(
+def test_mutated_history_gets_the_verdict_of_the_exhaustive_checker(
     shape: tuple[int, int, int, bool], data: st.DataObject
 ) -> None:
     seed, count, clients, plain = shape
     operations = made(seed, count, clients, plain=plain)
     victim = data.draw(st.integers(0, len(operations) - 1))
-    operations[victim] = _changed(operations[victim], operations, data)
-    telling = [one for one in operations if _tells(one)]
+    operations[victim] = _mutated(operations[victim], operations, data)
+    informative = [one for one in operations if _is_informative(one)]
     report = check({"k": operations})
     assert not report.gave_up
-    assert report.ok is holds(telling), [str(one) for one in telling]
+    assert report.ok is holds(informative), [str(one) for one in informative]
 
 
-def _changed(one: Operation, operations: list[Operation], data: st.DataObject) -> Operation:
+def _mutated(one: Operation, operations: list[Operation], data: st.DataObject) -> Operation:
     values = [other.digest for other in operations]
     what = data.draw(st.sampled_from(["digest", "version", "times", "if_version", "ended"]))
     if what == "digest" and one.op is Kind.GET:

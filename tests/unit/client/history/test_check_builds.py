@@ -1,8 +1,9 @@
-"""The checker against builds that are broken on purpose.
+"""The checker against builds with injected bugs.
 
-Goal: a build that keeps its promises passes; each broken one is caught within a few seeds.
-Method: clients put, compare and set, delete and read named values of a real shard machine, under
-made-up time; what they saw is recorded by `Recorder` and judged as `kvorum check` does.
+Goal: a correct build passes; each broken one is caught within a few seeds.
+
+Method: clients put, compare-and-set, delete and read named values of a real shard machine in
+simulated time. `Recorder` records the results, which are checked as by `kvorum check`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.client.history import Kind, Recorder, check, read_histories
-from kvorum.client.history import Outcome as Told
+from kvorum.client.history import Outcome as RecordedOutcome
 from kvorum.client.history.operation import Operation
 from kvorum.consensus.machines import Kind as Command
 from kvorum.consensus.machines import Outcome, Proposal, Result, ShardMachine
@@ -41,7 +42,7 @@ CONDITIONS = {
 
 
 class Build:
-    """A shard's leader and a replica that is behind; `broken` says which promise is not kept."""
+    """A shard's leader and a lagging replica; `broken` names the injected bug."""
 
     def __init__(self, rng: random.Random, broken: str, path: Path) -> None:
         self.rng = rng
@@ -91,8 +92,8 @@ class Build:
         begun = recorder.begin(op, key, digest=digest, if_version=if_version)
         if op is Kind.GET:
             seen = self.find(key)
-            told = (None, 0) if seen is None else (seen.data.decode(), seen.version)
-            recorder.end(begun, Told.OK, digest=told[0], version=told[1])
+            observed = (None, 0) if seen is None else (seen.data.decode(), seen.version)
+            recorder.end(begun, RecordedOutcome.OK, digest=observed[0], version=observed[1])
         else:
             self.write(recorder, begun, number, sequence)
 
@@ -108,22 +109,24 @@ class Build:
         session = Proposal(client=self.client(number), sequence=sequence + 1)
         command = session.command(kind, body)
         if self.broken == "lost writes" and self.rng.random() < 0.1:
-            recorder.end(begun, Told.OK)
+            recorder.end(begun, RecordedOutcome.OK)
             return
         lost = self.rng.random() < 0.1
         if lost:
-            self.later.append(command)  # it comes later, or never
-            recorder.end(begun, Told.UNKNOWN)
+            self.later.append(command)  # applied later, or never
+            recorder.end(begun, RecordedOutcome.UNKNOWN)
             return
         result = self.apply(command)
-        if self.rng.random() < 0.3:  # its answer was slow, so that it was sent again
+        if self.rng.random() < 0.3:  # retried after a slow response
             self.later.append(command if self.broken != "no sessions" else unsessioned(command))
         refused = result.outcome in (Outcome.CONDITION, Outcome.NOT_FOUND)
         version = int.from_bytes(result.body[:8], "little")
         if self.broken == "condition ignored" and result.outcome is Outcome.CONDITION:
             refused = False
             version = 0
-        recorder.end(begun, Told.FAIL if refused else Told.OK, version=version or None)
+        recorder.end(
+            begun, RecordedOutcome.FAIL if refused else RecordedOutcome.OK, version=version or None
+        )
 
     def deliver(self) -> None:
         if self.later and self.rng.random() < 0.5:
@@ -147,7 +150,7 @@ def violations(broken: str, seed: int, path: Path) -> int:
     return report.violated
 
 
-def test_a_build_that_keeps_its_promises_passes(tmp_path: Path) -> None:
+def test_correct_build_passes_the_check(tmp_path: Path) -> None:
     found = [violations("", seed, tmp_path / f"{seed}") for seed in range(SEEDS)]
     assert found == [0] * SEEDS
 
@@ -155,6 +158,6 @@ def test_a_build_that_keeps_its_promises_passes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "broken", ["stale reads", "lost writes", "no sessions", "condition ignored"]
 )
-def test_a_build_that_breaks_one_is_caught(broken: str, tmp_path: Path) -> None:
+def test_build_with_an_injected_bug_fails_the_check(broken: str, tmp_path: Path) -> None:
     found = [violations(broken, seed, tmp_path / f"{seed}") for seed in range(SEEDS)]
     assert sum(map(bool, found)) >= SEEDS // 2, found

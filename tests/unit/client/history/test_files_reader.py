@@ -1,4 +1,4 @@
-"""Reading histories: what is no operation is refused, by its line."""
+"""Reading histories: an invalid line is rejected with its line number."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def written(path: Path, *lines: dict[str, object]) -> Path:
     return path
 
 
-def test_operations_of_several_files_come_together(tmp_path: Path) -> None:
+def test_operations_of_several_files_are_merged(tmp_path: Path) -> None:
     one = written(tmp_path / "a", LINE)
     other = written(tmp_path / "b", {**LINE, "client": "d"}, {**LINE, "key": "other"})
     history = read_histories([one, other])
@@ -45,7 +45,7 @@ def test_operations_of_several_files_come_together(tmp_path: Path) -> None:
         ({"tier": "both"}, "must be strong or eventual"),
     ],
 )
-def test_a_line_that_is_no_operation_is_refused(
+def test_invalid_operation_is_rejected_with_its_line_number(
     tmp_path: Path, change: dict[str, object], message: str
 ) -> None:
     path = written(tmp_path / "h", LINE, {**LINE, **change})
@@ -53,13 +53,13 @@ def test_a_line_that_is_no_operation_is_refused(
         read_histories([path])
 
 
-def test_a_field_may_not_be_missing(tmp_path: Path) -> None:
+def test_missing_field_is_rejected(tmp_path: Path) -> None:
     path = written(tmp_path / "h", {name: value for name, value in LINE.items() if name != "key"})
     with pytest.raises(InvalidArgumentError, match="`key`"):
         read_histories([path])
 
 
-def test_lines_and_their_number_are_bounded(
+def test_line_length_and_line_count_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(TooLargeError, match=r"line 1 .* is too long"):

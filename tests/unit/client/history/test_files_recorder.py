@@ -1,4 +1,4 @@
-"""The recorder: what is written down, when, and what happens when that cannot be done."""
+"""`Recorder`: what it writes, when it flushes, and how it handles write failures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def read(path: Path, key: str = "k") -> list[Operation]:
     return read_histories([path]).by_key.get(key, [])
 
 
-def test_an_operation_is_written_with_both_its_times(tmp_path: Path) -> None:
+def test_operation_is_recorded_with_invoke_and_complete_times(tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     with Recorder(path, "me") as recorder:
         before = recorder.now_ns()
@@ -32,7 +32,7 @@ def test_an_operation_is_written_with_both_its_times(tmp_path: Path) -> None:
     assert before <= one.invoke_ns <= one.complete_ns <= after
 
 
-def test_a_write_is_on_record_before_it_is_sent_and_open_until_its_outcome_is(
+def test_write_is_recorded_at_begin_with_an_unknown_outcome(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "h.jsonl"
@@ -63,7 +63,7 @@ def test_reads_are_buffered_and_flushed(tmp_path: Path) -> None:
     assert len(read(path)) == BUFFER_LINES + 1
 
 
-def test_a_line_that_was_not_finished_is_skipped_and_reported(tmp_path: Path) -> None:
+def test_torn_line_is_skipped_and_reported(tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     with Recorder(path, "me") as recorder:
         recorder.end(recorder.begin(Kind.PUT, "k", digest="A"), Outcome.OK)
@@ -73,7 +73,9 @@ def test_a_line_that_was_not_finished_is_skipped_and_reported(tmp_path: Path) ->
     assert one.outcome is Outcome.UNKNOWN
 
 
-def test_a_history_that_is_full_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_history_at_its_size_limit_is_marked_truncated(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tmp_path / "h.jsonl"
     recorder = Recorder(path, "me", bytes_max=1_000)
     for number in range(100):
@@ -85,7 +87,7 @@ def test_a_history_that_is_full_says_so(tmp_path: Path, caplog: pytest.LogCaptur
     assert "recording ended" in caplog.text
 
 
-def test_trouble_with_the_file_ends_the_recording_and_nothing_else() -> None:
+def test_write_error_stops_the_recording_without_raising() -> None:
     recorder = Recorder("/dev/full", "me")
     recorder.end(recorder.begin(Kind.PUT, "k", digest="A"), Outcome.OK)
     assert recorder.error is not None

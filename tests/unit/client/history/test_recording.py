@@ -1,4 +1,4 @@
-"""Recording: stores and fetches of the strong tier are on record with versions and outcomes."""
+"""`BlockRecorder` records stores and fetches with their versions and outcomes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def results() -> list[StoredBlock]:
     ]
 
 
-def test_a_strong_store_is_on_record_as_what_it_came_to(tmp_path: Path) -> None:
+def test_strong_store_is_recorded_with_outcome_and_version(tmp_path: Path) -> None:
     lines = recorded(tmp_path / "h", strong=True, results=results())
     assert [(line.tier, line.outcome, line.version) for line in lines] == [
         ("strong", Outcome.OK, 7),
@@ -56,14 +56,14 @@ def test_a_strong_store_is_on_record_as_what_it_came_to(tmp_path: Path) -> None:
     ]
 
 
-def test_on_the_eventual_tier_only_what_was_stored_is_certain(tmp_path: Path) -> None:
+def test_eventual_store_is_recorded_as_unknown_unless_stored(tmp_path: Path) -> None:
     plain = [one._replace(version=0) for one in results()]
     lines = recorded(tmp_path / "h", strong=False, results=plain)
     assert [line.tier for line in lines] == ["eventual"] * 4
     assert [line.outcome for line in lines] == [Outcome.OK] + [Outcome.UNKNOWN] * 3
 
 
-def test_reads_of_a_replica_are_not_on_record(tmp_path: Path) -> None:
+def test_replica_reads_are_not_recorded(tmp_path: Path) -> None:
     hit = Hit(16, (LocatedBlock(0, KEYS[0], 1, 9, 5, 1, ("n",)),), consistency="linearizable")
     recording = BlockRecorder(str(tmp_path / "h"), FINGERPRINT, 0)
     fetched = cast("Any", SimpleNamespace(blocks=[DATA]))

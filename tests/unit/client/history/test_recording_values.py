@@ -1,4 +1,4 @@
-"""What is done to named values is on record as what it came to."""
+"""`NamedValueRecorder` records operations on named values with their outcomes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def recorded(path: Path, work: Callable[[NamedValueRecorder], object]) -> list[O
 
 def put(
     condition: named_pb2.NamedCondition.ValueType,
-    became: NamedWrite | BaseException,
+    result: NamedWrite | BaseException,
     if_version: int = 0,
     *,
     expires: bool = False,
@@ -39,9 +39,9 @@ def put(
         with recording.record_put(
             "name", b"value", condition, if_version, expires=expires
         ) as written:
-            if isinstance(became, BaseException):
-                raise became
-            assert written(became) is became
+            if isinstance(result, BaseException):
+                raise result
+            assert written(result) is result
 
     return work
 
@@ -55,7 +55,7 @@ def put(
     ],
 )
 @pytest.mark.parametrize("applied", [True, False])
-def test_a_write_is_on_record_with_its_condition_and_version(
+def test_write_is_recorded_with_its_condition_and_version(
     tmp_path: Path,
     condition: named_pb2.NamedCondition.ValueType,
     if_version: int,
@@ -76,7 +76,7 @@ def test_a_write_is_on_record_with_its_condition_and_version(
         (KeyboardInterrupt(), Outcome.UNKNOWN),
     ],
 )
-def test_only_a_refusal_is_known_to_have_done_nothing(
+def test_only_a_definite_error_is_recorded_as_failed(
     tmp_path: Path, error: BaseException, outcome: Outcome
 ) -> None:
     def work(recording: NamedValueRecorder) -> None:
@@ -92,12 +92,12 @@ def test_only_a_refusal_is_known_to_have_done_nothing(
     }
 
 
-def test_a_key_whose_values_end_by_themselves_promises_less(tmp_path: Path) -> None:
+def test_expiring_value_is_recorded_as_eventual(tmp_path: Path) -> None:
     (one,) = recorded(tmp_path / "h", put(PLAIN, NamedWrite(True, 1), expires=True))
     assert one.tier == EVENTUAL
 
 
-def test_reads_and_deletions_are_on_record(tmp_path: Path) -> None:
+def test_reads_and_deletions_are_recorded(tmp_path: Path) -> None:
     def work(recording: NamedValueRecorder) -> None:
         begun = recording.now_ns()
         recording.read("name", None, begun)
@@ -116,7 +116,7 @@ def test_reads_and_deletions_are_on_record(tmp_path: Path) -> None:
     ]
 
 
-def test_nothing_is_on_record_without_a_history() -> None:
+def test_calls_pass_through_without_a_recorder() -> None:
     recording = NamedValueRecorder(None, "ns")
     assert recording.now_ns() == 0
     value = NamedValue("name", b"value", 1)

@@ -1,4 +1,4 @@
-"""Calls that change blocks of the strong tier: what a failure says, whoever is asked."""
+"""Writes to strong-tier blocks: failover, and which failures have an unknown outcome."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ BLOCK = BlockId(0, bytes(64), 5)
 MEMBERS = tuple(Member(f"n-{zone}", zone, 0, "127.0.0.1:1") for zone in "ab")
 
 
-class HealthTracker:
-    """Lets nodes be asked or not, and says what an answer comes to."""
+class FakeHealthTracker:
+    """A fake that blocks some nodes and rejects the incarnation of others."""
 
-    def __init__(self, refused: frozenset[str], strange: frozenset[str]) -> None:
+    def __init__(self, refused: frozenset[str], stale: frozenset[str]) -> None:
         self._refused = refused
-        self._strange = strange
+        self._stale = stale
 
     def allows(self, name: str) -> bool:
         return name not in self._refused
@@ -42,24 +42,24 @@ class HealthTracker:
         return SimpleNamespace(hung=False)
 
     def record_response(self, name: str, _answerer: object) -> None:
-        if name in self._strange:
+        if name in self._stale:
             raise IncarnationError("an earlier life")
 
     def record_failure(self, *_: object) -> None: ...
 
 
-class Nodes:
-    """Answers calls: with an error where there is one, or with one block deleted."""
+class FakeNodes:
+    """Fake nodes that raise their configured error or report one deleted block."""
 
     def __init__(
-        self, errors: dict[str, BaseException], strange: frozenset[str] = frozenset()
+        self, errors: dict[str, BaseException], stale: frozenset[str] = frozenset()
     ) -> None:
-        self.asked: list[str] = []
+        self.called: list[str] = []
         self._errors = errors
-        self._strange = strange
+        self._stale = stale
 
-    def keeping(self, refused: frozenset[str] = frozenset()) -> BlockOps:
-        health = cast("Any", HealthTracker(refused, self._strange))
+    def block_ops(self, refused: frozenset[str] = frozenset()) -> BlockOps:
+        health = cast("Any", FakeHealthTracker(refused, self._stale))
         pool = cast("Any", SimpleNamespace(link=lambda _: None))
         rpc = RpcClient(pool, health, (), lambda _: None)
         rpc.link = self._link  # type: ignore[method-assign]
@@ -67,7 +67,7 @@ class Nodes:
 
     def _link(self, member: Member) -> Any:
         async def delete(_request: object, **_: object) -> cache_pb2.DeleteResponse:
-            self.asked.append(member.name)
+            self.called.append(member.name)
             if member.name in self._errors:
                 raise self._errors[member.name]
             return cache_pb2.DeleteResponse(answerer={"node": member.name}, deleted_blocks=[1])
@@ -80,7 +80,7 @@ def rpc_error(code: grpc.StatusCode, details: str, *, typed: bool = False) -> gr
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=details)
 
 
-async def delete(keeping: BlockOps) -> int:
+async def delete(block_ops: BlockOps) -> int:
     meta = cast(
         "ClusterMetadata",
         SimpleNamespace(
@@ -88,22 +88,22 @@ async def delete(keeping: BlockOps) -> int:
             replicas_of=lambda _: MEMBERS, local=False,
         ),
     )  # fmt: skip
-    return await keeping.delete(meta, [BLOCK], time.monotonic() + 5.0)
+    return await block_ops.delete(meta, [BLOCK], time.monotonic() + 5.0)
 
 
-async def test_a_node_that_was_not_reached_is_no_harm_and_the_next_one_is_asked() -> None:
-    away = rpc_error(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses")
-    nodes = Nodes({"n-a": away})
-    assert await delete(nodes.keeping()) == 1
-    assert nodes.asked == ["n-a", "n-b"]
+async def test_delete_fails_over_from_an_unreachable_node() -> None:
+    unreachable = rpc_error(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses")
+    nodes = FakeNodes({"n-a": unreachable})
+    assert await delete(nodes.block_ops()) == 1
+    assert nodes.called == ["n-a", "n-b"]
 
 
-async def test_a_node_that_does_not_answer_is_not_asked() -> None:
-    nodes = Nodes({})
-    assert await delete(nodes.keeping(refused=frozenset({"n-a"}))) == 1
-    assert nodes.asked == ["n-b"]
+async def test_delete_skips_unhealthy_nodes() -> None:
+    nodes = FakeNodes({})
+    assert await delete(nodes.block_ops(refused=frozenset({"n-a"}))) == 1
+    assert nodes.called == ["n-b"]
     with pytest.raises(UnavailableError):
-        await delete(nodes.keeping(refused=frozenset({"n-a", "n-b"})))
+        await delete(nodes.block_ops(refused=frozenset({"n-a", "n-b"})))
 
 
 @pytest.mark.parametrize(
@@ -114,12 +114,12 @@ async def test_a_node_that_does_not_answer_is_not_asked() -> None:
         rpc_error(grpc.StatusCode.INTERNAL, "a defect", typed=True),
     ],
 )
-async def test_a_write_that_got_no_definite_answer_is_not_repeated(error: BaseException) -> None:
-    """Goal: it ends, as one whose outcome is unknown, and no other node is asked."""
-    nodes = Nodes({"n-a": error})
+async def test_write_with_an_unknown_outcome_is_not_retried(error: BaseException) -> None:
+    """Goal: it raises `OutcomeUnknownError` and is sent to no other node."""
+    nodes = FakeNodes({"n-a": error})
     with pytest.raises(OutcomeUnknownError) as caught:
-        await delete(nodes.keeping())
-    assert nodes.asked == ["n-a"]
+        await delete(nodes.block_ops())
+    assert nodes.called == ["n-a"]
     seen: list[BaseException] = []
     at: BaseException | None = caught.value
     while at is not None:
@@ -129,18 +129,18 @@ async def test_a_write_that_got_no_definite_answer_is_not_repeated(error: BaseEx
     assert seen[-1] is error
 
 
-async def test_an_answer_from_an_earlier_life_leaves_the_outcome_open() -> None:
-    nodes = Nodes({}, strange=frozenset({"n-a"}))
+async def test_response_from_an_old_incarnation_is_an_unknown_outcome() -> None:
+    nodes = FakeNodes({}, stale=frozenset({"n-a"}))
     with pytest.raises(OutcomeUnknownError) as caught:
-        await delete(nodes.keeping())
+        await delete(nodes.block_ops())
     assert isinstance(caught.value.__cause__, IncarnationError)
 
 
-async def test_a_refusal_says_what_the_node_said() -> None:
+async def test_rejection_by_all_nodes_is_definite_and_keeps_its_cause() -> None:
     full = rpc_error(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", typed=True)
-    nodes = Nodes({name.name: full for name in MEMBERS})
+    nodes = FakeNodes({name.name: full for name in MEMBERS})
     with pytest.raises(KvorumError) as caught:
-        await delete(nodes.keeping())
+        await delete(nodes.block_ops())
     assert not isinstance(caught.value, OutcomeUnknownError)
     assert caught.value.__cause__ is full
-    assert nodes.asked == ["n-a", "n-b"]
+    assert nodes.called == ["n-a", "n-b"]

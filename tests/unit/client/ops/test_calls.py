@@ -93,7 +93,7 @@ def test_seconds_are_numbers(value: Any) -> None:
         calls.check_seconds(value, 0.0, "budget_s")
 
 
-def test_what_is_no_fingerprint_or_no_hit_is_refused() -> None:
+def test_fingerprint_or_hit_of_the_wrong_type_is_rejected() -> None:
     wrong: Any = {"model": "m"}
     with pytest.raises(FingerprintError):
         calls.check_fingerprint(wrong)
@@ -111,20 +111,20 @@ def test_a_fingerprint_whose_blocks_cannot_be_stored_is_refused(changes: dict[st
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "localhost:1", "[::1]:1"])
-def test_a_token_may_travel_on_this_machine(address: str) -> None:
+def test_token_without_tls_is_allowed_on_loopback(address: str) -> None:
     assert calls.check_endpoints(address, token=TOKEN, tls=None) == (address,)
 
 
-def test_a_token_may_travel_anywhere_under_tls() -> None:
+def test_token_with_tls_is_allowed_for_any_host() -> None:
     assert calls.check_endpoints("far.example:1", token=TOKEN, tls=Tls()) == ("far.example:1",)
 
 
-def test_secrets_are_not_shown() -> None:
+def test_tls_repr_hides_certificate_and_key() -> None:
     tls = Tls(ca=b"authority", cert=b"certificate", key=b"private")
     assert "private" not in repr(tls)
     assert "certificate" not in repr(tls)
 
 
-def test_a_writer_is_needed_where_parts_must_be_told_apart() -> None:
+def test_require_writer_has_a_default_for_single_part_blocks() -> None:
     assert calls.require_writer("engine-1", RANKS) == "engine-1"
     assert calls.require_writer(None, ONE) == calls.require_writer(None, build(layers=2))

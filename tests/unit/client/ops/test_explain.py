@@ -28,5 +28,5 @@ def view(reason="NEVER_STORED", *, is_home=True, **facts):
         ([view(generation=2)], True, ("INVALIDATED", False)),
     ],
 )
-def test_diagnose(replicas, strong, expected):
+def test_diagnose_derives_the_miss_cause_from_replica_views(replicas, strong, expected):
     assert diagnose(replicas, strong=strong) == expected

@@ -1,4 +1,4 @@
-"""Fetch: goes on for as long as it may while a node lives that has the blocks.
+"""A fetch continues until its deadline while a live node has the blocks.
 
 Method: real clients and nodes in virtual time; see `crowd`.
 """
@@ -17,11 +17,11 @@ SETTINGS = ClientSettings(transport="grpc", lookup_budget_s=1.0, fetch_deadline_
 
 
 async def fetch_from_one(life: Life, back_after_s: float) -> tuple[Fetched, float]:
-    """Fetch what two nodes have, one of which is dead; return what came, and after how long.
+    """Fetch a block from two replicas, one of them dead; return the result and the duration.
 
     Args:
-        life: how the other one is at first.
-        back_after_s: seconds after which it works again.
+        life: the initial state of the other replica.
+        back_after_s: seconds after which it recovers.
     """
     crowd = Crowd(seed=1, settings=SETTINGS)
     client, tokens = crowd.clients[0], crowd.prompts[0]
@@ -40,8 +40,8 @@ async def fetch_from_one(life: Life, back_after_s: float) -> tuple[Fetched, floa
 
 
 @pytest.mark.parametrize("silent_s", [0.3, 0.7, 1.2, 3.0, 8.0])
-def test_the_only_node_that_lives_is_waited_for(silent_s: float) -> None:
-    """A busy machine may hold it up for longer than a stall, and than a probe waits."""
+def test_fetch_waits_for_the_only_live_replica(silent_s: float) -> None:
+    """A busy machine may pause it for longer than the stall and probe timeouts."""
     fetched, _ = run(fetch_from_one(Life.STOPPED, silent_s))
     assert fetched.reason is None
 
@@ -52,7 +52,7 @@ def test_dead_nodes_are_not_waited_for() -> None:
     assert took_s < SETTINGS.stall_s
 
 
-def test_a_node_that_stays_silent_costs_the_deadline_at_most() -> None:
+def test_fetch_from_a_hung_node_ends_at_the_deadline() -> None:
     fetched, took_s = run(fetch_from_one(Life.STOPPED, 60.0))
     assert fetched.reason is MissReason.TIMEOUT
     assert took_s <= SETTINGS.fetch_deadline_s + 0.1

@@ -1,4 +1,4 @@
-"""Lookup: what it does for others while it gets nowhere itself."""
+"""Lookups when replicas are down: fallback nodes, and yielding to the event loop."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def meta(zone: str | None, replicas: int) -> ClusterMetadata:
 
 
 def planner_without(away: Iterable[Member]) -> RequestPlanner:
-    """Return the planner of a client that knows that some nodes are gone."""
+    """Return a planner that has marked the members in `away` as down."""
     settings, stats = ClientSettings(), ClientStats()
     health = HealthTracker(settings, stats)
     for member in away:
@@ -53,8 +53,8 @@ def planner_without(away: Iterable[Member]) -> RequestPlanner:
     return RequestPlanner(settings, health, stats, random.uniform)
 
 
-def test_those_who_stand_in_are_asked_though_the_own_zone_has_copies_of_a_hot_slot() -> None:
-    """Method: the only node that should hold the slot is gone, in a zone of its own."""
+def test_hot_slot_lookup_includes_all_fallback_nodes_when_the_replica_is_down() -> None:
+    """Method: the slot's only replica is down, and the client is in another zone."""
     slot = KEYS.slot(0)
     (home,) = meta(None, 1).replicas_of(slot)
     zone = next(zone for zone in "abc" if zone != home.zone)
@@ -66,7 +66,7 @@ def test_those_who_stand_in_are_asked_though_the_own_zone_has_copies_of_a_hot_sl
     assert {member.zone for member in members.values()} == {*"abc"}
 
 
-async def test_one_lookup_after_the_other_lets_others_run_where_no_node_may_be_asked() -> None:
+async def test_lookup_yields_to_the_event_loop_when_all_nodes_are_down() -> None:
     seen = meta(None, 2)
     transports = Transports(cast("Any", None), cast("Any", None))
     lookup = LookupRunner(transports, planner_without(seen.map.members))

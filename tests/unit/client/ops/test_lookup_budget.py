@@ -134,7 +134,7 @@ def test_one_replica_confirms_part_of_a_segment_while_the_other_hangs():
     simulate(scenario)
 
 
-def test_hedges_end_with_their_budget():
+def test_hedging_stops_when_the_hedge_budget_is_spent():
     async def scenario(cluster, client):
         for node in cluster.nodes.values():
             node.life = crowd.Life.STOPPED
@@ -157,7 +157,7 @@ def test_a_hung_node_is_skipped_once_a_probe_has_failed():
     simulate(scenario, breaker_timeouts=1)
 
 
-def test_a_slow_cluster_is_not_taken_for_a_dead_one(monkeypatch):
+def test_slow_cluster_opens_no_breaker(monkeypatch):
     async def scenario(cluster, client):
         monkeypatch.setattr(crowd, "WIRE_S", 0.1)
         for _ in range(100):

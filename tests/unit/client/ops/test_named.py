@@ -1,4 +1,4 @@
-"""Calls about named values: how often a cluster is asked that refuses everybody."""
+"""Named-value calls: retry rate, failover of reads and watches, and unknown outcomes."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def named_ops(rpc: Any) -> NamedValueOps:
     return NamedValueOps(rpc, HangDetector(rpc, 0.25, lambda _: None))
 
 
-def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
-    asked = 0
+def test_retries_back_off_when_all_nodes_refuse_connections() -> None:
+    attempts = 0
 
     async def refuse(_request: object, **_: object) -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal attempts
+        attempts += 1
         nothing = grpc.aio.Metadata()
         raise grpc.aio.AioRpcError(
             grpc.StatusCode.UNAVAILABLE, nothing, nothing, "Connection refused"
@@ -64,19 +64,19 @@ def test_a_cluster_that_refuses_everybody_is_not_stormed() -> None:
     )
 
     async def delete() -> None:
-        naming = named_ops(rpc)
-        await naming.delete(cast("ClusterMetadata", meta), "name", 0, time.monotonic() + 10.0)
+        value_ops = named_ops(rpc)
+        await value_ops.delete(cast("ClusterMetadata", meta), "name", 0, time.monotonic() + 10.0)
 
     with pytest.raises(DeadlineError, match="Connection refused"):
         virtual.run(delete())
-    assert 3 * 10 < asked < 3 * 25
+    assert 3 * 10 < attempts < 3 * 25
 
 
-class Answers:
-    """What one node answers a read: pieces of a value, or an end.
+class FakeReadStream:
+    """One node's response stream for a read.
 
     Args:
-        what: the value that it sends with the checksum of `b"right"`, or what ends the call.
+        what: the value to send with the checksum of `b"right"`, or the exception to raise.
     """
 
     def __init__(self, what: bytes | BaseException) -> None:
@@ -90,18 +90,20 @@ class Answers:
         )
 
     def cancel(self) -> None:
-        """The caller has enough."""
+        """Do nothing."""
 
 
 @pytest.mark.parametrize("strong", [True, False])
 @pytest.mark.parametrize(
     "first", [b"wrong", asyncio.CancelledError()], ids=["damaged", "channel closed"]
 )
-def test_what_one_replica_fails_to_send_is_read_at_the_next(
+def test_failed_read_is_retried_at_the_next_replica(
     first: bytes | BaseException, *, strong: bool
 ) -> None:
     answers = iter([first, b"right"])
-    link = SimpleNamespace(named=SimpleNamespace(GetNamed=lambda *_, **__: Answers(next(answers))))
+    link = SimpleNamespace(
+        named=SimpleNamespace(GetNamed=lambda *_, **__: FakeReadStream(next(answers)))
+    )
     rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     meta = SimpleNamespace(
         map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1)),
@@ -113,8 +115,8 @@ def test_what_one_replica_fails_to_send_is_read_at_the_next(
     )
 
     async def read() -> bytes:
-        naming, end = named_ops(rpc), time.monotonic() + 10.0
-        found = await naming.get(
+        value_ops, end = named_ops(rpc), time.monotonic() + 10.0
+        found = await value_ops.get(
             cast("ClusterMetadata", meta), "name", Consistency.LINEARIZABLE, end
         )
         return b"" if found is None else found.value

@@ -1,6 +1,6 @@
-"""Retries: what is sent beyond the first requests stays within its budget, and who has to pay.
+"""`RequestBudget`: retries stay within the budget, and which errors are charged to it.
 
-The last test has real clients work on nodes of limited speed in virtual time; see `crowd`.
+The last test runs real clients against nodes of limited speed in virtual time; see `crowd`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.unit.client.virtual import run
 SETTINGS = ClientSettings(transport="grpc", lookup_budget_s=0.05, hedge_burst=4, retry_burst=4)
 """Small bursts, because a second is short."""
 SPARE = 100
-"""Prompts a second and client that two nodes of three can serve."""
+"""Prompts per second and client that two of the three nodes can serve."""
 OVERLOAD = 300
-"""Prompts of which three nodes can hardly serve all, and two cannot."""
+"""A rate that three nodes can barely serve and two cannot."""
 
 
 @given(
@@ -35,7 +35,7 @@ OVERLOAD = 300
     st.sampled_from([0.0, 0.01, 0.05, 0.2]),
     st.integers(0, 5),
 )
-def test_what_is_spent_is_at_most_the_share_and_the_burst(
+def test_spending_is_bounded_by_share_plus_burst(
     wishes: list[bool], share: float, burst: int
 ) -> None:
     budget = RequestBudget(share, burst)
@@ -46,7 +46,7 @@ def test_what_is_spent_is_at_most_the_share_and_the_burst(
         assert spent <= share * first + burst + 1e-9
 
 
-def test_the_budget_comes_back() -> None:
+def test_first_requests_refill_the_budget() -> None:
     budget = RequestBudget(0.25, 1)
     assert budget.spend()
     assert not budget.spend()
@@ -66,7 +66,7 @@ def test_the_budget_comes_back() -> None:
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, KvorumError) else "",
 )
-def test_only_what_adds_to_a_load_is_paid_for(
+def test_only_retries_after_overload_need_budget(
     error: KvorumError, rich: bool, poor: bool
 ) -> None:  # parameters of the test
     budget = RequestBudget(0.05, 1)
@@ -79,10 +79,10 @@ def test_only_what_adds_to_a_load_is_paid_for(
 @pytest.mark.parametrize(
     ("prompts_s", "life", "found_min"), [(SPARE, Life.STOPPED, 0.95), (OVERLOAD, Life.DEAD, 0.4)]
 )
-def test_survivors_of_a_zone_get_its_share_and_little_more(
+def test_zone_loss_adds_little_more_than_its_share_to_surviving_nodes(
     prompts_s: int, life: Life, found_min: float
 ) -> None:
-    """Half as much more is the lost zone's share. What is refused is not asked for ever again."""
+    """The lost zone's share adds 50 %. Rejected requests are not retried without limit."""
 
     async def lose_a_zone() -> None:
         crowd = Crowd(seed=1, settings=SETTINGS)
@@ -91,10 +91,10 @@ def test_survivors_of_a_zone_get_its_share_and_little_more(
         await crowd.load(prompts_s, 0.5)  # spends the bursts
         before = await crowd.load(prompts_s, 1.0)
         crowd.nodes["a"].life = life
-        crowd.asked = crowd.found = 0
+        crowd.requested = crowd.found = 0
         after = await crowd.load(prompts_s, 1.0)
         await crowd.close()
         assert after["b"] + after["c"] <= 1.6 * (before["b"] + before["c"])
-        assert crowd.found >= found_min * crowd.asked
+        assert crowd.found >= found_min * crowd.requested
 
     run(lose_a_zone())

@@ -1,4 +1,4 @@
-"""PrefixMerge: what several nodes know adds up to the longest prefix, in any order of answers."""
+"""`PrefixMerge` combines the responses of several nodes, in any order, into the longest prefix."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GONE = BlockInfo(MissReason.NEVER_STORED)
 
 
 def info(text: str) -> list[BlockInfo | None]:
-    """Return an answer: `1` present, `2` present as another group, `.` missing, `-` not asked."""
+    """Return a response: `1` present, `2` in another group, `.` missing, `-` not queried."""
     other = BlockInfo(None, group=2, size_bytes=10, parts=1)
     return [{"1": HERE, "2": other, ".": GONE, "-": None}[letter] for letter in text]
 
@@ -29,7 +29,7 @@ def merge(*spans: tuple[int, str]) -> PrefixMerge:
     return PrefixMerge(made)
 
 
-def test_one_node_that_has_all_is_enough() -> None:
+def test_one_node_with_all_blocks_completes_the_merge() -> None:
     state = merge((3, "ab"), (2, "ab"))
     assert state.first_choices() == ["a"]
     state.add("a", info("11111"))
@@ -52,7 +52,7 @@ def test_a_gap_in_one_zone_is_filled_by_another() -> None:
     assert state.found[3].nodes == ("a",)
 
 
-def test_nobody_is_asked_about_what_cannot_lengthen_the_prefix() -> None:
+def test_nodes_that_cannot_extend_the_prefix_are_not_queried() -> None:
     state = merge((2, "ab"), (2, "cd"))
     state.add("a", info(".1--"))
     state.add("b", info("..--"))
@@ -71,7 +71,7 @@ def test_an_answer_about_a_later_segment_waits_for_the_earlier_one() -> None:
     assert len(state.found) == 4
 
 
-def test_the_nearest_holder_decides_the_group_and_others_of_that_group_are_kept() -> None:
+def test_first_response_with_the_block_decides_its_group() -> None:
     state = merge((2, "abc"))
     state.add("c", info("12"))
     state.add("b", info("21"))
@@ -92,7 +92,7 @@ def test_a_node_that_holds_another_group_is_not_among_the_holders() -> None:
     assert [found.nodes for found in state.found] == [("a",), ("b",)]
 
 
-def test_nodes_that_failed_are_not_asked_again() -> None:
+def test_failed_nodes_are_not_queried_again() -> None:
     state = merge((1, "abc"))
     state.fail("a", MissReason.NODE_DOWN)
     assert state.first_choices() == ["b"]
@@ -115,9 +115,7 @@ def test_a_node_answers_for_its_own_spans_only() -> None:
         ([MissReason.FINGERPRINT, MissReason.FINGERPRINT], MissReason.FINGERPRINT),
     ],
 )
-def test_the_most_telling_reason_of_the_replicas_holds(
-    reasons: list[MissReason], expected: MissReason
-) -> None:
+def test_most_specific_miss_reason_wins(reasons: list[MissReason], expected: MissReason) -> None:
     state = merge((1, "ab"))
     for node, reason in zip("ab", reasons, strict=True):
         state.add(node, [BlockInfo(reason)])
@@ -132,7 +130,7 @@ def test_the_most_telling_reason_of_the_replicas_holds(
         (MissReason.DENIED, MissReason.DENIED),
     ],
 )
-def test_a_replica_that_was_late_may_have_known_better(
+def test_timeout_or_denial_overrides_never_stored_but_node_down_does_not(
     failure: MissReason, expected: MissReason
 ) -> None:
     state = merge((1, "ab"))
@@ -141,7 +139,7 @@ def test_a_replica_that_was_late_may_have_known_better(
     assert state.reason() is expected
 
 
-def test_when_every_replica_is_down_the_reason_says_so() -> None:
+def test_reason_is_node_down_when_all_replicas_are_down() -> None:
     state = merge((1, "ab"))
     state.fail("a", MissReason.NODE_DOWN)
     state.fail("b", MissReason.NODE_DOWN)
@@ -149,7 +147,7 @@ def test_when_every_replica_is_down_the_reason_says_so() -> None:
 
 
 @given(st.data())
-def test_the_prefix_is_as_long_as_the_union_of_what_is_known(data: st.DataObject) -> None:
+def test_prefix_covers_the_union_of_all_responses(data: st.DataObject) -> None:
     sizes = data.draw(st.lists(st.integers(1, 4), min_size=1, max_size=4))
     count = sum(sizes)
     nodes = "abcd"
@@ -167,9 +165,9 @@ def test_the_prefix_is_as_long_as_the_union_of_what_is_known(data: st.DataObject
         assert all(holds[node][at] for node in found.nodes)
 
 
-def test_a_replica_that_has_given_its_slot_away_is_the_reason() -> None:
+def test_reason_is_stale_epoch_when_a_replica_no_longer_owns_the_slot() -> None:
     state = merge((2, "ab"), (1, "cd"))
-    state.add("c", info("--."))  # was asked for its own blocks only
+    state.add("c", info("--."))  # queried only for its own blocks
     state.add("a", info("1--"))
     assert state.reason() is MissReason.STALE_EPOCH
     state.add("b", info("11-"))

@@ -1,4 +1,4 @@
-"""Goal: a store goes from replica to replica only while blocks are open, and waits only then."""
+"""A store fails over and backs off only while blocks are pending."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ EVENTUAL = cast("Any", SimpleNamespace(meta=_VIEW))
 """A call in a namespace of the eventual tier, whose blocks have one part."""
 
 
-class Offers(StoreRunner):
-    """A store that notes whom it asks; each answer is taken from `answers`."""
+class ScriptedStoreRunner(StoreRunner):
+    """A store runner that records its steps and takes each outcome from `answers`."""
 
     def __init__(self, answers: list[bool], down: str = "") -> None:
         nodes = SimpleNamespace(draining_until=0.0)
@@ -62,11 +62,11 @@ class Offers(StoreRunner):
         (2, [False, False, True], ["a", "b", "pause", "a"]),
     ],
 )
-async def test_only_a_refusal_by_all_is_waited_out(
+async def test_store_backs_off_only_after_all_replicas_reject(
     replicas: int, answers: list[bool], steps: list[str]
 ) -> None:
     members = [Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab"]
-    store = Offers(answers)
+    store = ScriptedStoreRunner(answers)
     group = _Group(StorePlan(store.planner, tuple(members[:replicas])), [_Block(0, 1)])
     job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
     await store._store_group(group, job, asyncio.Semaphore(1))
@@ -74,17 +74,17 @@ async def test_only_a_refusal_by_all_is_waited_out(
     assert not group.pending()
 
 
-async def test_a_replica_that_is_down_does_not_keep_a_busy_one_from_being_asked_again() -> None:
+async def test_busy_replica_is_retried_when_the_other_is_down() -> None:
     members = tuple(Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab")
-    store = Offers([False, True], down="b")
+    store = ScriptedStoreRunner([False, True], down="b")
     group = _Group(StorePlan(store.planner, members), [_Block(0, 1)])
     job = _Job(EVENTUAL, cast("Any", None), cast("Any", None), time.monotonic() + 60)
     await store._store_group(group, job, asyncio.Semaphore(1))
     assert store.steps == ["a", "pause", "a"]
 
 
-def test_only_an_unknown_outcome_ends_a_block_that_was_refused() -> None:
-    """It may have been stored: offered again, it could take the place of what came meanwhile."""
+def test_rejected_block_is_final_only_if_its_outcome_is_unknown() -> None:
+    """It may have been stored, so a retry could overwrite a later write."""
     unknown = OutcomeUnknownError("no answer came")
     ended = final_result(3, PutResult(REFUSED, unknown))
     assert ended == StoredBlock(3, StoreOutcome.REFUSED, unknown)

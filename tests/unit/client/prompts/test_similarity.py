@@ -12,7 +12,7 @@ def terms(*tokens):
     return terms_of(np.array(tokens, np.uint32))
 
 
-def test_terms_of_all_documents_weigh_less():
+def test_terms_common_to_all_documents_weigh_less():
     index = TfIdfIndex({"a": terms(1, 2, 3), "b": terms(1, 2, 4)})
     rare = math.log(3 / 2) + 1  # the pair (1, 2) has the weight 1
     assert index.nearest(terms(2, 3), "ab") == (pytest.approx(rare / math.hypot(1, rare)), "a")

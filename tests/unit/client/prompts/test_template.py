@@ -64,7 +64,7 @@ def test_tokens_equal_those_of_the_whole_text(tokenizer):
 @pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.parametrize("name", ["HuggingFaceTB/SmolLM2-135M-Instruct", "google-t5/t5-small"])
-def test_tokens_of_published_tokenizers(name):
+def test_tokens_equal_those_of_the_whole_text_with_published_tokenizers(name):
     published = pytest.importorskip("transformers").AutoTokenizer.from_pretrained(name)
     check_random_texts(published, lambda text: published(text)["input_ids"])
     if published.chat_template:
@@ -107,18 +107,18 @@ def test_the_static_text_is_tokenized_once(tokenizer):
 @pytest.mark.parametrize(
     "part", ["text", *map(Dynamic, ["{", "{}", "{a.b}", '{"a": 1}', "{a:{b}}"])]
 )
-def test_invalid_parts(tokenizer, part):
+def test_invalid_parts_are_rejected(tokenizer, part):
     with pytest.raises(InvalidArgumentError, match="parts"):
         PromptTemplate([part], tokenizer)
 
 
 @pytest.mark.parametrize("values", [{"n": 1}, {"n": "x", "q": ""}, {"n": 1, "q": "\ud800"}])
-def test_invalid_values(tokenizer, values):
+def test_invalid_values_are_rejected(tokenizer, values):
     with pytest.raises(InvalidArgumentError, match="values"):
         PromptTemplate([Dynamic("{n:d} {q}")], tokenizer).render(**values)
 
 
-def test_unsupported_tokenizers(tokenizer):
+def test_unsupported_tokenizers_are_rejected(tokenizer):
     truncating = tokenizers.Tokenizer.from_str(tokenizer.to_str())
     truncating.enable_truncation(8)
     for one, chat in [("gpt2", False), (truncating, False), (tokenizer, True)]:

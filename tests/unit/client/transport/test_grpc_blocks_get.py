@@ -1,4 +1,4 @@
-"""Assembly: whatever a node or a wire does to an answer, no wrong byte counts as received."""
+"""`GetAssembler` never accepts wrong bytes, however a response is damaged."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GROUP = 7
 
 @dataclass
 class Reader:
-    """An assembly with all that it reports; `owned` are the positions that it may write."""
+    """An assembler and its reported outcomes; `owned` are the positions that it may write."""
 
     sizes: Sequence[tuple[int, ...]]
     owned: set[int] | None = None
@@ -59,7 +59,7 @@ def header(sizes: Sequence[int], data: bytes, group: int = GROUP) -> cache_pb2.I
 
 
 def answer(sizes: Sequence[tuple[int, ...]], step: int) -> list[Message]:
-    """Return an honest answer in messages of `step` bytes; item i holds the noise of seed i."""
+    """Return a valid response in messages of `step` bytes; item i holds the noise of seed i."""
     runs: list[tuple[cache_pb2.GetChunk, bytes]] = []
     for item, frames in enumerate(sizes):
         data = payload(frames, item)
@@ -73,7 +73,7 @@ def answer(sizes: Sequence[tuple[int, ...]], step: int) -> list[Message]:
 
 
 def feed(reader: Reader, messages: Sequence[Message | None]) -> None:
-    """Feed messages as a call does: what breaks the protocol ends it."""
+    """Feed messages as a call does, stopping at the first protocol violation."""
     try:
         for message in messages:
             reader.assembler.feed(message)
@@ -89,7 +89,7 @@ SIZES = st.lists(
 
 
 @given(SIZES, st.integers(1, 30))
-def test_an_honest_answer_is_received_whole(sizes: list[tuple[int, ...]], step: int) -> None:
+def test_valid_response_is_received_completely(sizes: list[tuple[int, ...]], step: int) -> None:
     reader = Reader(sizes)
     for message in answer(sizes, step):
         assert not reader.assembler.finished
@@ -99,7 +99,7 @@ def test_an_honest_answer_is_received_whole(sizes: list[tuple[int, ...]], step: 
 
 
 def flip(message: Message, bit: int) -> Message | None:
-    """Flip a bit of what travels; None if that is no message any more, as gRPC has it."""
+    """Flip a bit of the encoded message; like gRPC, return None if it no longer parses."""
     data = bytearray(encode(message))
     data[bit // 8 % len(data)] ^= 1 << bit % 8
     try:
@@ -110,7 +110,7 @@ def flip(message: Message, bit: int) -> Message | None:
 
 @settings(max_examples=300)
 @given(SIZES, st.integers(1, 30), st.data())
-def test_no_harm_on_the_way_makes_wrong_bytes_count(
+def test_damaged_response_never_yields_wrong_bytes(
     sizes: list[tuple[int, ...]], step: int, data: st.DataObject
 ) -> None:
     """Flip bits, drop, repeat, swap and truncate; then compare all that counts as received."""
@@ -118,17 +118,17 @@ def test_no_harm_on_the_way_makes_wrong_bytes_count(
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(messages) - 1))
         other = data.draw(st.integers(0, len(messages) - 1))
-        harm = data.draw(st.sampled_from(["flip", "drop", "repeat", "swap", "cut"]))
+        fault = data.draw(st.sampled_from(["flip", "drop", "repeat", "swap", "cut"]))
         message = messages[at]
-        if harm == "flip" and message is not None:
+        if fault == "flip" and message is not None:
             messages[at] = flip(message, data.draw(st.integers(0, 10_000)))
-        elif harm == "drop" and len(messages) > 1:
+        elif fault == "drop" and len(messages) > 1:
             del messages[at]
-        elif harm == "repeat":
+        elif fault == "repeat":
             messages.insert(other, message)
-        elif harm == "swap":
+        elif fault == "swap":
             messages[at], messages[other] = messages[other], messages[at]
-        elif harm == "cut" and message is not None:
+        elif fault == "cut" and message is not None:
             cut = message.payload[: message.payload.nbytes // 2]
             messages[at] = Frame(message.head, cut)
     reader = Reader(sizes)
@@ -138,7 +138,7 @@ def test_no_harm_on_the_way_makes_wrong_bytes_count(
 
 
 def one(change: Callable[[cache_pb2.GetChunk], None]) -> list[Message]:
-    """Return the honest answer of one item of two frames, its first chunk changed."""
+    """Return a valid response for one item of two frames, with `change` applied to its chunk."""
     message = answer([(3, 5)], 100)[0]
     change(message.head.chunks[0])
     return [message]
@@ -157,7 +157,7 @@ def one(change: Callable[[cache_pb2.GetChunk], None]) -> list[Message]:
     ],
     ids=["group", "no group", "sizes", "sums", "order of sums", "offset", "no header"],
 )
-def test_a_header_must_be_that_of_what_was_asked(
+def test_mismatched_item_header_counts_as_corrupt(
     change: Callable[[cache_pb2.GetChunk], None],
 ) -> None:
     reader = Reader([(3, 5)])
@@ -166,8 +166,8 @@ def test_a_header_must_be_that_of_what_was_asked(
     assert reader.assembler.corrupt == 1
 
 
-def test_the_bytes_of_another_item_do_not_pass() -> None:
-    """The same sizes and an honest header, but item 1's bytes under item 0's name."""
+def test_payload_of_another_item_is_rejected() -> None:
+    """The sizes and the header are valid, but item 0 carries the bytes of item 1."""
     sizes = [(4, 4), (4, 4)]
     messages = answer(sizes, 100)
     messages[0] = Frame(messages[0].head, messages[1].payload)
@@ -176,19 +176,21 @@ def test_the_bytes_of_another_item_do_not_pass() -> None:
     assert reader.outcomes == {0: MissReason.CHECKSUM, 1: True}
 
 
-def test_an_item_that_comes_twice_ends_the_answer_and_stays_what_it_was() -> None:
+def test_duplicate_item_is_rejected_and_the_first_is_kept() -> None:
     sizes = [(4,)]
     messages = answer(sizes, 100)
-    liar = payload((4,), 99)
-    second = cache_pb2.GetChunk(item=0, offset=0, length=4, header=header((4,), liar))
+    other_bytes = payload((4,), 99)
+    second = cache_pb2.GetChunk(item=0, offset=0, length=4, header=header((4,), other_bytes))
     reader = Reader(sizes)
     reader.assembler.feed(messages[0])
     with pytest.raises(ChecksumError):
-        reader.assembler.feed(Frame(cache_pb2.GetResponse(chunks=[second]), memoryview(liar)))
+        reader.assembler.feed(
+            Frame(cache_pb2.GetResponse(chunks=[second]), memoryview(other_bytes))
+        )
     assert reader.received() == {0: payload((4,), 0)}
 
 
-def test_an_item_that_was_not_asked_for_ends_the_answer() -> None:
+def test_unrequested_item_is_rejected() -> None:
     reader = Reader([(4,)])
     with pytest.raises(ChecksumError, match="unrequested item"):
         reader.assembler.feed(answer([(4,), (4,)], 100)[1])
@@ -196,16 +198,16 @@ def test_an_item_that_was_not_asked_for_ends_the_answer() -> None:
 
 def test_a_miss_has_its_reason_and_does_not_touch_the_others() -> None:
     sizes = [(4,), (4,)]
-    honest = answer(sizes, 100)
+    valid = answer(sizes, 100)
     miss = cache_pb2.GetChunk(item=0)
     miss.header.miss = common_pb2.MISS_REASON_EVICTED
     reader = Reader(sizes)
-    feed(reader, [Frame(cache_pb2.GetResponse(chunks=[miss])), honest[1]])
+    feed(reader, [Frame(cache_pb2.GetResponse(chunks=[miss])), valid[1]])
     assert reader.outcomes == {0: MissReason.EVICTED, 1: True}
     assert reader.assembler.corrupt == 0
 
 
-def test_an_item_that_breaks_off_is_void() -> None:
+def test_aborted_item_is_a_miss() -> None:
     sizes = [(4, 4)]
     first = answer(sizes, 5)[0]
     aborted = cache_pb2.GetChunk(item=0, offset=5, aborted=common_pb2.MISS_REASON_CHECKSUM)
@@ -214,7 +216,7 @@ def test_an_item_that_breaks_off_is_void() -> None:
     assert reader.outcomes == {0: MissReason.CHECKSUM}
 
 
-def test_a_reason_of_a_later_version_is_still_a_miss() -> None:
+def test_unknown_miss_reason_becomes_node_down() -> None:
     reader = Reader([(4,)])
     miss = cache_pb2.GetChunk(item=0)
     miss.header.miss = common_pb2.MissReason.ValueType(99)
@@ -222,7 +224,7 @@ def test_a_reason_of_a_later_version_is_still_a_miss() -> None:
     assert reader.outcomes == {0: MissReason.NODE_DOWN}
 
 
-def test_what_another_answer_writes_is_left_alone() -> None:
+def test_block_claimed_by_another_response_is_skipped() -> None:
     sizes = [(4, 4), (4, 4)]
     reader = Reader(sizes, owned={1})
     feed(reader, answer(sizes, 3))
@@ -249,7 +251,7 @@ def test_opaque_blocks_may_have_any_frames_but_none_that_is_empty() -> None:
     assert empty.outcomes == {0: MissReason.CHECKSUM}
 
 
-def test_payload_that_no_chunk_covers_ends_the_answer() -> None:
+def test_payload_longer_than_its_chunks_is_rejected() -> None:
     message = answer([(4,)], 100)[0]
     longer = Frame(message.head, memoryview(bytes(message.payload) + b"x"))
     with pytest.raises(ChecksumError, match="do not add up"):

@@ -1,4 +1,4 @@
-"""Writing: what a store comes to whose call ends while it is being written to."""
+"""`put_grpc`: the outcome of a store whose call fails while its messages are written."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ OPENING = Frame(cache_pb2.PutRequest())
 PAYLOAD = [OPENING, OPENING]
 
 
-class Call:
-    """A call that breaks at one of its steps: a message, or the end of writing behind the last."""
+class BreakingCall:
+    """A call that fails at one step: a message, or `done_writing` after the last one."""
 
     def __init__(self, breaks_at: int, error: Exception) -> None:
         self._left = breaks_at
@@ -37,10 +37,10 @@ class Call:
         await self.write(None)
 
     def add_done_callback(self, _: object) -> None:
-        """Never call it: nothing came of the node."""
+        """Ignore the callback: the node never responds."""
 
     def cancel(self) -> None:
-        """Be over."""
+        """Do nothing."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from asyncio.sleep(0).__await__()
@@ -60,10 +60,10 @@ class Call:
         pytest.param(3, False, UnavailableError, id="eventual tier"),
     ],
 )
-async def test_a_store_is_as_if_it_had_not_been_only_if_the_node_lacks_some_of_it(
+async def test_broken_strong_put_has_an_unknown_outcome_from_its_last_message_on(
     error: Exception, breaks_at: int, expected: type[Exception], *, strong: bool
 ) -> None:
-    call = Call(breaks_at, error)
+    call = BreakingCall(breaks_at, error)
     rpc: Any = SimpleNamespace(
         link=lambda _: SimpleNamespace(put=lambda: lambda **_: call),
         metadata=(),

@@ -13,7 +13,7 @@ def measured(prefill_s, fetch_s, tokens=1024):
     return speeds
 
 
-def test_it_fetches_until_both_speeds_are_known():
+def test_fetch_is_chosen_until_both_speeds_are_known():
     speeds = BreakEven()
     assert speeds.prefill_s(1024) is None
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""The parameters of a request come from any caller."""
+"""Parsing and validation of per-request parameters, which any caller may send."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from kvorum.core.errors import InvalidArgumentError
         ({"name": "a", "ttl_s": 0}, [(None, 0)]),
     ],
 )
-def test_spellings_of_pins(given, expected):
+def test_pins_are_parsed_in_every_accepted_form(given, expected):
     assert [(x.pin_tokens, x.lifetime_s) for x in RequestParams.parse(given).pins] == expected
 
 
@@ -39,6 +39,6 @@ def test_spellings_of_pins(given, expected):
         {"conversation": "x" * 257},
     ],
 )
-def test_invalid_parameters(given):
+def test_invalid_parameters_are_rejected(given):
     with pytest.raises(InvalidArgumentError):
         RequestParams.parse(given)

@@ -35,7 +35,7 @@ GUIDE = Path(__file__).parents[5] / "docs/guides/vllm.md"
         ({"token_file": "~/token"}, {"token_file": Path.home() / "token"}),
     ],
 )
-def test_ordinary_spellings(options, expected):
+def test_options_are_parsed_in_every_accepted_form(options, expected):
     assert ConnectorSettings.parse(options) == ConnectorSettings(**expected)
 
 

@@ -1,4 +1,4 @@
-"""`analyze` on small logs: against a brute-force cache, and with the causes that people have."""
+"""`analyze` on small logs: against a brute-force cache, and with common causes of misses."""
 
 import gzip
 import io
@@ -170,7 +170,7 @@ def test_turns_are_never_reordered():
 
 
 @pytest.mark.parametrize("name", ["model", "cache_salt"])
-def test_nothing_is_shared_between(name):
+def test_nothing_is_shared_between_models_or_cache_salts(name):
     found = run(chat(f"{n}:00\n{RULES}", "Hi", **{name: f"{n}"}) for n in range(3))
     assert (found.reordered.tokens, found.causes) == (0, [])
 
@@ -212,13 +212,13 @@ TEXT = lines(BODIES)
     ],
     ids=range(15),
 )
-def test_every_spelling_of_a_log_gives_the_same_report(data):
+def test_every_log_encoding_and_format_gives_the_same_report(data):
     found = run_bytes(data)
     assert found == run(BODIES)
     assert (found.requests, found.bad_line_count, found.current.requests) == (2, 0, 1)
 
 
-def test_other_request_shapes():
+def test_responses_and_completions_requests_are_analysed():
     same = [
         chat(RULES, "Hi"),
         {"model": "m", "system": RULES, "input": [{"role": "user", "content": "Hi"}]},

@@ -1,4 +1,4 @@
-"""Peer: the node's end of a bulk connection, played by a test, honest or not."""
+"""A scripted fake of the node's end of a bulk connection, which may violate the protocol."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ TIMEOUT_S: Final = 20.0
 SIZE: Final = 1_000
 GUARD: Final = 0xA5
 
-Asked = tuple[bulk.Header, bytes, bytes]
+Request = tuple[bulk.Header, bytes, bytes]
 
 
 def timeouts(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Timeouts:
-    """Return patience from now on."""
+    """Return timeouts that start now."""
     return Timeouts(time.monotonic() + end_s, stall_s)
 
 
@@ -46,7 +46,7 @@ def send_lookup(conn: Connection, keys: Sequence[bytes], lease_ms: int = 0) -> N
 
 
 class Peer:
-    """The other end of a channel."""
+    """The node's end of a connection."""
 
     def __init__(self) -> None:
         self.socket, theirs = socket.socketpair()
@@ -56,18 +56,20 @@ class Peer:
         )
         self.conn.incarnation = INCARNATION
 
-    def take(self) -> Asked:
+    def take(self) -> Request:
         """Return the next request: header, body and payload."""
         header = bulk.parse_header(self._exactly(bulk.HEADER_BYTES))
         body = self._exactly(header.body_bytes)
         bulk.check_body(header, body)
         return header, body, self._exactly(header.payload_bytes)
 
-    def answer(self, asked: Asked, body: bytes = b"", payload: bytes = b"", **fields: Any) -> None:
-        """Answer a request; any field may be something else than it should be."""
+    def answer(
+        self, request: Request, body: bytes = b"", payload: bytes = b"", **fields: Any
+    ) -> None:
+        """Respond to a request; `fields` overrides any header field."""
         values: dict[str, Any] = {
-            "opcode": asked[0].opcode,
-            "request_id": asked[0].request_id,
+            "opcode": request[0].opcode,
+            "request_id": request[0].request_id,
             "flags": bulk.REPLY | bulk.LAST,
             "incarnation": INCARNATION,
             "payload_bytes": len(payload),
@@ -90,7 +92,7 @@ class Peer:
 
 @contextmanager
 def playing(script: Callable[[Peer], None]) -> Iterator[Connection]:
-    """Yield a channel whose other end follows a script."""
+    """Yield a connection whose peer follows a script."""
     peer = Peer()
 
     def play() -> None:
@@ -111,7 +113,7 @@ def playing(script: Callable[[Peer], None]) -> Iterator[Connection]:
 
 
 def part(data: bytes, **fields: Any) -> bulk.Part:
-    """Return what describes a part with these bytes, in one frame."""
+    """Return the descriptor of a single-frame part with these bytes."""
     values: dict[str, Any] = {
         "miss": 0,
         "group": 1,
@@ -123,14 +125,14 @@ def part(data: bytes, **fields: Any) -> bulk.Part:
 
 
 def parts(*described: bulk.Part, first: int = 0, **fields: Any) -> bytes:
-    """Return the body of one frame of an answer to GET."""
+    """Return the body of one frame of a GET response."""
     values = {"slot": 0, "generation": 0, "lease_ms": 0, "lease_expires_unix_ms": 0} | fields
     return bulk.pack_parts(bulk.Parts(first, parts=list(described), **values))
 
 
 @dataclass
-class Room:
-    """A destination with guards around it, and what became of each position."""
+class GuardedDestination:
+    """A destination surrounded by guard bytes, and the outcome of each position."""
 
     count: int
     outcomes: dict[int, MissReason | bool] = field(default_factory=dict)
@@ -161,7 +163,7 @@ class Room:
         return self.memory[SIZE * (at + 1) : SIZE * (at + 2)].tobytes()
 
     def guarded(self) -> bool:
-        """Return whether nothing was written before or behind the destination."""
+        """Return whether the guard bytes on both sides are intact."""
         outside = (self.memory[:SIZE], self.memory[-SIZE:])
         return all(bool((edge == GUARD).all()) for edge in outside)
 

@@ -1,4 +1,4 @@
-"""Channel: one request at a time, late answers passed over, and nothing of a broken one kept."""
+"""`Connection`: late responses are skipped, and a protocol violation closes it."""
 
 from __future__ import annotations
 
@@ -39,25 +39,25 @@ FOUND = bulk.LookupResult(
 )
 
 
-def told(peer: Peer, found: bulk.LookupResult = FOUND) -> None:
-    asked = peer.take()
+def answer_lookup(peer: Peer, found: bulk.LookupResult = FOUND) -> None:
+    request = peer.take()
     flags = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
-    peer.answer(asked, bulk.pack_found(found), flags=flags, count=len(found.states))
+    peer.answer(request, bulk.pack_found(found), flags=flags, count=len(found.states))
 
 
-def view_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.LookupResult | None:
-    """Ask which of two blocks are present, and wait so long for the answer."""
+def lookup_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.LookupResult | None:
+    """Look up two blocks and wait up to `wait_s` for the response."""
     wait = timeouts()
     send_lookup(conn, KEYS, lease_ms)
     return conn.receive_lookup(len(KEYS), wait, wait_s)
 
 
-def test_a_lookup_comes_back_as_the_node_said_it() -> None:
-    with playing(told) as conn:
-        assert view_blocks(conn, 1_000, 5.0) == FOUND
+def test_lookup_returns_the_nodes_result() -> None:
+    with playing(answer_lookup) as conn:
+        assert lookup_blocks(conn, 1_000, 5.0) == FOUND
 
 
-def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
+def test_late_response_is_skipped_and_the_connection_stays_open() -> None:
     later = threading.Event()
 
     def script(peer: Peer) -> None:
@@ -65,45 +65,45 @@ def test_a_late_answer_is_passed_over_and_the_channel_goes_on() -> None:
         later.wait(5.0)
         body = bulk.pack_found(bulk.LookupResult(0, 0, 0, []))
         peer.answer((first, b"", b""), body)
-        told(peer)
+        answer_lookup(peer)
 
     with playing(script) as conn:
-        assert view_blocks(conn, 0, 0.01) is None
+        assert lookup_blocks(conn, 0, 0.01) is None
         assert conn.open
         later.set()
-        assert view_blocks(conn, 0, 5.0) == FOUND
+        assert lookup_blocks(conn, 0, 5.0) == FOUND
 
 
-def test_a_node_that_owes_too_many_answers_loses_the_channel() -> None:
+def test_too_many_outstanding_responses_close_the_connection() -> None:
     def script(peer: Peer) -> None:
         for _ in range(9):
             peer.take()
 
     with playing(script) as conn:
         for _ in range(5):
-            assert view_blocks(conn, 0, 0.0) is None
+            assert lookup_blocks(conn, 0, 0.0) is None
         assert not conn.open
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_a_lookup_that_describes_other_blocks_ends_the_channel(count: int) -> None:
+def test_lookup_response_with_the_wrong_block_count_closes_the_connection(count: int) -> None:
     found = bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
-    with playing(lambda peer: told(peer, found)) as conn:
+    with playing(lambda peer: answer_lookup(peer, found)) as conn:
         with pytest.raises(ChecksumError):
-            view_blocks(conn, 0, 5.0)
+            lookup_blocks(conn, 0, 5.0)
         assert not conn.open
 
 
-def test_more_than_was_asked_for_ends_the_channel() -> None:
+def test_extra_bytes_after_a_lookup_response_are_rejected() -> None:
     def script(peer: Peer) -> None:
-        told(peer)
+        answer_lookup(peer)
 
     def twice(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         flags = bulk.REPLY | bulk.LAST | bulk.DESCRIBE
         frame = bulk.pack_frame(
-            asked[0].opcode,
-            asked[0].request_id,
+            request[0].opcode,
+            request[0].request_id,
             bulk.pack_found(FOUND),
             flags=flags,
             count=2,
@@ -112,18 +112,18 @@ def test_more_than_was_asked_for_ends_the_channel() -> None:
         peer.socket.sendall(frame + frame)
 
     with playing(twice) as conn, pytest.raises(ChecksumError, match="extra bytes"):
-        view_blocks(conn, 0, 5.0)
+        lookup_blocks(conn, 0, 5.0)
     with playing(script) as conn:
-        view_blocks(conn, 0, 5.0)
+        lookup_blocks(conn, 0, 5.0)
 
 
 def test_a_namespace_is_opened_once() -> None:
     opened = []
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        opened.append(bulk.parse_open(asked[1]))
-        peer.answer(asked, handle=9)
+        request = peer.take()
+        opened.append(bulk.parse_open(request[1]))
+        peer.answer(request, handle=9)
 
     with playing(script) as conn:
         digest = bytes([3]) * 64
@@ -131,7 +131,7 @@ def test_a_namespace_is_opened_once() -> None:
     assert opened == [bulk.OpenArgs(bytes([3]) * 64, "ns")]
 
 
-def test_giving_up_ends_the_wait_of_another_thread() -> None:
+def test_abort_interrupts_a_call_in_another_thread() -> None:
     def script(peer: Peer) -> None:
         peer.take()
         peer.take()
@@ -166,14 +166,14 @@ def batch(*data: bytes) -> PutBatch:
     return PutBatch(items, [[memoryview(array)] for array in data], "w", bulk.IF_ABSENT, 1)
 
 
-def test_a_store_sends_its_bytes_in_order_and_takes_every_result() -> None:
+def test_put_sends_its_bytes_in_order_and_returns_every_result() -> None:
     got: list[bytes] = []
     results = [bulk.PutResult(1, None, 1, 5, ("a",), 2), bulk.PutResult(2, None, 1, 6, ("a",), 2)]
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        got.append(asked[2])
-        peer.answer(asked, bulk.pack_results(results), count=2)
+        request = peer.take()
+        got.append(request[2])
+        peer.answer(request, bulk.pack_results(results), count=2)
 
     data = (os.urandom(300_000), os.urandom(7))
     with playing(script) as conn:
@@ -182,7 +182,7 @@ def test_a_store_sends_its_bytes_in_order_and_takes_every_result() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_another_number_of_results_ends_the_channel(count: int) -> None:
+def test_wrong_result_count_closes_the_connection(count: int) -> None:
     def script(peer: Peer) -> None:
         results = [bulk.PutResult(1)] * count
         peer.answer(peer.take(), bulk.pack_results(results), count=count)
@@ -193,13 +193,13 @@ def test_another_number_of_results_ends_the_channel(count: int) -> None:
         assert not conn.open
 
 
-def test_a_store_that_is_refused_before_its_end_says_why() -> None:
+def test_put_rejected_during_the_send_raises_and_closes_the_connection() -> None:
     def script(peer: Peer) -> None:
         header = bulk.parse_header(peer.socket.recv(bulk.HEADER_BYTES))
-        asked = (header, b"", b"")
+        request = (header, b"", b"")
         flags = bulk.REPLY | bulk.LAST | bulk.FATAL
         body = bulk.pack_error(TooLargeError("too much"))
-        peer.answer(asked, body, opcode=bulk.Opcode.ERROR, flags=flags)
+        peer.answer(request, body, opcode=bulk.Opcode.ERROR, flags=flags)
         peer.socket.shutdown(0)
 
     with playing(script) as conn:
@@ -243,7 +243,7 @@ def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
 
 
 def memory(size: int, *, sealed: bool = True) -> int:
-    """Return a memory file with room for an arena, or a board, of so many bytes."""
+    """Return a memfd that holds an arena or a board of `size` bytes."""
     size += bulk.ARENA_HEAD_BYTES
     fd = memfd.create("test")
     os.ftruncate(fd, size)
@@ -252,7 +252,7 @@ def memory(size: int, *, sealed: bool = True) -> int:
     return fd
 
 
-def test_memory_that_could_shrink_or_is_too_short_is_not_mapped() -> None:
+def test_unsealed_or_short_shared_memory_is_not_mapped() -> None:
     good, short, open_ended = memory(4_096), memory(8), memory(4_096, sealed=False)
     shared = SharedMemory(welcome(), 7, [good, memory(16)])
     assert not shared.arena.flags.writeable
@@ -261,7 +261,7 @@ def test_memory_that_could_shrink_or_is_too_short_is_not_mapped() -> None:
             SharedMemory(welcome(board_slots=4_000), 7, descriptors)
 
 
-def test_a_lease_holds_while_its_slot_has_its_generation() -> None:
+def test_lease_is_valid_until_its_slot_generation_changes() -> None:
     board = memory(16)
     shared = SharedMemory(welcome(), 7, [memory(4_096), board])
     leases = [bulk.ViewLease(2, 9)]
@@ -275,11 +275,13 @@ def test_a_lease_holds_while_its_slot_has_its_generation() -> None:
     assert not contains(shared, inside._replace(parts=[bulk.Part(0, offset=4_000, size=97)]))
 
 
-def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
+def test_pipelined_put_responses_may_arrive_in_any_order() -> None:
     def script(peer: Peer) -> None:
-        asked = [peer.take() for _ in range(3)]
+        request = [peer.take() for _ in range(3)]
         for at in (2, 0, 1):
-            peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1, None, 1, at + 1)]), count=1)
+            peer.answer(
+                request[at], bulk.pack_results([bulk.PutResult(1, None, 1, at + 1)]), count=1
+            )
 
     with playing(script) as conn:
         batches = [batch(bytes([at]) * 9) for at in range(3)]
@@ -287,15 +289,15 @@ def test_answers_to_offers_under_way_may_come_in_any_order() -> None:
     assert [result.group for result in stored] == [1, 2, 3]
 
 
-def test_after_an_offer_that_was_refused_the_channel_is_as_good_as_before() -> None:
+def test_rejected_put_batch_leaves_the_connection_open() -> None:
     def script(peer: Peer) -> None:
-        asked = [peer.take() for _ in range(3)]
+        request = [peer.take() for _ in range(3)]
         body = bulk.pack_error(TooLargeError("too much"))
         for at in (1, 0, 2):
             if at == 1:
-                peer.answer(asked[at], body, opcode=bulk.Opcode.ERROR)
+                peer.answer(request[at], body, opcode=bulk.Opcode.ERROR)
             else:
-                peer.answer(asked[at], bulk.pack_results([bulk.PutResult(1)]), count=1)
+                peer.answer(request[at], bulk.pack_results([bulk.PutResult(1)]), count=1)
 
     with playing(script) as conn:
         batches = [batch(bytes([at]) * 9) for at in range(3)]

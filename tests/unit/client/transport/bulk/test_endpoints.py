@@ -1,4 +1,4 @@
-"""Endpoints: which of a node's ways a client takes, and none that would show its session around."""
+"""Choice of a node's bulk endpoints, which must never expose the session token."""
 
 from __future__ import annotations
 
@@ -57,23 +57,25 @@ def endpoints(
         ("grpc", []),
     ],
 )
-def test_a_setting_picks_among_the_ways(transport: str, taken: list[tuple[str, str]]) -> None:
+def test_transport_setting_selects_the_endpoints(
+    transport: str, taken: list[tuple[str, str]]
+) -> None:
     assert endpoints(offer(), transport) == taken
 
 
 @pytest.mark.parametrize("boot", ["", "another machine"])
-def test_on_another_machine_a_socket_is_no_way(boot: str) -> None:
+def test_unix_socket_of_another_machine_is_skipped(boot: str) -> None:
     assert endpoints(offer(boot=boot), "auto") == [("tcp", "127.0.0.1:9")]
     assert endpoints(offer(boot=boot), "shm") == []
 
 
-def test_encryption_is_neither_dropped_nor_made_up() -> None:
+def test_endpoint_must_match_the_clients_tls_setting() -> None:
     assert endpoints(offer(), "tcp", CERTIFICATES) == []
     assert endpoints(offer(tls=True), "tcp") == []
     assert endpoints(offer(tls=True), "tcp", CERTIFICATES) == [("tcp", "127.0.0.1:9")]
 
 
-def test_a_session_of_a_token_stays_on_the_machine_in_plain_text() -> None:
+def test_loopback_only_excludes_remote_plaintext_endpoints() -> None:
     far = offer(address="10.0.0.1:9")
     assert endpoints(far, "tcp") == [("tcp", "10.0.0.1:9")]
     assert endpoints(far, "tcp", loopback_only=True) == []
@@ -91,7 +93,7 @@ def test_a_session_of_a_token_stays_on_the_machine_in_plain_text() -> None:
         ("", []),
     ],
 )
-def test_an_address_is_one_that_can_be_reached_or_none(
+def test_wildcard_address_is_replaced_and_invalid_address_is_skipped(
     said: str, taken: list[tuple[str, str]]
 ) -> None:
     assert endpoints(offer(address=said), "tcp") == taken
@@ -106,7 +108,7 @@ def test_an_address_is_one_that_can_be_reached_or_none(
         Endpoint(Transport.TCP, "127.0.0.1:1", Tls(ca=b"no certificate")),
     ],
 )
-def test_what_cannot_be_reached_is_unavailable(endpoint: Endpoint) -> None:
+def test_unreachable_endpoint_raises_unavailable(endpoint: Endpoint) -> None:
     with pytest.raises(UnavailableError):
         connect(endpoint, 0.5, "n-a-0")
 

@@ -1,6 +1,6 @@
-"""Stores on the strong tier through shared memory or a bulk call: definite, or said to be unknown.
+"""Strong-tier stores over shared memory or a bulk call: definite and unknown outcomes.
 
-Method: the node's end is played; the plane is as much of one as a store needs.
+Method: a scripted peer acts as the node; the transport is a minimal fake.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ def store(conn, size=10_000, messages=1, blocks=1):
             Frame(cache_pb2.PutRequest(), memoryview(DATA)) for _ in range(messages)
         ],
     )
-    storing = StrongPut(
+    operation = StrongPut(
         cast("BulkTransport", plane),
         Member(NODE, "a", 0, "127.0.0.1:1"),
         cast("PutContext", call),
         timeouts().deadline,
     )
     source: Any = SimpleNamespace(frame_sizes=lambda _: (len(DATA),))
-    return storing.run(cast("Chain", None), source, range(blocks))
+    return operation.run(cast("Chain", None), source, range(blocks))
 
 
 def refusing(error: KvorumError) -> Callable[[Peer], None]:
@@ -87,12 +87,12 @@ def hang_up(peer: Peer) -> None:
     peer.close()
 
 
-def test_the_node_is_told_where_the_bytes_lie() -> None:
+def test_staged_store_sends_a_commit_without_payload() -> None:
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        assert asked[0].opcode == bulk.Opcode.COMMIT
-        assert not asked[2]
-        peer.answer(asked, bulk.pack_results([STORED]), count=1)
+        request = peer.take()
+        assert request[0].opcode == bulk.Opcode.COMMIT
+        assert not request[2]
+        peer.answer(request, bulk.pack_results([STORED]), count=1)
 
     with playing(script) as conn:
         assert store(conn) == [STORED]
@@ -101,7 +101,7 @@ def test_the_node_is_told_where_the_bytes_lie() -> None:
 
 
 @pytest.mark.parametrize("size", [0, len(DATA) - 1])
-def test_what_cannot_be_staged_goes_another_way(size: int) -> None:
+def test_store_falls_back_if_the_staging_area_is_missing_or_too_small(size: int) -> None:
     with playing(lambda _: None) as conn:
         assert store(conn, size) is None
 
@@ -115,7 +115,7 @@ def test_a_refusal_is_definite() -> None:
         store(conn)
 
 
-def test_a_deadline_at_the_node_says_nothing() -> None:
+def test_deadline_error_from_the_node_is_an_unknown_outcome() -> None:
     late = DeadlineError("late")
     with (
         playing(refusing(late)) as conn,
@@ -124,7 +124,7 @@ def test_a_deadline_at_the_node_says_nothing() -> None:
         store(conn)
 
 
-def test_a_connection_that_ends_before_the_answer_is_no_reason_to_try_again() -> None:
+def test_disconnect_before_the_response_is_an_unknown_outcome() -> None:
     with (
         playing(hang_up) as conn,
         pytest.raises(OutcomeUnknownError),
@@ -176,7 +176,7 @@ def test_a_call_returns_the_results_and_keeps_its_connection():
         pytest.param(responding(b"", count=1, payload_bytes=1 << 30), id="oversized"),
     ],
 )
-def test_a_call_that_was_fully_sent_is_never_left_to_grpc(script):
+def test_fully_sent_call_never_falls_back_to_grpc(script):
     with playing(script) as conn, pytest.raises(OutcomeUnknownError):
         store_by_call(conn)
 
@@ -189,7 +189,7 @@ def test_a_call_that_was_fully_sent_is_never_left_to_grpc(script):
         pytest.param(failing(UnauthenticatedError("expired")), 1, id="token-rejected"),
     ],
 )
-def test_a_call_that_had_no_effect_is_left_to_grpc(script, messages):
+def test_call_without_effect_falls_back_to_grpc(script, messages):
     with playing(script) as conn:
         assert store_by_call(conn, messages) is None
 

@@ -1,6 +1,6 @@
-"""Getting: bytes count when they are what their writer stored, wherever the answer lies.
+"""`BulkGet` accepts only verified bytes and never writes outside the destination.
 
-Method: a peer over a socket pair answers as it likes; the destination has guards around it.
+Method: a scripted peer responds over a socket pair; the destination has guard bytes around it.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import (
     INCARNATION,
     SIZE,
-    Asked,
+    GuardedDestination,
     Peer,
-    Room,
+    Request,
     blocks,
     part,
     parts,
@@ -38,93 +38,93 @@ from tests.unit.client.transport.bulk.peer import (
 Script = Callable[[Peer], None]
 
 
-def honest(data: list[bytes]) -> Script:
+def valid_response(data: list[bytes]) -> Script:
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        peer.answer(asked, parts(*map(part, data)), b"".join(data), count=len(data))
+        request = peer.take()
+        peer.answer(request, parts(*map(part, data)), b"".join(data), count=len(data))
 
     return script
 
 
-def test_blocks_land_in_their_places() -> None:
+def test_blocks_are_written_to_their_positions() -> None:
     data = list(blocks(5))
-    room = Room(5)
-    with playing(honest(data)) as conn:
-        room.bulk_get(conn, timeouts()).run()
+    target = GuardedDestination(5)
+    with playing(valid_response(data)) as conn:
+        target.bulk_get(conn, timeouts()).run()
         assert conn.open
-    assert [room.block(at) for at in range(5)] == data
-    assert room.outcomes == dict.fromkeys(range(5), True)
-    assert room.guarded()
+    assert [target.block(at) for at in range(5)] == data
+    assert target.outcomes == dict.fromkeys(range(5), True)
+    assert target.guarded()
 
 
 def test_frames_of_an_answer_may_come_in_any_order() -> None:
     data = blocks(4)
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         peer.answer(
-            asked,
+            request,
             parts(*map(part, data[2:]), first=2),
             b"".join(data[2:]),
             count=2,
             flags=bulk.REPLY,
         )
-        peer.answer(asked, parts(*map(part, data[:2])), b"".join(data[:2]), count=2)
+        peer.answer(request, parts(*map(part, data[:2])), b"".join(data[:2]), count=2)
 
-    room = Room(4)
+    target = GuardedDestination(4)
     with playing(script) as conn:
-        room.bulk_get(conn, timeouts()).run()
-    assert [room.block(at) for at in range(4)] == list(data)
+        target.bulk_get(conn, timeouts()).run()
+    assert [target.block(at) for at in range(4)] == list(data)
 
 
 @pytest.mark.parametrize("bit", [0, SIZE * 8 // 2, SIZE * 8 - 1])
-def test_a_flipped_bit_is_found_and_reported_and_spoils_its_block_alone(bit: int) -> None:
+def test_flipped_bit_fails_only_its_block_and_is_reported_to_the_node(bit: int) -> None:
     data = list(blocks(3))
     reported: list[list[bulk.GetItem]] = []
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         wrong = bytearray(data[1])
         wrong[bit // 8] ^= 1 << bit % 8
-        peer.answer(asked, parts(*map(part, data)), data[0] + wrong + data[2], count=3)
+        peer.answer(request, parts(*map(part, data)), data[0] + wrong + data[2], count=3)
         report = peer.take()
         assert report[0].opcode == bulk.Opcode.REPORT
         reported.append(bulk.parse_read(report[0], report[1]).items)
         peer.answer(report, bulk.pack_verdicts([True]), count=1)
 
-    room = Room(3)
+    target = GuardedDestination(3)
     with playing(script) as conn:
-        bulk_get = room.bulk_get(conn, timeouts())
+        bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
         assert conn.open
-    assert room.outcomes == {0: True, 1: MissReason.CHECKSUM, 2: True}
-    assert (room.block(0), room.block(2)) == (data[0], data[2])
+    assert target.outcomes == {0: True, 1: MissReason.CHECKSUM, 2: True}
+    assert (target.block(0), target.block(2)) == (data[0], data[2])
     assert (bulk_get.corrupt, [item.key[0] for item in reported[0]]) == (1, [1])
 
 
-def test_a_miss_has_its_reason_and_the_others_their_bytes() -> None:
+def test_miss_keeps_its_reason_and_other_blocks_are_received() -> None:
     data = blocks(3)
 
     def script(peer: Peer) -> None:
         body = parts(part(data[0]), bulk.Part(int(MissReason.EVICTED)), part(data[2]))
         peer.answer(peer.take(), body, data[0] + data[2], count=3)
 
-    room = Room(3)
+    target = GuardedDestination(3)
     with playing(script) as conn:
-        room.bulk_get(conn, timeouts()).run()
-    assert room.outcomes == {0: True, 1: MissReason.EVICTED, 2: True}
-    assert (room.block(0), room.block(2)) == (data[0], data[2])
+        target.bulk_get(conn, timeouts()).run()
+    assert target.outcomes == {0: True, 1: MissReason.EVICTED, 2: True}
+    assert (target.block(0), target.block(2)) == (data[0], data[2])
 
 
-def test_a_block_that_another_answer_writes_is_passed_over() -> None:
+def test_block_claimed_by_another_response_is_skipped() -> None:
     data = list(blocks(3))
-    room = Room(3, claimed=lambda at: at != 1)
-    before = room.block(1)
-    with playing(honest(data)) as conn:
-        room.bulk_get(conn, timeouts()).run()
+    target = GuardedDestination(3, claimed=lambda at: at != 1)
+    before = target.block(1)
+    with playing(valid_response(data)) as conn:
+        target.bulk_get(conn, timeouts()).run()
         assert conn.open
-    assert room.outcomes == {0: True, 1: False, 2: True}
-    assert room.block(1) == before
+    assert target.outcomes == {0: True, 1: False, 2: True}
+    assert target.block(1) == before
 
 
 @pytest.mark.parametrize(
@@ -136,94 +136,98 @@ def test_a_block_that_another_answer_writes_is_passed_over() -> None:
         ),
     ],
 )
-def test_another_block_than_asked_for_is_passed_over(lie: dict[str, object]) -> None:
+def test_block_with_wrong_group_or_frame_sizes_is_skipped_as_corrupt(
+    lie: dict[str, object],
+) -> None:
     data = blocks(2)
 
     def script(peer: Peer) -> None:
         body = parts(part(data[0], **lie), part(data[1]))
         peer.answer(peer.take(), body, b"".join(data), count=2)
 
-    room = Room(2)
-    before = room.block(0)
+    target = GuardedDestination(2)
+    before = target.block(0)
     with playing(script) as conn:
-        bulk_get = room.bulk_get(conn, timeouts())
+        bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
-    assert room.outcomes == {0: MissReason.CHECKSUM, 1: True}
-    assert (room.block(0), bulk_get.corrupt) == (before, 1)
+    assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
+    assert (target.block(0), bulk_get.corrupt) == (before, 1)
 
 
-def test_a_part_that_is_longer_than_its_place_is_not_written() -> None:
+def test_oversized_part_is_not_written() -> None:
     data = [bytes(SIZE + 1), bytes(SIZE)]
-    room = Room(2)
-    before = room.block(0)
-    with playing(honest(data)) as conn:
-        room.bulk_get(conn, timeouts()).run()
-    assert room.outcomes == {0: MissReason.CHECKSUM, 1: True}
-    assert room.block(0) == before
-    assert room.guarded()
+    target = GuardedDestination(2)
+    before = target.block(0)
+    with playing(valid_response(data)) as conn:
+        target.bulk_get(conn, timeouts()).run()
+    assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
+    assert target.block(0) == before
+    assert target.guarded()
 
 
-def _twice(peer: Peer, asked: Asked) -> None:
+def _duplicate_part(peer: Peer, request: Request) -> None:
     data = blocks(2)
     for _ in range(2):
-        peer.answer(asked, parts(part(data[0])), data[0], count=1, flags=bulk.REPLY)
+        peer.answer(request, parts(part(data[0])), data[0], count=1, flags=bulk.REPLY)
 
 
-def _behind(peer: Peer, asked: Asked) -> None:
+def _position_out_of_range(peer: Peer, request: Request) -> None:
     data = blocks(1)[0]
-    peer.answer(asked, parts(part(data), first=2), data, count=1)
+    peer.answer(request, parts(part(data), first=2), data, count=1)
 
 
-def _short(peer: Peer, asked: Asked) -> None:
+def _missing_part(peer: Peer, request: Request) -> None:
     data = blocks(1)[0]
-    peer.answer(asked, parts(part(data)), data, count=1)
+    peer.answer(request, parts(part(data)), data, count=1)
 
 
-def _other_request(peer: Peer, asked: Asked) -> None:
+def _other_request(peer: Peer, request: Request) -> None:
     data = b"".join(blocks(2))
     body = parts(*map(part, blocks(2)))
-    peer.answer(asked, body, data, count=2, request_id=asked[0].request_id + 1)
+    peer.answer(request, body, data, count=2, request_id=request[0].request_id + 1)
 
 
-def _no_reply(peer: Peer, asked: Asked) -> None:
-    peer.answer(asked, parts(*map(part, blocks(2))), b"".join(blocks(2)), count=2, flags=bulk.LAST)
+def _no_reply(peer: Peer, request: Request) -> None:
+    peer.answer(
+        request, parts(*map(part, blocks(2))), b"".join(blocks(2)), count=2, flags=bulk.LAST
+    )
 
 
-def _other_opcode(peer: Peer, asked: Asked) -> None:
-    peer.answer(asked, opcode=bulk.Opcode.PING)
+def _other_opcode(peer: Peer, request: Request) -> None:
+    peer.answer(request, opcode=bulk.Opcode.PING)
 
 
-def _other_payload(peer: Peer, asked: Asked) -> None:
+def _other_payload(peer: Peer, request: Request) -> None:
     body = parts(*map(part, blocks(2)))
-    peer.answer(asked, body, b"x" * 5, count=2)
+    peer.answer(request, body, b"x" * 5, count=2)
 
 
-def _huge(peer: Peer, asked: Asked) -> None:
-    frame = bulk.pack_frame(asked[0].opcode, asked[0].request_id, b"", count=2**31)
+def _huge(peer: Peer, request: Request) -> None:
+    frame = bulk.pack_frame(request[0].opcode, request[0].request_id, b"", count=2**31)
     peer.socket.sendall(frame)
 
 
-def _huge_body(peer: Peer, asked: Asked) -> None:
+def _huge_body(peer: Peer, request: Request) -> None:
     body = b"x" * (limits.BULK_BODY_BYTES_MAX + 1)
-    peer.socket.sendall(bulk.pack_frame(asked[0].opcode, asked[0].request_id, body)[:64])
+    peer.socket.sendall(bulk.pack_frame(request[0].opcode, request[0].request_id, body)[:64])
 
 
-def _noise(peer: Peer, asked: Asked) -> None:  # noqa: ARG001
+def _noise(peer: Peer, request: Request) -> None:  # noqa: ARG001
     peer.socket.sendall(b"HTTP/1.1 400 Bad Request\r\n" * 8)
 
 
-def _flipped_header(peer: Peer, asked: Asked) -> None:
-    frame = bytearray(bulk.pack_frame(asked[0].opcode, asked[0].request_id, b"body"))
+def _flipped_header(peer: Peer, request: Request) -> None:
+    frame = bytearray(bulk.pack_frame(request[0].opcode, request[0].request_id, b"body"))
     frame[20] ^= 4
     peer.socket.sendall(frame)
 
 
-def _flipped_body(peer: Peer, asked: Asked) -> None:
+def _flipped_body(peer: Peer, request: Request) -> None:
     body = parts(*map(part, blocks(2)))
     frame = bytearray(
         bulk.pack_frame(
-            asked[0].opcode,
-            asked[0].request_id,
+            request[0].opcode,
+            request[0].request_id,
             body,
             flags=bulk.REPLY | bulk.LAST,
             incarnation=INCARNATION,
@@ -238,9 +242,9 @@ def _flipped_body(peer: Peer, asked: Asked) -> None:
 @pytest.mark.parametrize(
     ("lie", "error"),
     [
-        (_twice, ChecksumError),
-        (_behind, ChecksumError),
-        (_short, ChecksumError),
+        (_duplicate_part, ChecksumError),
+        (_position_out_of_range, ChecksumError),
+        (_missing_part, ChecksumError),
         (_other_request, ChecksumError),
         (_no_reply, ChecksumError),
         (_other_opcode, ChecksumError),
@@ -252,55 +256,55 @@ def _flipped_body(peer: Peer, asked: Asked) -> None:
         (_flipped_body, ChecksumError),
     ],
 )
-def test_an_answer_that_is_none_ends_the_channel(
-    lie: Callable[[Peer, Asked], None], error: type[KvorumError]
+def test_malformed_response_closes_the_connection(
+    lie: Callable[[Peer, Request], None], error: type[KvorumError]
 ) -> None:
     def script(peer: Peer) -> None:
         lie(peer, peer.take())
         peer.close()
 
-    room = Room(2)
+    target = GuardedDestination(2)
     with playing(script) as conn:
         with pytest.raises(error):
-            room.bulk_get(conn, timeouts()).run()
+            target.bulk_get(conn, timeouts()).run()
         assert not conn.open
-    assert room.guarded()
+    assert target.guarded()
 
 
-def test_another_life_of_the_node_is_not_heard() -> None:
+def test_response_from_another_incarnation_is_rejected() -> None:
     def script(peer: Peer) -> None:
         data = blocks(1)[0]
         peer.answer(peer.take(), parts(part(data)), data, count=1, incarnation=INCARNATION + 1)
 
     with playing(script) as conn, pytest.raises(IncarnationError):
-        Room(1).bulk_get(conn, timeouts()).run()
+        GuardedDestination(1).bulk_get(conn, timeouts()).run()
 
 
 @pytest.mark.parametrize("flags", [0, bulk.FATAL])
-def test_an_error_is_the_answer_and_only_a_fatal_one_ends_the_channel(flags: int) -> None:
+def test_error_response_is_raised_and_closes_the_connection_only_if_fatal(flags: int) -> None:
     error = OverloadedError("full", retry_after_s=0.5)
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         flagged = bulk.REPLY | bulk.LAST | flags
-        peer.answer(asked, bulk.pack_error(error), opcode=bulk.Opcode.ERROR, flags=flagged)
+        peer.answer(request, bulk.pack_error(error), opcode=bulk.Opcode.ERROR, flags=flagged)
 
     with playing(script) as conn:
         with pytest.raises(OverloadedError) as caught:
-            Room(1).bulk_get(conn, timeouts()).run()
+            GuardedDestination(1).bulk_get(conn, timeouts()).run()
         assert conn.open is not bool(flags)
     assert caught.value.retry_after_s == 0.5
 
 
 @pytest.mark.parametrize("sent", [0, 10, 64, 80, 64 + 200 + SIZE])
-def test_a_connection_that_breaks_keeps_what_came(sent: int) -> None:
+def test_truncated_response_raises_unavailable_and_confirms_no_block(sent: int) -> None:
     data = blocks(2)
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         frame = bulk.pack_frame(
             bulk.Opcode.GET,
-            asked[0].request_id,
+            request[0].request_id,
             parts(*map(part, data)),
             flags=bulk.REPLY | bulk.LAST,
             incarnation=INCARNATION,
@@ -310,33 +314,33 @@ def test_a_connection_that_breaks_keeps_what_came(sent: int) -> None:
         peer.socket.sendall((frame + b"".join(data))[:sent])
         peer.close()
 
-    room = Room(2)
+    target = GuardedDestination(2)
     with playing(script) as conn:
         with pytest.raises(UnavailableError):
-            room.bulk_get(conn, timeouts()).run()
+            target.bulk_get(conn, timeouts()).run()
         assert not conn.open
-    assert True not in room.outcomes.values()
-    assert room.guarded()
+    assert True not in target.outcomes.values()
+    assert target.guarded()
 
 
-def test_a_node_that_stops_in_the_middle_costs_its_stall_and_no_more() -> None:
+def test_stall_during_a_response_times_out() -> None:
     def script(peer: Peer) -> None:
-        asked = peer.take()
+        request = peer.take()
         peer.socket.sendall(struct.pack("<4s", b"KVB1"))
         peer.socket.recv(1)  # until the client gives up
-        del asked
+        del request
 
     with playing(script) as conn:
         with pytest.raises(DeadlineError, match="no progress"):
-            Room(1).bulk_get(conn, timeouts(stall_s=0.05)).run()
+            GuardedDestination(1).bulk_get(conn, timeouts(stall_s=0.05)).run()
         assert not conn.open
 
 
-def test_a_node_that_does_not_begin_is_left_early() -> None:
+def test_missing_response_times_out_after_the_first_wait() -> None:
     def script(peer: Peer) -> None:
         peer.take()
 
     with playing(script) as conn:
         with pytest.raises(DeadlineError, match="no response from"):
-            Room(1).bulk_get(conn, timeouts(), first_wait_s=0.02).run()
+            GuardedDestination(1).bulk_get(conn, timeouts(), first_wait_s=0.02).run()
         assert not conn.open

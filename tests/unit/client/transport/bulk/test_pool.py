@@ -1,6 +1,6 @@
-"""NodePool: channels are reused, bounded, and never handed out broken.
+"""`ConnectionPool` reuses connections, bounds their number and never returns a broken one.
 
-Method: a thread listens on a Unix socket and welcomes whoever shows the session.
+Method: a thread listens on a Unix socket and accepts clients that present the session token.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, send_looku
 from tests.unit.client.transport.bulk.test_connection import welcome
 
 TOKEN = b"t" * 32
-MOST = 3
+CONNECTIONS_MAX = 3
 
 
-class Doorman:
-    """Welcomes connections, and keeps their other ends."""
+class FakeAuthServer:
+    """Authenticates connections and keeps their server ends."""
 
     def __init__(self, path: Path) -> None:
         self.path = str(path)
@@ -53,14 +53,14 @@ class Doorman:
             peer.close()
             peer.conn.close()
             peer.socket = connection
-            asked = peer.take()
-            if bulk.parse_auth(asked[1]).token == self.token:
+            request = peer.take()
+            if bulk.parse_auth(request[1]).token == self.token:
                 self.peers.append(peer)
-                peer.answer(asked, bulk.pack_welcome(welcome()))
+                peer.answer(request, bulk.pack_welcome(welcome()))
                 continue
             error = bulk.pack_error(UnauthenticatedError("who?"))
             flags = bulk.REPLY | bulk.LAST | bulk.FATAL
-            peer.answer(asked, error, opcode=bulk.Opcode.ERROR, flags=flags)
+            peer.answer(request, error, opcode=bulk.Opcode.ERROR, flags=flags)
             peer.close()
 
     def close(self) -> None:
@@ -72,10 +72,10 @@ class Doorman:
 
 
 @pytest.fixture
-def door(tmp_path: Path) -> Iterator[Doorman]:
-    doorman = Doorman(tmp_path / "s")
-    yield doorman
-    doorman.close()
+def server(tmp_path: Path) -> Iterator[FakeAuthServer]:
+    auth_server = FakeAuthServer(tmp_path / "s")
+    yield auth_server
+    auth_server.close()
 
 
 @pytest.fixture
@@ -84,15 +84,15 @@ def stale() -> list[ConnectionPool]:
 
 
 @pytest.fixture
-def pool(door: Doorman, stale: list[ConnectionPool]) -> Iterator[ConnectionPool]:
-    made = ConnectionPool(NODE, MOST, stale.append)
-    opened(made, door)
+def pool(server: FakeAuthServer, stale: list[ConnectionPool]) -> Iterator[ConnectionPool]:
+    made = ConnectionPool(NODE, CONNECTIONS_MAX, stale.append)
+    open_session(made, server)
     yield made
     made.close()
 
 
-def opened(pool: ConnectionPool, door: Doorman, for_s: float = 60.0) -> None:
-    endpoint = Endpoint(Transport.UNIX, door.path)
+def open_session(pool: ConnectionPool, server: FakeAuthServer, for_s: float = 60.0) -> None:
+    endpoint = Endpoint(Transport.UNIX, server.path)
     pool.set_session(TOKEN, time.monotonic() + for_s, [endpoint], DIGEST)
 
 
@@ -100,103 +100,105 @@ def take(pool: ConnectionPool) -> Connection | None:
     return pool.acquire(time.monotonic() + 5.0, 5.0)
 
 
-def taken(pool: ConnectionPool) -> Connection:
+def must_acquire(pool: ConnectionPool) -> Connection:
     conn = take(pool)
     assert conn is not None
     return conn
 
 
-def test_a_channel_that_came_back_is_handed_out_again(pool: ConnectionPool, door: Doorman) -> None:
-    first = taken(pool)
+def test_released_connection_is_reused(pool: ConnectionPool, server: FakeAuthServer) -> None:
+    first = must_acquire(pool)
     pool.release(first)
-    assert taken(pool) is first
-    assert len(door.peers) == 1
+    assert must_acquire(pool) is first
+    assert len(server.peers) == 1
     pool.release(first)
 
 
-def test_there_are_so_many_channels_and_no_more(pool: ConnectionPool) -> None:
-    channels = [taken(pool) for _ in range(MOST)]
-    assert len(set(channels)) == MOST
+def test_connection_count_is_bounded(pool: ConnectionPool) -> None:
+    channels = [must_acquire(pool) for _ in range(CONNECTIONS_MAX)]
+    assert len(set(channels)) == CONNECTIONS_MAX
     assert take(pool) is None
     for conn in channels:
         pool.release(conn)
-    again = taken(pool)
+    again = must_acquire(pool)
     assert again in channels
     pool.release(again)
 
 
 def test_a_tls_connection_is_replaced_after_its_byte_limit(pool, monkeypatch):
-    first = taken(pool)
+    first = must_acquire(pool)
     monkeypatch.setattr(connection, "TLS_BYTES_MAX", first.stream.moved_bytes + 1)
     first.endpoint = replace(first.endpoint, tls=Tls())
     pool.release(first)
-    assert taken(pool) is first
+    assert must_acquire(pool) is first
     send_lookup(first, [bytes(64)])
     pool.release(first)
     assert not first.open
-    plain = taken(pool)
+    plain = must_acquire(pool)
     send_lookup(plain, [bytes(64)])
     pool.release(plain)
     assert plain.open
 
 
-def test_a_channel_that_failed_is_closed(pool: ConnectionPool, door: Doorman) -> None:
-    first = taken(pool)
+def test_failed_connection_is_not_reused(pool: ConnectionPool, server: FakeAuthServer) -> None:
+    first = must_acquire(pool)
     first.stream.open = False
     pool.release(first)
-    second = taken(pool)
+    second = must_acquire(pool)
     assert second is not first
-    assert len(door.peers) == 2
+    assert len(server.peers) == 2
     pool.release(second)
 
 
 @pytest.mark.parametrize("said", [b"", b"unasked"])
-def test_a_channel_that_the_node_closed_or_spoke_on_is_not_used(
-    pool: ConnectionPool, door: Doorman, said: bytes
+def test_connection_that_is_closed_or_has_unsolicited_bytes_is_not_reused(
+    pool: ConnectionPool, server: FakeAuthServer, said: bytes
 ) -> None:
-    first = taken(pool)
+    first = must_acquire(pool)
     pool.release(first)
     if said:
-        door.peers[0].socket.sendall(said)
+        server.peers[0].socket.sendall(said)
     else:
-        door.peers[0].close()
-    second = taken(pool)
+        server.peers[0].close()
+    second = must_acquire(pool)
     assert second is not first
     pool.release(second)
 
 
-def test_an_unknown_session_is_opened_anew(
-    pool: ConnectionPool, door: Doorman, stale: list[ConnectionPool]
+def test_rejected_session_is_cleared_and_reported_as_stale(
+    pool: ConnectionPool, server: FakeAuthServer, stale: list[ConnectionPool]
 ) -> None:
     assert pool.warm_up(time.monotonic() + 5.0, 5.0)
     pool.forget()
-    door.token = b"n" * 32
-    opened(pool, door)
+    server.token = b"n" * 32
+    open_session(pool, server)
     assert take(pool) is None
     assert (stale, pool.token, pool.ready) == ([pool, pool], b"", False)
 
 
-def test_a_session_that_ended_is_not_shown(pool: ConnectionPool, door: Doorman) -> None:
-    opened(pool, door, for_s=-1.0)
+def test_expired_session_opens_no_connection(pool: ConnectionPool, server: FakeAuthServer) -> None:
+    open_session(pool, server, for_s=-1.0)
     assert take(pool) is None
-    assert not door.peers
+    assert not server.peers
 
 
-def test_views_are_released_on_their_own_channel(pool: ConnectionPool, door: Doorman) -> None:
-    first, lease = taken(pool), bulk.ViewLease(3, 9)
+def test_leases_are_released_on_their_own_connection(
+    pool: ConnectionPool, server: FakeAuthServer
+) -> None:
+    first, lease = must_acquire(pool), bulk.ViewLease(3, 9)
     pool.release_leases(first, [lease])
     pool.release(first)
     pool.release_leases(first, [lease._replace(slot=4)])
     for slot in (3, 4):
-        header, body, _ = door.peers[0].take()
+        header, body, _ = server.peers[0].take()
         assert header.opcode == bulk.Opcode.RELEASE
         assert bulk.parse_release(header, body) == [lease._replace(slot=slot)]
-    assert taken(pool) is first
+    assert must_acquire(pool) is first
     pool.release(first)
 
 
-def test_closing_ends_what_is_under_way(pool: ConnectionPool) -> None:
-    conn = taken(pool)
+def test_close_also_closes_connections_in_use(pool: ConnectionPool) -> None:
+    conn = must_acquire(pool)
     pool.close()
     assert not conn.open
     pool.release(conn)
@@ -204,23 +206,25 @@ def test_closing_ends_what_is_under_way(pool: ConnectionPool) -> None:
 
 
 @pytest.mark.parametrize("behind", [b"", b"unasked"])
-def test_a_late_answer_costs_no_channel(pool: ConnectionPool, door: Doorman, behind: bytes) -> None:
-    first = taken(pool)
+def test_connection_is_reused_after_a_late_response_without_extra_bytes(
+    pool: ConnectionPool, server: FakeAuthServer, behind: bytes
+) -> None:
+    first = must_acquire(pool)
     send_lookup(first, [bytes(limits.KEY_BYTES)], 0)
     assert first.receive_lookup(1, timeouts(), 0.01) is None
     pool.release(first)
-    (peer,) = door.peers
+    (peer,) = server.peers
     peer.answer(peer.take(), bulk.pack_found(bulk.LookupResult(0, 0, 0, [])))
     peer.socket.sendall(behind)
-    second = taken(pool)
+    second = must_acquire(pool)
     pool.release(second)
     assert (second is first) == (not behind)
 
 
-def test_who_has_no_time_to_connect_leaves_the_session_to_the_others(
+def test_connect_timeout_of_one_caller_keeps_the_session(
     pool: ConnectionPool, stale: list[ConnectionPool], tmp_path: Path
 ) -> None:
-    first, mute = taken(pool), str(tmp_path / "m")
+    first, mute = must_acquire(pool), str(tmp_path / "m")
     with socket.create_server(mute, family=socket.AF_UNIX):
         pool.set_session(TOKEN, time.monotonic() + 60.0, [Endpoint(Transport.UNIX, mute)], DIGEST)
         assert pool.acquire(time.monotonic() + 0.005, 5.0) is None

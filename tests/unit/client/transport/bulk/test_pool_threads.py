@@ -1,4 +1,4 @@
-"""Threads never write to memory that its caller has back, and keep nobody waiting without need."""
+"""`IoExecutor` never writes to a buffer after its call returns, and isolates hung nodes."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from kvorum.client.transport.bulk.executor import (
 from kvorum.core.errors import DeadlineError, UnavailableError
 from tests.unit.client.transport.bulk.peer import Peer
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
-class Hang:
-    """A task that fails when it is let go."""
+class HangingTask:
+    """A task that blocks until `ended` is set and then fails."""
 
     def __init__(self) -> None:
         self.begun, self.ended = threading.Event(), threading.Event()
 
     def __call__(self, *_: object) -> None:
         self.begun.set()
-        self.ended.wait(2 * PATIENCE_S)
+        self.ended.wait(2 * TIMEOUT_S)
         raise DeadlineError("given up")
 
 
 @pytest.fixture
-def hang() -> Iterator[Hang]:
-    made = Hang()
+def hang() -> Iterator[HangingTask]:
+    made = HangingTask()
     yield made
     made.ended.set()
 
@@ -55,13 +55,13 @@ def conn() -> Iterator[Connection]:
 
 
 async def test_work_that_is_cancelled_twice_still_waits_for_its_thread(
-    threads: IoExecutor, conn: Connection, hang: Hang
+    threads: IoExecutor, conn: Connection, hang: HangingTask
 ) -> None:
     cancel_handle = CancelHandle()
     working = asyncio.create_task(
         threads.run_transfer(lambda: cancel_handle.use(conn, hang), cancel_handle)
     )
-    assert await asyncio.to_thread(hang.begun.wait, PATIENCE_S)
+    assert await asyncio.to_thread(hang.begun.wait, TIMEOUT_S)
     for _ in range(2):
         working.cancel()
         done, _ = await asyncio.wait((working,), timeout=0.1)
@@ -72,27 +72,29 @@ async def test_work_that_is_cancelled_twice_still_waits_for_its_thread(
         await working
 
 
-def test_a_transfer_that_was_given_up_before_it_began_never_does(conn: Connection) -> None:
+def test_transfer_aborted_before_its_start_never_runs(conn: Connection) -> None:
     cancel_handle = CancelHandle()
     assert not cancel_handle.abort()
     assert cancel_handle.use(conn, lambda _: "written") is None
     assert conn.open
 
 
-def test_giving_up_late_spares_whoever_has_the_channel_next(conn: Connection) -> None:
+def test_late_abort_leaves_the_connection_open(conn: Connection) -> None:
     cancel_handle = CancelHandle()
     assert cancel_handle.use(conn, lambda _: "written") == "written"
     assert cancel_handle.abort()
     assert conn.open
 
 
-async def test_a_hung_node_leaves_threads_to_the_others(threads: IoExecutor, hang: Hang) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+async def test_hung_node_does_not_exhaust_the_lookup_threads(
+    threads: IoExecutor, hang: HangingTask
+) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
         for _ in range(2 * LOOKUP_THREADS_MAX):
-            asking = asyncio.create_task(threads.run_lookup("hung", hang))
+            lookup = asyncio.create_task(threads.run_lookup("hung", hang))
             await asyncio.sleep(0)
-            asking.cancel()
-            await asyncio.wait((asking,))
+            lookup.cancel()
+            await asyncio.wait((lookup,))
         assert await threads.run_lookup("sound", lambda: 7) == 7
         hang.ended.set()
         assert await threads.run_lookup("hung", lambda: 8) == 8
@@ -103,31 +105,31 @@ async def test_queued_lookups_run_while_the_event_loop_is_busy(threads):
     finished = threading.Semaphore(0)
 
     def query():
-        released.wait(PATIENCE_S)
+        released.wait(TIMEOUT_S)
         finished.release()
 
     lookups = asyncio.gather(*(threads.run_lookup("a", query) for _ in range(count)))
     await asyncio.sleep(0)
     released.set()
-    assert all(finished.acquire(timeout=PATIENCE_S) for _ in range(count))  # blocks the loop
+    assert all(finished.acquire(timeout=TIMEOUT_S) for _ in range(count))  # blocks the loop
     await lookups
 
 
 @pytest.mark.parametrize("is_question", [False, True])
-async def test_all_who_wait_in_line_hear_of_the_end(
-    threads: IoExecutor, hang: Hang, *, is_question: bool
+async def test_close_fails_all_queued_tasks(
+    threads: IoExecutor, hang: HangingTask, *, is_question: bool
 ) -> None:
-    room = LOOKUP_THREADS_PER_NODE if is_question else TRANSFER_THREADS_MAX
+    thread_count = LOOKUP_THREADS_PER_NODE if is_question else TRANSFER_THREADS_MAX
     calls = (
         threads.run_lookup("n", hang) if is_question else threads.run_transfer(hang)
-        for _ in range(3 * room)
+        for _ in range(3 * thread_count)
     )
-    line = asyncio.gather(*calls, return_exceptions=True)
+    queued = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.sleep(0)
     threads.close()
     hang.ended.set()
-    errors = await asyncio.wait_for(line, PATIENCE_S)
-    assert {type(error) for error in errors[room:]} == {UnavailableError}
+    errors = await asyncio.wait_for(queued, TIMEOUT_S)
+    assert {type(error) for error in errors[thread_count:]} == {UnavailableError}
 
 
 async def test_no_task_starts_while_the_interpreter_exits(monkeypatch):

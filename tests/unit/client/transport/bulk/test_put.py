@@ -1,6 +1,6 @@
-"""Goal: a store of one offer is answered as any other: whatever comes, over either way.
+"""A single-batch put, over the connection or through the staging area.
 
-Method: the node's end is played; what it got, and what the caller is told, must be what was sent.
+Method: a scripted peer acts as the node; the tests check its input and the caller's result.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def batch(*data: bytes) -> PutBatch:
 
 
 def area(size: int) -> StagingArea:
-    """Return a staging area; that the node has it too is not of interest here."""
+    """Return a staging area that is not shared with a node."""
     descriptor = memfd.create("test")
     os.ftruncate(descriptor, size)
     stage = StagingArea(descriptor, size)
@@ -38,13 +38,13 @@ def area(size: int) -> StagingArea:
     return stage
 
 
-def test_one_offer_goes_with_its_bytes_and_their_checksums() -> None:
+def test_single_batch_is_sent_with_its_payload_and_checksums() -> None:
     data, got = (os.urandom(5_000), b"x"), []
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        got.append(asked)
-        peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
+        request = peer.take()
+        got.append(request)
+        peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
 
     with playing(script) as conn:
         assert put(conn, lambda _: [batch(*data)], timeouts()) == [STORED, STORED]
@@ -56,7 +56,7 @@ def test_one_offer_goes_with_its_bytes_and_their_checksums() -> None:
     assert [item.offset for item in items] == [0, 0]
 
 
-def test_a_refusal_is_told_item_by_item() -> None:
+def test_rejection_is_reported_per_item() -> None:
     refused = bulk.PutResult(bulk.REFUSED, OverloadedError("full"))
 
     def script(peer: Peer) -> None:
@@ -69,7 +69,7 @@ def test_a_refusal_is_told_item_by_item() -> None:
     assert isinstance(results[1].error, OverloadedError)
 
 
-def test_an_error_of_the_node_leaves_the_channel_as_good_as_before() -> None:
+def test_node_error_leaves_the_connection_usable() -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_error(OverloadedError("full")), opcode=bulk.Opcode.ERROR)
         peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
@@ -83,7 +83,7 @@ def test_an_error_of_the_node_leaves_the_channel_as_good_as_before() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_another_number_of_results_ends_the_channel(count: int) -> None:
+def test_wrong_result_count_closes_the_connection(count: int) -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED] * count), count=count)
 
@@ -93,7 +93,7 @@ def test_another_number_of_results_ends_the_channel(count: int) -> None:
         assert not conn.open
 
 
-def test_more_than_an_answer_ends_the_channel() -> None:
+def test_extra_bytes_after_a_put_response_are_rejected() -> None:
     def script(peer: Peer) -> None:
         header, _, _ = peer.take()
         frame = bulk.pack_frame(
@@ -110,15 +110,15 @@ def test_more_than_an_answer_ends_the_channel() -> None:
         put(conn, lambda _: [batch(b"a")], timeouts())
 
 
-def test_staged_bytes_are_where_the_items_say(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_staged_bytes_are_at_the_item_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
     data, got = (os.urandom(700_001), os.urandom(9)), []
     stage = area(1 << 20)
     monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        got.append(asked)
-        peer.answer(asked, bulk.pack_results([STORED, STORED]), count=2)
+        request = peer.take()
+        got.append(request)
+        peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
 
     with playing(script) as conn:
         results = put(conn, lambda _: [batch(*data)], timeouts())
@@ -127,20 +127,20 @@ def test_staged_bytes_are_where_the_items_say(monkeypatch: pytest.MonkeyPatch) -
     assert (header.opcode, payload) == (bulk.Opcode.COMMIT, b"")
     array = stage.array
     for item, sent in zip(bulk.parse_put(header, body).items, data, strict=True):
-        lies = array[item.offset : item.offset + item.size].tobytes()
-        assert lies == sent
+        staged = array[item.offset : item.offset + item.size].tobytes()
+        assert staged == sent
         assert item.frame_crc32c == struct.pack("<I", crc32c(sent))
 
 
-def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
+def test_payload_larger_than_the_staging_area_is_sent_over_the_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     got, stage = [], area(4_096)
 
     def script(peer: Peer) -> None:
-        asked = peer.take()
-        got.append(asked)
-        peer.answer(asked, bulk.pack_results([STORED]), count=1)
+        request = peer.take()
+        got.append(request)
+        peer.answer(request, bulk.pack_results([STORED]), count=1)
 
     with playing(script) as conn:
         monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
@@ -150,7 +150,7 @@ def test_what_is_larger_than_the_staging_area_goes_over_the_connection(
 
 
 @pytest.mark.parametrize(("is_taken", "parts"), [(True, 1), (False, 1), (True, 2)])
-def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
+def test_large_single_part_block_uses_a_checksum_trailer_if_supported(
     is_taken: bool, parts: int
 ) -> None:
     data, got = memoryview(os.urandom(2_500_000)), []
@@ -167,6 +167,12 @@ def test_checksums_follow_a_large_whole_block_if_the_node_takes_that(
         conn.supports_trailers = is_taken
         assert put(conn, lambda _: [large], timeouts()) == [STORED]
     header, body, payload = got[0]
-    told = header.flags, bulk.parse_put(header, body).items[0].frame_crc32c, payload[len(data) :]
+    observed = (
+        header.flags,
+        bulk.parse_put(header, body).items[0].frame_crc32c,
+        payload[len(data) :],
+    )
     assert payload[: len(data)] == data
-    assert told == ((bulk.TRAILER, bytes(8), sums) if is_taken and parts == 1 else (0, sums, b""))
+    assert observed == (
+        (bulk.TRAILER, bytes(8), sums) if is_taken and parts == 1 else (0, sums, b"")
+    )

@@ -1,4 +1,4 @@
-"""Located: what a lookup found is read without a call, and counts only while it lies there."""
+"""`ShmLocations`: located blocks are read without a request while their leases are valid."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DATA = tuple(os.urandom(SIZE) for _ in OFFSETS)
 
 @dataclass
 class Memory:
-    """A node's arena and board, and the places of three blocks."""
+    """A node's arena and lease board, and the locations of three blocks."""
 
     shared: SharedMemory
     arena: memoryview
@@ -38,8 +38,8 @@ class Memory:
     @property
     def located(self) -> ShmLocations:
         *layout, slots, generations, offsets, sums = self.places
-        told = list(zip(slots, generations, offsets, strict=True))
-        return ShmLocations(self.shared, bulk.pack_places(layout, told, [sums]), len(DATA))  # type: ignore[arg-type]
+        entries = list(zip(slots, generations, offsets, strict=True))
+        return ShmLocations(self.shared, bulk.pack_places(layout, entries, [sums]), len(DATA))  # type: ignore[arg-type]
 
 
 @contextmanager
@@ -60,8 +60,8 @@ def memory() -> Iterator[Memory]:
     )
 
 
-class Room(PackedDestination):
-    """A destination that lets something happen before it is written to."""
+class HookedDestination(PackedDestination):
+    """A destination that runs a hook before each write."""
 
     def __init__(self, before: Callable[[], object] = lambda: None) -> None:
         self.memory = bytearray(SIZE * len(DATA))
@@ -73,84 +73,84 @@ class Room(PackedDestination):
         return super().place(begin, end, size)
 
 
-def test_blocks_are_copied_and_shown() -> None:
+def test_located_blocks_can_be_copied_and_viewed() -> None:
     with memory() as made:
-        room = Room()
-        assert made.located.copy(room, (SIZE,)) == 3 * SIZE
-        assert room.memory == b"".join(DATA)
-        shown = made.located.view_blocks(None, verify=True)
-        assert shown is not None
-        assert [bytes(block) for block in shown] == list(DATA)
+        destination = HookedDestination()
+        assert made.located.copy(destination, (SIZE,)) == 3 * SIZE
+        assert destination.memory == b"".join(DATA)
+        views = made.located.view_blocks(None, verify=True)
+        assert views is not None
+        assert [bytes(block) for block in views] == list(DATA)
 
 
-def test_a_block_that_goes_while_it_is_copied_does_not_count() -> None:
+def test_block_invalidated_during_the_copy_is_discarded() -> None:
     with memory() as made:
         located = made.located
 
-        def go() -> None:
+        def invalidate() -> None:
             made.board[1] += 1
 
-        assert located.copy(Room(go), None) == 0
-        assert located.copy(Room(), None) == 0
+        assert located.copy(HookedDestination(invalidate), None) == 0
+        assert located.copy(HookedDestination(), None) == 0
         assert located.view_blocks(None, verify=False) is None
 
 
 @pytest.mark.parametrize("at", [0, SIZE - 1])
-def test_a_flipped_bit_is_found(at: int) -> None:
+def test_flipped_bit_is_detected(at: int) -> None:
     with memory() as made:
         made.arena[OFFSETS[2] + at] ^= 1
-        assert made.located.copy(Room(), None) == 0
+        assert made.located.copy(HookedDestination(), None) == 0
         assert made.located.view_blocks(None, verify=True) is None
 
 
-def test_other_frames_than_wanted_and_encoded_ones_are_left_to_the_node() -> None:
+def test_encoded_blocks_and_other_frame_sizes_are_not_read_directly() -> None:
     with memory() as made:
-        assert made.located.copy(Room(), (SIZE // 2,) * 2) == 0
+        assert made.located.copy(HookedDestination(), (SIZE // 2,) * 2) == 0
         made.places = made.places._replace(codec=1)
-        assert made.located.copy(Room(), None) == 0
+        assert made.located.copy(HookedDestination(), None) == 0
         assert made.located.view_blocks(None, verify=False) is None
 
 
 @pytest.mark.parametrize(
     "changes", [{"offsets": (0, 0, (2 << 20) - 1)}, {"slots": (0, 1, 16)}, {"frames": 0}]
 )
-def test_places_outside_the_memory_are_left_to_the_node(changes: dict[str, Any]) -> None:
+def test_out_of_range_locations_are_not_read(changes: dict[str, Any]) -> None:
     with memory() as made:
         made.places = made.places._replace(**changes)
         located = made.located
         for _ in range(2):
-            assert located.copy(Room(), None) == 0
+            assert located.copy(HookedDestination(), None) == 0
             assert located.view_blocks(None, verify=False) is None
 
 
-def test_a_hit_that_is_sent_to_another_process_has_no_places() -> None:
+def test_pickled_hit_drops_its_locations() -> None:
     with memory() as made:
         hit = Hit(16, located=made.located)
         assert pickle.loads(pickle.dumps(hit)).located is None  # noqa: S301  # our own
 
 
-def test_places_are_asked_for_while_somebody_reads() -> None:
-    """Goal: who only looks blocks up does not pay for places, and who reads again gets them."""
+def test_lookups_request_locations_only_while_they_are_used() -> None:
+    """Goal: a lookup-only client stops requesting locations and resumes after a read."""
     found = bulk.pack_found(bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)]))
     flags: list[int] = []
 
     def script(peer: Peer) -> None:
         while True:
-            asked = peer.take()
-            flags.append(asked[0].flags)
-            peer.answer(asked, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
+            request = peer.take()
+            flags.append(request[0].flags)
+            peer.answer(request, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
 
     with memory() as made, playing(script) as conn:
         conn.shared = made.shared
 
-        def look() -> int:
+        def lookup_flags() -> int:
             wait = timeouts()
             send_lookup(conn, [bytes(64)], 0)
             conn.receive_lookup(1, wait, 20.0)
             return flags[-1]
 
-        assert look() == bulk.DESCRIBE | bulk.LOCATE
+        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE
         made.shared.lookups_since_read = UNUSED_LOCATIONS_MAX
-        assert look() == bulk.DESCRIBE
-        made.located.copy(Room(), None)
-        assert look() == bulk.DESCRIBE | bulk.LOCATE
+        assert lookup_flags() == bulk.DESCRIBE
+        made.located.copy(HookedDestination(), None)
+        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE

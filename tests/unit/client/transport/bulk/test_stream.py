@@ -1,4 +1,4 @@
-"""Stream: every byte arrives in its place however it is cut, in plain text and under TLS."""
+"""`SocketStream` transfers every byte in order for any split, in plain text and under TLS."""
 
 from __future__ import annotations
 
@@ -95,32 +95,32 @@ def test_many_pieces_are_sent_in_order(kind: Kind) -> None:
 
 
 @BOTH
-def test_what_comes_is_scattered_over_many_runs(kind: Kind) -> None:
+def test_receive_scatters_into_many_buffers(kind: Kind) -> None:
     sizes = (1, 2 * MIB, 5, *range(1, PIECES_MAX + 50))
     whole = os.urandom(sum(sizes))
-    rooms = [bytearray(size) for size in sizes]
+    buffers = [bytearray(size) for size in sizes]
     with kind() as (stream, far):
         writer = threading.Thread(target=far.sendall, args=(whole,))
         writer.start()
-        stream.receive([memoryview(room) for room in rooms], timeouts())
+        stream.receive([memoryview(buffer) for buffer in buffers], timeouts())
         writer.join()
-    assert b"".join(rooms) == whole
+    assert b"".join(buffers) == whole
 
 
 @BOTH
-def test_silence_ends_in_time(kind: Kind) -> None:
+def test_receive_from_a_silent_peer_times_out(kind: Kind) -> None:
     with kind() as (stream, _):
         with pytest.raises(DeadlineError, match="no progress"):
             stream.receive([memoryview(bytearray(10))], timeouts(stall_s=0.03))
         assert not stream.open
 
 
-def test_a_time_that_is_over_is_not_waited_for() -> None:
+def test_receive_with_an_expired_deadline_fails_at_once() -> None:
     with plain() as (stream, _), pytest.raises(DeadlineError, match="deadline exceeded"):
         stream.receive([memoryview(bytearray(10))], timeouts(end_s=-1.0))
 
 
-def test_a_peer_that_takes_nothing_ends_a_send() -> None:
+def test_send_to_a_peer_that_does_not_read_times_out() -> None:
     with plain() as (stream, _), pytest.raises(DeadlineError, match="no progress"):
         stream.send([bytes(64 * MIB)], timeouts(stall_s=0.03))
 
@@ -138,7 +138,7 @@ def test_a_closed_connection_is_unavailable(half: int) -> None:
 def test_the_idle_check_is_skipped_right_after_a_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Goal: the look, a system call, is spared just after an answer, and no longer."""
+    """Goal: the check, a system call, is skipped only just after a response."""
     now = [100.0]
     monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: now[0])
     with plain() as (stream, far):
@@ -180,7 +180,7 @@ def test_a_wait_that_times_out_leaves_the_stream_open(kind: Kind, wait_s: float)
         assert bytes(into) == b"late"
 
 
-def test_a_response_may_take_many_slices() -> None:
+def test_wait_for_a_response_spans_several_time_slices() -> None:
     with plain() as (stream, peer):
         timer = threading.Timer(0.1, peer.sendall, (b"late",))
         timer.start()
@@ -209,7 +209,7 @@ def test_a_wait_for_a_closed_peer_fails(kind: Kind) -> None:
         assert not stream.open
 
 
-def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
+def test_send_concurrent_with_abort_is_still_encrypted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with encrypted() as (stream, theirs):
@@ -220,7 +220,7 @@ def test_what_is_sent_while_another_thread_gives_up_is_still_encrypted(
         assert theirs.recv(100) == b"a secret"
 
 
-def test_the_rest_of_a_send_that_was_given_up_never_arrives() -> None:
+def test_close_after_a_timed_out_send_resets_the_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         stream = SocketStream(open_stream(socket.create_connection(listener.getsockname())), "n")
         theirs, _ = listener.accept()
