@@ -26,10 +26,10 @@ from kvorum.core import errors
         (errors.UnavailableError, ExitCode.UNAVAILABLE),
     ],
 )
-def test_errors_lead_to_their_codes(error: type[errors.KvorumError], code: ExitCode) -> None:
+def test_errors_map_to_their_exit_codes(error: type[errors.KvorumError], code: ExitCode) -> None:
     assert exit_code_for(error("x")) is code
 
 
-def test_unavailable_means_that_a_retry_may_help() -> None:
+def test_exit_code_is_unavailable_exactly_for_retryable_errors() -> None:
     for cls in errors.ERROR_BY_CODE.values():
         assert (exit_code_for(cls("x")) is ExitCode.UNAVAILABLE) == cls.retryable

@@ -20,7 +20,7 @@ def command(name: str) -> click.Command:
     return found
 
 
-def test_every_setting_is_a_flag_described_in_words() -> None:
+def test_every_node_setting_has_a_flag_with_help_text() -> None:
     options = {option.name: option for option in command("node").params}
     assert set(options) >= SETTINGS
     for name in SETTINGS:

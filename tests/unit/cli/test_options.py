@@ -16,10 +16,10 @@ from kvorum.cli.options import Connection, connection_options
 from kvorum.core.errors import InvalidArgumentError
 
 
-def test_a_connection_keeps_its_token_to_itself() -> None:
+def test_connection_repr_hides_the_token() -> None:
     connection = Connection(
         endpoints=("127.0.0.1:1",),
-        token="a-token-of-a-tenant",  # noqa: S106  # nobody's
+        token="a-token-of-a-tenant",  # noqa: S106  # a dummy
         zone="a",
         timeout_s=1.0,
         tls_ca=None,
@@ -31,13 +31,13 @@ def test_a_connection_keeps_its_token_to_itself() -> None:
 
 
 @pytest.mark.parametrize(("listens", "is_hinted"), [(False, True), (True, False)])
-def test_who_finds_no_cluster_here_is_told_how_to_start_one(
+def test_kvorum_up_is_suggested_only_if_nothing_listens_at_the_default_endpoint(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     listens: bool,
     is_hinted: bool,
 ) -> None:
-    """Method: the usual address is that of a socket which does not speak Kvorum, or of none."""
+    """Method: the default address has either no listener or one that does not speak Kvorum."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         if listens:
@@ -50,7 +50,7 @@ def test_who_finds_no_cluster_here_is_told_how_to_start_one(
 
 
 @pytest.mark.parametrize(("text", "size"), [("512MiB", 512 << 20), ("0", 0), ("65536", 65_536)])
-def test_a_quota_is_a_size(text: str, size: int) -> None:
+def test_quota_flag_is_parsed_as_a_size(text: str, size: int) -> None:
     context = update.make_context("update", ["name", "--quota", text])
     assert context.params["quota_bytes"] == size
 
@@ -93,6 +93,6 @@ def test_no_command_defines_a_flag_twice() -> None:
         assert len(flags) == len(set(flags)), command.name
 
 
-def test_what_is_no_size_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_quota_size_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["namespace", "update", "name", "--quota", "much"]) == ExitCode.USAGE
     assert "field: --quota" in capsys.readouterr().err

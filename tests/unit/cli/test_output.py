@@ -1,4 +1,4 @@
-"""Goal: whatever goes wrong is one line for people and one object for programs."""
+"""Every error is printed as one line of text or as one JSON object."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_json_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.parametrize("args", [["version"], ["no-such-command"]])
 def test_a_full_stdout_is_one_line_on_stderr(args: list[str]) -> None:
-    """Goal: neither a result nor an error that cannot be written is a traceback."""
+    """Goal: failing to write a result or an error prints no traceback."""
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "kvorum.cli.main", *args, "--json"],
@@ -57,7 +57,7 @@ def test_a_full_stdout_is_one_line_on_stderr(args: list[str]) -> None:
     assert done.stderr.count("\n") == 1
 
 
-def test_a_miss_has_its_reason(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_error_of_a_miss_has_its_reason(capsys: pytest.CaptureFixture[str]) -> None:
     assert report(NotFoundError("gone", reason="EVICTED"), as_json=True) is ExitCode.NOT_FOUND
     assert json.loads(capsys.readouterr().out)["error"]["reason"] == "EVICTED"
 
@@ -67,13 +67,13 @@ def test_a_conflict_is_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
     assert "CONFLICT" in capsys.readouterr().err
 
 
-def test_of_a_group_the_first_error_counts(capsys: pytest.CaptureFixture[str]) -> None:
+def test_exception_group_is_reported_as_its_first_error(capsys: pytest.CaptureFixture[str]) -> None:
     inner = ExceptionGroup("inner", [TooLargeError("much"), ValueError("other")])
     assert report(ExceptionGroup("outer", [inner]), as_json=False) is ExitCode.USAGE
     assert capsys.readouterr().err == "kvorum: TOO_LARGE: much\n"
 
 
-def test_a_defect_is_one_line_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unexpected_exception_is_reported_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert report(ZeroDivisionError("by zero"), as_json=False) is ExitCode.FAILURE
     err = capsys.readouterr().err
     assert (
@@ -112,7 +112,9 @@ def test_no_command_shows_the_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in COMMANDS if name != "demo"])
-def test_every_command_explains_itself(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_help_and_a_json_flag(
+    name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     found = importlib.import_module(COMMANDS[name][0]).command
     words = [[name, one] for one in found.commands] if isinstance(found, click.Group) else [[name]]
     for each in words:
@@ -122,7 +124,7 @@ def test_every_command_explains_itself(name: str, capsys: pytest.CaptureFixture[
         assert out.startswith(f"Usage: kvorum {' '.join(each)} ")
 
 
-def test_interruption_has_its_code(
+def test_keyboard_interrupt_has_its_own_exit_code(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object, **__: object) -> None:
@@ -133,7 +135,7 @@ def test_interruption_has_its_code(
     assert capsys.readouterr().err == "kvorum: interrupted\n"
 
 
-def test_version_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_json_has_the_documented_keys(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["version", "--json"]) == ExitCode.OK
     value = json.loads(capsys.readouterr().out)
     assert value["protocol"] == 1
@@ -149,7 +151,7 @@ def test_version_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
     }
 
 
-def test_a_flag_before_its_command_is_told_where_it_goes(
+def test_flag_before_its_command_gets_a_usage_hint(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run(["--json", "status"]) == ExitCode.USAGE

@@ -26,7 +26,9 @@ def catalog(tenant: str, sha256: str, model: str = "m", key_check: bytes = b"k")
         (catalog("default", ""), catalog("t", "1"), "no token for tenant default"),
     ],
 )
-def test_a_conflict_is_named(saved: Catalog, current: Catalog, reason: str) -> None:
+def test_incompatible_backup_is_rejected_with_the_reason(
+    saved: Catalog, current: Catalog, reason: str
+) -> None:
     check_compatible(saved, saved)
     with pytest.raises(ConflictError, match=reason):
         check_compatible(saved, current)

@@ -17,7 +17,7 @@ def root(request, tmp_path, monkeypatch):
             yield url
 
 
-def test_only_complete_backups_count_and_other_files_stay(root):
+def test_newest_and_prune_count_only_complete_backups_and_keep_other_directories(root):
     assert series.newest(root) == root
     days = [f"202601{day:02}T030000Z" for day in range(1, 7)]
     for name in (*days, "monday"):

@@ -16,7 +16,7 @@ ROWS = [
 ]
 
 
-def test_rates() -> None:
+def test_rates_table_has_a_column_per_subject() -> None:
     table = report.rates(ROWS, ["kvorum tcp", "redis tcp"])
     assert table.columns == ("blocks", "op", "clients", "crc", "kvorum tcp", "redis tcp")
     assert table.rows == [
@@ -25,11 +25,11 @@ def test_rates() -> None:
     ]
 
 
-def test_lookups() -> None:
+def test_lookups_table_has_rounded_percentiles() -> None:
     assert report.lookups(ROWS).rows == [("kvorum tcp", "1", "bulk", "41", "99")]
 
 
-def test_verdicts_say_what_was_not_measured() -> None:
+def test_verdicts_table_marks_unmeasured_targets() -> None:
     judged = [TargetResult("p", ">= 2", None, False), TargetResult("q", "", 3.0, True)]
     table = report.verdicts([*judged, TargetResult("r", "", 1.0, False)])
     assert [row[2:4] for row in table.rows] == [
@@ -39,7 +39,7 @@ def test_verdicts_say_what_was_not_measured() -> None:
     ]
 
 
-def test_the_promises_fit_into_80_columns() -> None:
+def test_verdicts_table_fits_80_columns() -> None:
     table = report.verdicts(check_targets(ROWS)).fitted(80, report.DISPENSABLE)
     assert sum(table.widths) + 3 * len(table.columns) + 1 <= 80
 

@@ -1,4 +1,4 @@
-"""plot: the file appears in the form that its name asks for, and others are refused early."""
+"""`--plot`: the file extension selects the format, and unknown ones are rejected early."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.unit.cli.bench.test_report import ROWS
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "start"), [("a.svg", b"<?xml"), ("a.png", b"\x89PNG")])
-def test_it_draws(tmp_path: Path, name: str, start: bytes) -> None:
+def test_plot_format_follows_the_file_extension(tmp_path: Path, name: str, start: bytes) -> None:
     path = tmp_path / name
     report.draw(ROWS, ["kvorum tcp", "redis tcp"], path)
     assert path.read_bytes().startswith(start)
 
 
-def test_another_ending_is_refused(tmp_path: Path) -> None:
+def test_unknown_file_extension_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError) as caught:
         command.make_context("bench", ["--plot", str(tmp_path / "a.pdf")])
     assert (caught.value.field, caught.value.limit) == ("--plot", ".png, .svg")

@@ -1,6 +1,6 @@
-"""Rounds: subjects take turns, the first round does not count, and one that fails goes.
+"""Rounds: subjects alternate, the warm-up round is discarded, and a failed subject is dropped.
 
-Method: subjects that write down what they are told, without any process.
+Method: fake workers that record their commands, without any process.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvorum.cli.bench.runner import BenchPlan, measure
 from kvorum.cli.bench.worker_pool import Subject, SubjectError
 
 CELL = Cell(size_bytes=MIB, count=1)
-TOLD: list[tuple[str, str]] = []
+COMMANDS: list[tuple[str, str]] = []
 
 
 class FakeWorker:
@@ -24,7 +24,7 @@ class FakeWorker:
         self._ordered: list[str] = []
 
     def send(self, do: str, **_: Any) -> None:
-        TOLD.append((self._subject, do))
+        COMMANDS.append((self._subject, do))
         self._ordered += [do] * (2 if do == "load" else 1)  # it responds at its start and end
 
     def receive(self) -> Any:
@@ -44,8 +44,8 @@ def subject(system: str, path: str = "tcp", fails_at: str = "") -> Subject:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_told() -> None:
-    TOLD.clear()
+def _clear_commands() -> None:
+    COMMANDS.clear()
 
 
 def never(failed: Subject, error: SubjectError) -> None:
@@ -57,31 +57,31 @@ def test_subjects_take_turns_and_the_first_round_does_not_count() -> None:
     lines: list[str] = []
     samples = measure([subject("a"), subject("b")], plan, lines.append, never)
     assert [len(taken) for taken in samples.by_key.values()] == [2] * 4
-    puts = [who for who, what in TOLD if what == "put"]
+    puts = [source for source, command in COMMANDS if command == "put"]
     assert puts == ["a", "b", "b", "a", "a", "b"]
     assert lines[-1] == "round 2 of 2"
 
 
 def test_every_round_compares_bytes_with_what_was_put() -> None:
     measure([subject("a")], BenchPlan(cells=[CELL], lookups=[], rounds=1), lambda _: None, never)
-    steps = [what for _, what in TOLD]
+    steps = [command for _, command in COMMANDS]
     assert steps == ["open", "put", "locate", "get", "check", "release"] * 2
 
 
-def test_one_that_fails_goes_and_the_others_go_on() -> None:
+def test_failed_subject_is_dropped_and_the_others_continue() -> None:
     failed: list[str] = []
     subjects = [subject("a", fails_at="get"), subject("b")]
     samples = measure(
         subjects,
         BenchPlan(cells=[CELL], lookups=[1], rounds=1),
         lambda _: None,
-        lambda who, _: failed.append(who.system),
+        lambda source, _: failed.append(source.system),
     )
     assert failed == ["a"]
     assert {key.system for key in samples.by_key} == {"b"}
 
 
-def test_kvorum_is_not_measured_without_checks_but_for_views_which_do_not_put() -> None:
+def test_unchecked_cell_measures_only_kvorum_view_gets() -> None:
     plan = BenchPlan(cells=[Cell(size_bytes=MIB, count=1, crc=False)], lookups=[], rounds=1)
     subjects = [subject("kvorum"), subject("kvorum", "shm_view")]
     samples = measure(subjects, plan, lambda _: None, never)
@@ -98,7 +98,7 @@ def test_lookups_are_measured_alone_and_beside_a_bulk_load() -> None:
     ]
 
 
-def test_under_a_control_load_every_row_says_so() -> None:
+def test_control_load_is_recorded_in_every_row() -> None:
     plan = BenchPlan(cells=[CELL], lookups=[1], rounds=1, load=Load.CONTROL)
     samples = measure([subject("a")], plan, lambda _: None, never)
     assert {key.load for key in samples.by_key} == {Load.CONTROL}

@@ -1,4 +1,4 @@
-"""check: every promise is judged by the rows that it is about, and a missing row keeps none."""
+"""`check_targets` evaluates each target on its own rows; a missing row fails the target."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LOOKUPS = {Load.NONE: Sample(None, 50.0, 300.0), Load.BULK: Sample(None, 900.0, 
 
 
 def rows() -> dict[RowKey, ResultRow]:
-    """Rows of a run that keeps every promise."""
+    """Return the rows of a run that meets every target."""
     found = [
         ResultRow(RowKey(system, path, op, *shape, 1, crc), Sample(rate, 1.0, 1.0), 5)
         for (system, path), rate in RATES.items()
@@ -57,11 +57,11 @@ def changed(key: RowKey, factor: float) -> dict[RowKey, ResultRow]:
     return given
 
 
-def test_a_run_that_keeps_all_is_told_so() -> None:
+def test_fast_run_meets_all_targets() -> None:
     assert broken(rows()) == set()
 
 
-def test_nothing_measured_keeps_nothing() -> None:
+def test_empty_run_meets_no_target() -> None:
     verdicts = check_targets([])
     assert not any(verdict.holds for verdict in verdicts)
     assert {verdict.measured for verdict in verdicts} == {None}
@@ -84,14 +84,14 @@ def test_nothing_measured_keeps_nothing() -> None:
         ("grpc", Op.PUT, 1, 0.1, set()),
     ],
 )
-def test_one_slow_cell_breaks_what_it_is_promised_for(
+def test_slow_cell_fails_only_its_targets(
     path: str, op: Op, size: int, factor: float, names: set[str]
 ) -> None:
     given = changed(RowKey("kvorum", path, op, size * MIB, 1, 1, crc=True), factor)
     assert broken(given) - {"TCP / Mooncake, every cell"} == names
 
 
-def test_the_mean_is_over_all_cells() -> None:
+def test_uniformly_slow_tcp_fails_the_mean_targets() -> None:
     given = rows()
     for key in [key for key in given if (key.system, key.path) == ("kvorum", "tcp")]:
         given[key] = replace(given[key], sample=Sample(2.0, 1.0, 1.0))
@@ -105,13 +105,13 @@ def test_unverified_views_are_compared_with_unchecked_redis(size: int, factor: f
     assert broken(given) == {f"view, unverified / Redis, {size} MiB"}
 
 
-def test_a_missing_row_is_not_a_kept_promise() -> None:
+def test_missing_row_fails_its_target() -> None:
     given = rows()
     del given[RowKey("kvorum", "tcp", Op.GET, MIB, 1, 1, crc=True)]
     assert "TCP / raw socket" in broken(given)
 
 
-def test_what_is_promised_beside_an_absent_system_is_open() -> None:
+def test_targets_against_an_absent_system_are_undecided() -> None:
     given = [row for row in rows().values() if row.key.system != "mooncake"]
     verdicts = check_targets(given, ["mooncake"])
     assert {verdict.name for verdict in verdicts if verdict.holds is None} == {
@@ -120,7 +120,7 @@ def test_what_is_promised_beside_an_absent_system_is_open() -> None:
         "gRPC / Mooncake, 4 and 16 MiB",
     }
     assert all(verdict.holds is not False for verdict in verdicts)
-    assert any(verdict.holds is False for verdict in check_targets(given))  # nobody asked for it
+    assert any(verdict.holds is False for verdict in check_targets(given))  # not declared absent
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_memcached_bounds_the_mean_and_the_worst_cell(factor, cells, names):
 
 
 @pytest.mark.parametrize(("p50_us", "holds"), [(45.0, True), (46.0, False)])
-def test_a_lookup_may_take_half_as_long_again_as_memcached(p50_us, holds):
+def test_lookup_p50_may_be_one_and_a_half_times_that_of_memcached(p50_us, holds):
     given = rows()
     key = RowKey("kvorum", "tcp", Op.LOOKUP, PROBE.size_bytes, 1, 1, True)
     given[key] = replace(given[key], sample=Sample(None, p50_us, 90.0))
@@ -154,7 +154,7 @@ def test_a_server_without_tls_support_leaves_only_its_tls_target_open():
     assert [one.name for one in verdicts if not one.holds] == ["TLS / Redis, every cell"]
 
 
-def test_lookups_have_two_bounds() -> None:
+def test_slow_lookups_fail_the_p50_and_p99_targets() -> None:
     given = rows()
     for key in [key for key in given if key.op is Op.LOOKUP]:
         given[key] = replace(given[key], sample=Sample(None, 61.0, 5_001.0))

@@ -1,4 +1,4 @@
-"""Crew: a worker process does what it is told, tells what fails, and its end is noticed."""
+"""Worker processes execute commands and report failures, and their death is detected."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def source(tmp_path: Path) -> Path:
     return path
 
 
-def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
+def test_memcpy_workers_run_put_get_check_and_load_commands(tmp_path: Path, source: Path) -> None:
     with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
         assert len(subject.workers) == 2
         subject.call(2, "open", cell=CELL, turn=3)
@@ -41,7 +41,7 @@ def test_memcpy_is_put_got_and_checked(tmp_path: Path, source: Path) -> None:
     assert [worker._process.returncode for worker in subject.workers] == [0, 0]
 
 
-def test_wrong_bytes_are_told_as_such(tmp_path: Path, source: Path) -> None:
+def test_wrong_bytes_raise_an_error_marked_as_wrong(tmp_path: Path, source: Path) -> None:
     with start_workers("memcpy", "memory", Server(()), source, tmp_path) as subject:
         subject.call(1, "open", cell={**CELL, "crc": False}, turn=0)
         with pytest.raises(SubjectError, match="wrong bytes") as caught:
@@ -58,7 +58,7 @@ def test_a_system_that_cannot_be_reached_is_an_error(tmp_path: Path, source: Pat
     assert not caught.value.is_wrong
 
 
-def test_a_worker_that_died_is_noticed(tmp_path: Path) -> None:
+def test_call_to_a_dead_worker_raises(tmp_path: Path) -> None:
     worker = WorkerProcess("worker", tmp_path, CURRENT.script(Path(worker_module.__file__)))
     os.kill(worker.pid, signal.SIGKILL)
     with pytest.raises(SubjectError):

@@ -1,4 +1,4 @@
-"""cores: clients on the first core, servers and all that they started on the others."""
+"""CPU affinity: clients run on the first core, servers and their children on the others."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.cli.bench.worker_pool import cpu_ns, family, separate
 CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'input()'])"
 
 
-def test_a_server_is_moved_with_what_it_started() -> None:
+def test_server_and_its_children_are_pinned_apart_from_the_client() -> None:
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("there is one core only")
     client = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
@@ -30,13 +30,13 @@ def test_a_server_is_moved_with_what_it_started() -> None:
             process.communicate(b"\n")
 
 
-def test_cpu_time_is_that_of_the_process() -> None:
+def test_cpu_ns_grows_with_work() -> None:
     before = cpu_ns([os.getpid()])
     sum(range(300_000))
     assert cpu_ns([os.getpid()]) > before > 0
 
 
-def test_a_process_that_is_gone_is_no_error() -> None:
+def test_exited_process_is_ignored() -> None:
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     assert list(family(ended.pid)) == [ended.pid]

@@ -1,4 +1,4 @@
-"""The judgement of chaos: what is lost and what is out of order are told apart."""
+"""`check_histories` distinguishes lost writes from stale reads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.client.history import Kind, Operation, Outcome
 from kvorum.client.history.files import Recorder
 
 
-class Story:
+class Histories:
     """Histories of a client and of the auditor."""
 
     def __init__(self, folder: Path) -> None:
@@ -22,37 +22,37 @@ class Story:
     def acknowledge(self, begun: Operation, version: int) -> None:
         self._recorders[0].end(begun, Outcome.OK, version=version)
 
-    def get(self, who: int, digest: str | None, version: int | None = None) -> None:
-        recorder = self._recorders[who]
+    def get(self, recorder_index: int, digest: str | None, version: int | None = None) -> None:
+        recorder = self._recorders[recorder_index]
         recorder.end(recorder.begin(Kind.GET, "k"), Outcome.OK, digest=digest, version=version)
 
-    def judged(self) -> tuple[int, int]:
+    def violations(self) -> tuple[int, int]:
         for recorder in self._recorders:
             recorder.close()
         report, lost = check_histories(self.paths, self.paths[1])
         return report.violated, lost.violated
 
 
-def test_what_was_acknowledged_and_is_there_holds(tmp_path: Path) -> None:
-    story = Story(tmp_path)
-    story.acknowledge(story.put("one"), 1)
-    story.put("never heard of again")
-    story.get(0, "one", 1)
-    story.get(1, "one", 1)
-    assert story.judged() == (0, 0)
+def test_acknowledged_write_that_is_still_present_passes(tmp_path: Path) -> None:
+    histories = Histories(tmp_path)
+    histories.acknowledge(histories.put("one"), 1)
+    histories.put("never heard of again")
+    histories.get(0, "one", 1)
+    histories.get(1, "one", 1)
+    assert histories.violations() == (0, 0)
 
 
-def test_an_acknowledged_write_that_is_gone_is_lost(tmp_path: Path) -> None:
-    story = Story(tmp_path)
-    story.acknowledge(story.put("one"), 1)
-    story.get(1, None)
-    assert story.judged() == (1, 1)
+def test_missing_acknowledged_write_counts_as_lost(tmp_path: Path) -> None:
+    histories = Histories(tmp_path)
+    histories.acknowledge(histories.put("one"), 1)
+    histories.get(1, None)
+    assert histories.violations() == (1, 1)
 
 
-def test_a_read_out_of_order_is_no_lost_write(tmp_path: Path) -> None:
-    story = Story(tmp_path)
-    story.acknowledge(story.put("one"), 1)
-    story.acknowledge(story.put("two"), 2)
-    story.get(0, "one", 1)
-    story.get(1, "two", 2)
-    assert story.judged() == (1, 0)
+def test_stale_read_is_a_violation_but_not_a_lost_write(tmp_path: Path) -> None:
+    histories = Histories(tmp_path)
+    histories.acknowledge(histories.put("one"), 1)
+    histories.acknowledge(histories.put("two"), 2)
+    histories.get(0, "one", 1)
+    histories.get(1, "two", 2)
+    assert histories.violations() == (1, 0)

@@ -1,4 +1,4 @@
-"""Pipes remember how full the fullest was, and what all lives of all nodes let go."""
+"""`StatusMonitor` tracks the peak fill and the total overflows of replication queues."""
 
 from __future__ import annotations
 
@@ -18,19 +18,21 @@ def lag(entries: int, size: int, overflowed: int) -> PeerLag:
     return PeerLag("peer", "b", True, entries, size, 0.0, overflowed, 100, 1_000)
 
 
-def test_the_fullest_moment_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_monitor_keeps_the_peak_fill_and_sums_overflows_across_restarts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(checks, "_PERIOD_S", 0)
-    over = asyncio.Event()
+    stop = asyncio.Event()
     gone: list[bool] = []
-    looks = [(1, lag(10, 900, 2)), (1, lag(50, 0, 5)), (2, lag(0, 0, 1))]
+    samples = [(1, lag(10, 900, 2)), (1, lag(50, 0, 5)), (2, lag(0, 0, 1))]
 
     async def status() -> list[Any]:
-        if len(looks) == 2 and not gone:
+        if len(samples) == 2 and not gone:
             gone.append(True)
             raise UnavailableError("nobody answers")
-        incarnation, peer = looks.pop(0)
-        if not looks:
-            over.set()
+        incarnation, peer = samples.pop(0)
+        if not samples:
+            stop.set()
         return [
             SimpleNamespace(info=SimpleNamespace(name="a", incarnation=incarnation), peers=[peer])
         ]
@@ -41,11 +43,11 @@ def test_the_fullest_moment_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks, "idle_shards", lambda *_: ())
     monkeypatch.setattr(checks, "health", lambda *_: next(healths))
     watcher = SimpleNamespace(status=status, topology=topology)
-    seen = checks.StatusMonitor(cast("AsyncClient", watcher), lambda: 3.0 - len(looks))
-    asyncio.run(seen.watch(over))
-    assert (seen.fill, seen.overflows) == (0.9, 6)
-    assert seen.healthy == [(1.0, 1.0), (2.0, 2.0)]  # the failed sample separates them
+    monitor = checks.StatusMonitor(cast("AsyncClient", watcher), lambda: 3.0 - len(samples))
+    asyncio.run(monitor.watch(stop))
+    assert (monitor.fill, monitor.overflows) == (0.9, 6)
+    assert monitor.healthy == [(1.0, 1.0), (2.0, 2.0)]  # the failed sample separates them
 
 
-def test_a_queue_of_unknown_bounds_is_not_full() -> None:
+def test_queue_with_unknown_limits_has_zero_fill() -> None:
     assert PeerLag("peer", "b", True, 9, 9, 0.0, 0).fill == 0.0

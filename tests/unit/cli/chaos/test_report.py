@@ -1,4 +1,4 @@
-"""An outcome is told as documented, in words, and as a picture."""
+"""`ChaosReport` as JSON, as a table and as a plot."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def outcome(**measured: float | None) -> ChaosReport:
     )
 
 
-def test_json_has_what_scripts_are_promised() -> None:
+def test_json_has_the_documented_keys() -> None:
     value = json.loads(json.dumps(outcome().as_json()))
     promised = {
         "scenario", "passed", "criteria", "hit_ratio_before", "hit_ratio_during", "hit_ratio_after",
@@ -46,7 +46,7 @@ def test_json_has_what_scripts_are_promised() -> None:
     assert len(value["troubles"]) == 10
 
 
-def test_one_criterion_that_does_not_hold_fails_all() -> None:
+def test_any_failed_criterion_fails_the_report() -> None:
     bad = outcome(stale_window_s=1.1, digests_equal_s=None)
     assert not bad.passed
     rows = {row[0]: row[1:] for row in bad.verdicts().rows}
@@ -55,12 +55,12 @@ def test_one_criterion_that_does_not_hold_fails_all() -> None:
     assert rows["faults"] == (">= 1", "1", "holds")
 
 
-def test_a_picture_shows_it(tmp_path: Path) -> None:
+def test_plot_is_written_as_svg(tmp_path: Path) -> None:
     report.draw(outcome(), tmp_path / "run.svg")
     text = (tmp_path / "run.svg").read_text(encoding="utf-8")
     assert "<svg" in text
     assert "<!-- fault phase; a line for each injection -->" in text
 
 
-def test_what_happens_falls_into_its_span_of_time() -> None:
+def test_binned_groups_events_by_time_interval() -> None:
     assert report.binned([0.0, 0.9, 1.0, 2.5], "abcd", 2.0, 1.0) == [["a", "b"], ["c"]]

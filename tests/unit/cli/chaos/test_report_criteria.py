@@ -1,4 +1,4 @@
-"""Criteria: a scenario passes by what was measured, and never by what was not."""
+"""Criteria: a scenario passes only if every value was measured and is within its limit."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ def failed(measured: dict[str, float | None]) -> list[str]:
     ]
 
 
-def test_bounds_themselves_are_allowed() -> None:
+def test_value_at_its_limit_passes() -> None:
     assert failed(GOOD) == []
 
 
 @pytest.mark.parametrize("name", CHECKED)
-def test_who_looked_at_nothing_does_not_pass(name: str) -> None:
+def test_criterion_fails_if_nothing_was_checked(name: str) -> None:
     assert failed(GOOD | {name: 0}) == [name]
 
 
 @pytest.mark.parametrize("name", [*ALWAYS, *OWN])
-def test_too_much_of_anything_does_not_pass(name: str) -> None:
+def test_value_above_its_limit_fails(name: str) -> None:
     assert failed(GOOD | {name: 1_000}) == [name]
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_was_never_measured_or_never_happened_does_not_pass(name: str) -> None:
+def test_missing_measurement_fails(name: str) -> None:
     assert failed(GOOD | {name: None}) == [name]
     assert failed({other: value for other, value in GOOD.items() if other != name}) == [name]
 
 
-def test_as_json_it_says_which_way_the_bound_is() -> None:
+def test_criterion_json_has_the_direction_of_its_bound() -> None:
     assert Criterion("faults", 1, 2, at_least=True).as_json() == {
         "name": "faults", "bound": "min", "limit": 1, "measured": 2, "passed": True,
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""The scenarios that there are, and where they can run."""
+"""The list of scenarios, and which of them can run against an existing cluster."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from kvorum.cli.chaos.scenarios import SCENARIOS
 from kvorum.cli.chaos.target_cluster import TargetCluster
 
 
-def test_all_scenarios_are_there_and_say_what_they_do() -> None:
+def test_all_scenarios_are_registered_with_a_summary() -> None:
     assert set(SCENARIOS) == {
         "zone-kill", "leader-kill", "pause", "partition", "one-way-partition", "flapping",
         "slow-node", "disk-full", "bit-flip", "clock-skew", "rolling-restart", "all-at-once",
@@ -15,6 +15,6 @@ def test_all_scenarios_are_there_and_say_what_they_do() -> None:
     assert all(scenario.summary for scenario in SCENARIOS.values())
 
 
-def test_a_given_cluster_is_spared_what_could_not_be_undone() -> None:
+def test_existing_cluster_supports_only_reversible_scenarios() -> None:
     given = {name for name, one in SCENARIOS.items() if one.needs <= TargetCluster.abilities}
     assert given == {"pause", "slow-node", "bit-flip"}

@@ -23,7 +23,7 @@ def log(tmp_path):
     return path
 
 
-def test_json(log, capsys):
+def test_json_output_has_reuse_savings_and_causes(log, capsys):
     flags = ["--json", "--list-price", "1", "--kv-bytes-per-token", "1KiB"]
     assert run(["analyze", str(log), *flags]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -52,7 +52,7 @@ def test_a_pipe_gives_the_same_report(log, capsys):
     assert piped.stdout.decode() == capsys.readouterr().out
 
 
-def test_errors(log, capsys):
+def test_missing_log_and_invalid_price_are_usage_errors(log, capsys):
     assert run(["analyze", f"{log}.missing"]) == 2
     assert run(["analyze", str(log), "--list-price", "cheap"]) == 2
     first, second = capsys.readouterr().err.splitlines()

@@ -1,4 +1,4 @@
-"""Goal: `kvorum check` passes only what was decided and holds, and says what is wrong."""
+"""`kvorum check` passes only complete, valid histories and reports each violation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.cli.main import run
 from kvorum.client.history import Kind, Outcome, Recorder
 
 
-class Ticks:
+class FakeClock:
     def __init__(self) -> None:
         self.now = 0
 
@@ -23,7 +23,7 @@ class Ticks:
 
 def recorded(folder: Path, *gets: str | None, bytes_max: int = 1 << 20) -> list[str]:
     """Files of a writer that put A and of readers that saw `gets`, one after the other."""
-    clock = Ticks()
+    clock = FakeClock()
     with Recorder(folder / "w.jsonl", "w", clock_ns=clock, bytes_max=bytes_max) as writer:
         writer.end(writer.begin(Kind.PUT, "k", digest="A"), Outcome.OK, version=1)
     with Recorder(folder / "r.jsonl", "r", clock_ns=clock) as reader:
@@ -38,14 +38,14 @@ def report(capsys: pytest.CaptureFixture[str]) -> dict[str, object]:
     return value
 
 
-def test_what_holds_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_valid_history_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["check", *recorded(tmp_path, "A"), "--json"]) == ExitCode.OK
     assert report(capsys) == {
         "keys": 1, "operations": 2, "ok": True, "violations": [], "violated": 0, "gave_up": [],
     }  # fmt: skip
 
 
-def test_a_violation_fails_and_shows_what_is_wrong(
+def test_violation_fails_and_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = recorded(tmp_path, "A", None)
@@ -67,16 +67,16 @@ def test_a_history_without_its_writer_fails(
     assert "nobody wrote" in capsys.readouterr().out
 
 
-def test_what_is_cut_off_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_truncated_history_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["check", *recorded(tmp_path, bytes_max=200), "--json"]) == ExitCode.FAILURE
     found = report(capsys)
     assert found["violations"] == []
     assert found["gave_up"] == ["the history of w is truncated"]
 
 
-def test_giving_up_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_reaching_the_step_limit_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "h.jsonl"
-    with Recorder(path, "w", clock_ns=Ticks()) as writer:
+    with Recorder(path, "w", clock_ns=FakeClock()) as writer:
         writer.end(writer.begin(Kind.PUT_IF_ABSENT, "k", digest="A"), Outcome.OK, version=1)
         writer.end(writer.begin(Kind.DELETE, "k"), Outcome.OK, version=2)
     assert run(["check", str(path)]) == ExitCode.OK
@@ -85,7 +85,7 @@ def test_giving_up_is_no_pass(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert "k: gave up" in capsys.readouterr().out
 
 
-def test_what_is_no_history_is_bad_input(
+def test_invalid_or_missing_history_is_a_usage_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "h.jsonl"
@@ -106,7 +106,9 @@ RESPELLINGS = {
 
 @pytest.mark.parametrize("spelling", RESPELLINGS)
 @pytest.mark.parametrize(("seen", "violated"), [("A", 0), (None, 1)])
-def test_every_line_is_judged(tmp_path, capsys, spelling, seen, violated) -> None:
+def test_every_line_is_checked_in_any_encoding_and_line_ending(
+    tmp_path, capsys, spelling, seen, violated
+) -> None:
     files = recorded(tmp_path, seen)
     for path in map(Path, files):
         path.write_bytes(RESPELLINGS[spelling](path.read_text()))

@@ -132,7 +132,7 @@ def test_fewer_than_three_zones_get_a_warning(capsys) -> None:
         assert ("majority" in capsys.readouterr().err) == (zones < 3)
 
 
-def test_recovery_keeps_what_clients_have_and_locks_old_nodes_out(capsys) -> None:
+def test_recovery_keeps_client_credentials_and_replaces_the_peer_token(capsys) -> None:
     assert kvorum("init old --name prod --shards 2 --tenant alpha --cross-zone-price 0.02") == 0
     assert kvorum("init c --recover-from old --address {name}.new:7411") == 0
     old, new = (ClusterFile.parse(Path(x, "cluster.toml").read_text()) for x in ("old", "c"))

@@ -1,4 +1,4 @@
-"""What `kvorum shards` says, and what it asks the cluster for."""
+"""`kvorum shards`: its output and its requests to the cluster."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ COPYING = MoveBatch(7, 0, 3, 256, "copy", 2.4)
 HALF_WAY = Moves(4_097, 2_000, 0, 61.7, 64 << 20, "kvorum-a-0", (COPYING,))
 
 
-class Cluster:
-    """Stands for a cluster's shards; remembers what it was asked for."""
+class FakeAdmin:
+    """A fake admin client that records its requests."""
 
     def __init__(self, *states: Moves | UnavailableError) -> None:
         self.states = list(states)
-        self.asked: list[dict[str, Any]] = []
+        self.requested: list[dict[str, Any]] = []
 
     async def __aenter__(self) -> SimpleNamespace:
         return SimpleNamespace(shards=self)
@@ -37,8 +37,8 @@ class Cluster:
     async def infos(self) -> list[ShardInfo]:
         return [ShardInfo(0, 16_384, ("k-a-0", "k-b-0")), ShardInfo(1, 0, ("k-a-1",))]
 
-    async def rebalance(self, **asked: Any) -> list[PlannedMove]:
-        self.asked.append(asked)
+    async def rebalance(self, **requested: Any) -> list[PlannedMove]:
+        self.requested.append(requested)
         return PLAN
 
     async def moves(self) -> Moves:
@@ -48,13 +48,13 @@ class Cluster:
         return state
 
     async def cancel(self, batches: tuple[int, ...]) -> int:
-        self.asked.append({"cancel": tuple(batches)})
+        self.requested.append({"cancel": tuple(batches)})
         return 1
 
 
 @pytest.fixture
 def called(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
-    def call(cluster: Cluster, *args: str, code: int = ExitCode.OK) -> str:
+    def call(cluster: FakeAdmin, *args: str, code: int = ExitCode.OK) -> str:
         monkeypatch.setattr(options, "AsyncAdmin", lambda *_, **__: cluster)
         monkeypatch.setattr(shards, "POLL_S", 0.0)
         assert run(["shards", *args]) == code
@@ -63,63 +63,63 @@ def called(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) 
     return call
 
 
-def over(cancelled: int = 0) -> Moves:
+def finished_moves(cancelled: int = 0) -> Moves:
     done = MoveBatch(7, 0, 3, 4_097, "done", 1.0)
     return Moves(4_097, 4_097 - cancelled, cancelled, 0.0, 64 << 20, "", (done,))
 
 
-def test_shards_are_listed_with_those_that_own_nothing(called: Any) -> None:
-    lines = called(Cluster(), "list").splitlines()
+def test_list_includes_shards_without_slots(called: Any) -> None:
+    lines = called(FakeAdmin(), "list").splitlines()
     assert [line.split()[:3] for line in lines[1:]] == [
         ["0", "16384", "100.0%"],
         ["1", "0", "0.0%"],
     ]
 
 
-def test_a_plan_is_shown_and_begun(called: Any) -> None:
-    cluster = Cluster()
+def test_add_and_remove_request_a_rebalance_and_print_its_plan(called: Any) -> None:
+    cluster = FakeAdmin()
     flags = ("--weight", "3=2", "--throttle", "1MiB", *TOKEN)
     text = called(cluster, "add", "3", *flags)
     assert "shard 0 -> 3: 4096 slots\nshard 1 -> 3: 1 slot\n" in text
-    asked = {"weights": {3: 2}, "bytes_per_s": 1 << 20, "dry_run": False}
-    assert cluster.asked == [{"add": (3,), "remove": (), **asked}]
+    requested = {"weights": {3: 2}, "bytes_per_s": 1 << 20, "dry_run": False}
+    assert cluster.requested == [{"add": (3,), "remove": (), **requested}]
     value = json.loads(called(cluster, "remove", "3", "--dry-run", "--json", *TOKEN))
     assert value["moves"][1] == {"source": 1, "target": 3, "slots": 1}
-    assert cluster.asked[1]["dry_run"]
+    assert cluster.requested[1]["dry_run"]
 
 
-def test_who_waits_hears_how_it_ended(called: Any) -> None:
-    """Goal: a node that is gone for a moment does not end the wait."""
-    cluster = Cluster(HALF_WAY, UnavailableError("nobody leads"), over())
+def test_wait_reports_the_result_of_the_migration(called: Any) -> None:
+    """Goal: a brief outage does not end the wait."""
+    cluster = FakeAdmin(HALF_WAY, UnavailableError("nobody leads"), finished_moves())
     assert "4097 of 4097 slots moved" in called(cluster, "rebalance", "--wait", *TOKEN)
     assert cluster.states == []
-    sent_back = Cluster(over(cancelled=97))
-    text = called(sent_back, "rebalance", "--wait", *TOKEN, code=ExitCode.FAILURE)
+    cancelled_run = FakeAdmin(finished_moves(cancelled=97))
+    text = called(cancelled_run, "rebalance", "--wait", *TOKEN, code=ExitCode.FAILURE)
     assert "4000 of 4097 slots moved, 97 cancelled" in text
 
 
-def test_the_status_says_what_is_under_way_and_how_long_it_takes(called: Any) -> None:
-    text = called(Cluster(HALF_WAY), "status", *TOKEN)
+def test_status_shows_progress_active_batches_and_time_left(called: Any) -> None:
+    text = called(FakeAdmin(HALF_WAY), "status", *TOKEN)
     assert "2000 of 4097 slots moved, time left: 62 s, at most 64.0 MiB per second" in text
     assert "driver: kvorum-a-0\nbatch 7: shard 0 -> 3, 256 slots, copy for 2 s\n" in text
-    value = json.loads(called(Cluster(HALF_WAY), "status", "--json", *TOKEN))
+    value = json.loads(called(FakeAdmin(HALF_WAY), "status", "--json", *TOKEN))
     assert (value["moved"], value["eta_s"], value["batches"][0]["step"]) == (2_000, 61.7, "copy")
 
 
-def test_batches_are_sent_back(called: Any) -> None:
-    cluster = Cluster()
+def test_cancel_sends_the_batch_numbers(called: Any) -> None:
+    cluster = FakeAdmin()
     assert called(cluster, "cancel", "7", *TOKEN) == "1 batch cancelled\n"
-    assert cluster.asked == [{"cancel": (7,)}]
+    assert cluster.requested == [{"cancel": (7,)}]
 
 
-def test_a_weight_that_is_none_is_refused(called: Any) -> None:
-    called(Cluster(), "rebalance", "--weight", "3", *TOKEN, code=ExitCode.USAGE)
+def test_malformed_weight_is_a_usage_error(called: Any) -> None:
+    called(FakeAdmin(), "rebalance", "--weight", "3", *TOKEN, code=ExitCode.USAGE)
 
 
-def test_nobody_waits_for_a_cluster_that_does_not_answer(
+def test_wait_gives_up_when_the_cluster_stays_unavailable(
     called: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shards, "SILENCE_S", 0.05)
-    silent = Cluster(HALF_WAY, *[UnavailableError("nobody answers")] * 100_000)
+    silent = FakeAdmin(HALF_WAY, *[UnavailableError("nobody answers")] * 100_000)
     called(silent, "status", "--wait", *TOKEN, code=ExitCode.UNAVAILABLE)
     assert silent.states, "it gave up by itself"

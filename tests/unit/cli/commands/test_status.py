@@ -1,4 +1,4 @@
-"""Goal: the report adds up, judges health by shards, and fits the terminal."""
+"""`kvorum status` sums correctly, derives health from shards, and fits the terminal."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_stopped_shard_matters_only_if_it_has_slots_or_the_control_group() -> 
     assert report(emptied, nodes)["problems"][0] == "shard 0 has no node that is up"
 
 
-def test_nodes_that_refuse_a_token_are_not_called_dead() -> None:
+def test_token_rejection_is_raised_if_no_node_responds_successfully() -> None:
     refusing = replace(dead("b", 0), error=UnauthenticatedError("nobody has this token"))
     with pytest.raises(UnauthenticatedError, match="nobody has this token"):
         check_admitted([dead("a", 0), refusing])
@@ -101,7 +101,7 @@ def test_nodes_that_refuse_a_token_are_not_called_dead() -> None:
     check_admitted([dead("a", 0), dead("b", 0)])
 
 
-def test_sums_add_up_and_are_json() -> None:
+def test_json_report_sums_over_nodes_zones_and_namespaces() -> None:
     nodes = [node(zone, shard) for zone in "ab" for shard in (0, 1)] + [dead("c", 0)]
     value = json.loads(json.dumps(report(topology(nodes), nodes)))
     assert value["health"] == "degraded"
@@ -135,13 +135,13 @@ def test_sums_add_up_and_are_json() -> None:
     assert silent["hit_ratio"] is None
 
 
-def test_a_shard_has_the_hot_slots_that_its_nodes_tell_of() -> None:
+def test_shard_shows_the_hot_slots_that_its_nodes_report() -> None:
     nodes = [replace(node("a", 0), counters={"spread_slots": 2}), node("b", 0), node("a", 1)]
     value = report(topology(nodes), nodes)
     assert [shard["hot_slots"] for shard in value["shards"]] == [2, 0]
 
 
-def test_what_went_to_other_zones_has_a_price_if_one_is_known() -> None:
+def test_cross_zone_cost_is_shown_only_with_a_price() -> None:
     nodes = [node("a", 0), node("b", 0)]
     priced = report(topology(nodes), nodes, 0.02)
     assert priced["namespaces"][0]["cross_zone_cost"] == 0.02
@@ -160,12 +160,12 @@ def test_text_has_a_line_for_every_node() -> None:
     assert down.split()[4:6] == ["down", "-"]
 
 
-def test_a_cut_off_peer_shows() -> None:
+def test_disconnected_peer_is_shown() -> None:
     cut = node("a", 0, peers=(PeerLag("p", "b", False, 0, 0, 0.0, 0),))
     assert "b cut off" in plain(report(topology([cut]), [cut]))
 
 
-def test_columns_go_until_a_table_fits() -> None:
+def test_fitted_table_drops_optional_columns() -> None:
     whole = tables(report(topology([node("a", 0)]), [node("a", 0)]))[0]
     narrow = whole.fitted(80, ("address", "arena", "memory"))
     assert "address" in whole.columns
@@ -201,7 +201,7 @@ def test_durations_have_one_unit(seconds: float, text: str) -> None:
     assert format_uptime(seconds) == text
 
 
-def test_a_group_is_led_by_whom_the_highest_term_names() -> None:
+def test_group_leader_is_taken_from_the_highest_term() -> None:
     groups = (
         (replica(role="leader", term=2, commit_index=30),),
         (replica(leader="kvorum-c-0"), replica(group="control", term=1, leader="")),

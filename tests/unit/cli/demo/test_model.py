@@ -10,7 +10,7 @@ from kvorum.cli.demo.runner import DemoOptions
 from kvorum.cli.errors import UsageError
 
 
-def test_model_names():
+def test_model_option_accepts_an_alias_or_a_repository_name():
     assert DemoOptions().model == "HuggingFaceTB/SmolLM2-135M-Instruct"
     assert DemoOptions(model="smollm2") == DemoOptions()
     assert DemoOptions(model="owner/name").model == "owner/name"

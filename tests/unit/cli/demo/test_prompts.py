@@ -1,4 +1,4 @@
-"""Goal: the prompts are static first and of the size that the demo promises."""
+"""The demo's prompts put static text first and have the documented size."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from kvorum.cli.demo import model, prompts
 from kvorum.cli.demo.runner import DemoOptions
 
 
-def test_questions_are_different_and_enough() -> None:
+def test_questions_are_unique_and_have_the_expected_count() -> None:
     assert len(set(prompts.QUESTIONS)) == len(prompts.QUESTIONS)
     assert prompts.MAIN_QUESTIONS == 12
     options = DemoOptions()
@@ -16,7 +16,7 @@ def test_questions_are_different_and_enough() -> None:
     assert short.main_questions < len(short.questions) < 16
 
 
-def test_what_differs_comes_last() -> None:
+def test_question_follows_the_shared_system_prompt() -> None:
     for question in prompts.QUESTIONS:
         first, last = prompts.messages(question)
         assert first == {"role": "system", "content": prompts.KNOWLEDGE}

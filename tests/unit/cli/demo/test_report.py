@@ -1,6 +1,6 @@
-"""Goal: the report's figures are right, and each criterion fails alone when it should.
+"""The report's figures are correct, and each criterion can fail on its own.
 
-Method: reports of made-up rows in which one thing at a time is wrong.
+Method: reports of synthetic rows with one fault at a time.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def failed(judged: DemoReport) -> list[int]:
     return [at for at, item in enumerate(judged.criteria) if item.passed is False]
 
 
-def test_a_good_play_passes_with_the_right_figures() -> None:
+def test_successful_run_passes_with_the_expected_figures() -> None:
     good = report()
     assert good.passed
     assert [item.passed for item in good.criteria] == [True, True, None, True, None]

@@ -1,4 +1,4 @@
-"""Reminders: what takes long is not silent."""
+"""`reminders` prints progress during a long step."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import queue
 
 from kvorum.cli.demo.runner import reminders
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
-def test_a_long_step_is_heard_of_until_it_is_over() -> None:
-    heard: queue.Queue[str] = queue.Queue()
-    with reminders(heard.put, "loading", every_s=0.01):
+def test_reminders_repeat_until_the_step_ends() -> None:
+    messages: queue.Queue[str] = queue.Queue()
+    with reminders(messages.put, "loading", every_s=0.01):
         for _ in range(2):
-            assert heard.get(timeout=PATIENCE_S).startswith("still loading")
-    while not heard.empty():
-        heard.get()
-    with reminders(heard.put, "loading", every_s=PATIENCE_S):
+            assert messages.get(timeout=TIMEOUT_S).startswith("still loading")
+    while not messages.empty():
+        messages.get()
+    with reminders(messages.put, "loading", every_s=TIMEOUT_S):
         pass
-    assert heard.empty()
+    assert messages.empty()

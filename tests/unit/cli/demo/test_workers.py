@@ -41,12 +41,12 @@ def hang(pipe: Connection, _: WorkerSpec) -> None:
     time.sleep(WAIT_S)
 
 
-def babble(pipe: Connection, _: WorkerSpec) -> None:
+def send_unexpected(pipe: Connection, _: WorkerSpec) -> None:
     pipe.send("hello")
 
 
-def obey(pipe: Connection, _: WorkerSpec) -> None:
-    """Reply with what was asked until the pipe closes, as a worker that is well does."""
+def echo(pipe: Connection, _: WorkerSpec) -> None:
+    """Echo requests until the pipe closes, like a healthy worker."""
     pipe.send(messages.Started(0.5))
     try:
         while True:
@@ -84,7 +84,7 @@ def test_a_request_to_a_dead_worker_is_an_error(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow
-def test_a_worker_that_hangs_is_given_up_and_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_worker_times_out_and_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "worker_main", hang)
     monkeypatch.setattr(workers, "_STOP_S", 0.1)
     with Worker(spec("worker-x")) as worker:
@@ -98,15 +98,15 @@ def test_a_worker_that_hangs_is_given_up_and_killed(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
-def test_a_reply_of_another_kind_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workers, "worker_main", babble)
+def test_reply_of_an_unexpected_type_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workers, "worker_main", send_unexpected)
     with Worker(spec("worker-x")) as worker, pytest.raises(CommandError, match="'hello'"):
         worker.started(WAIT_S)
 
 
 @pytest.mark.slow
-def test_a_worker_is_killed_when_the_play_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workers, "worker_main", obey)
+def test_worker_is_killed_when_the_demo_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workers, "worker_main", echo)
     worker = Worker(spec("worker-x"))
     worker.started(WAIT_S)
     with pytest.raises(ZeroDivisionError), worker:
@@ -116,7 +116,7 @@ def test_a_worker_is_killed_when_the_play_fails(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.slow
 def test_a_worker_ends_when_its_pipe_closes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workers, "worker_main", obey)
+    monkeypatch.setattr(workers, "worker_main", echo)
     with Worker(spec("worker-x")) as worker:
         assert worker.started(WAIT_S).load_s == 0.5
         assert worker.await_replicas("?", 2, 1.0) == 2

@@ -1,4 +1,4 @@
-"""Goal: a file's blocks are named by its name or content alone, and shares put together are it."""
+"""A file's block keys depend only on its name or content, and its shares reassemble to it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError
 
 
-def test_a_name_is_one_block_for_ever() -> None:
+def test_name_maps_to_one_block_with_stable_tokens() -> None:
     tokens = block_format.name_tokens("readme")
     digest = hashlib.sha3_512(b"kvorum.file-address.v1\0name\0readme").digest()
     assert tokens.tolist() == list(struct.unpack("<16I", digest))
@@ -62,7 +62,7 @@ def test_extents_cover_the_file(size: int) -> None:
 
 
 @given(content=st.binary(max_size=300), count=st.integers(1, 20))
-def test_shares_put_together_are_the_file(content: bytes, count: int) -> None:
+def test_shares_reassemble_to_the_file(content: bytes, count: int) -> None:
     sha256 = hashlib.sha256(content).digest()
     blocks = block_format.shares(memoryview(content), sha256, count)
     assert len(blocks) == count
@@ -82,7 +82,7 @@ def test_a_share_over_the_limit_of_a_part_is_refused() -> None:
 
 
 @pytest.mark.parametrize("block", [b"", b"KVF1", b"x" * 64, b"KVF2" + bytes(60)])
-def test_foreign_blocks_are_no_records(block: bytes) -> None:
+def test_foreign_block_is_rejected_as_a_record(block: bytes) -> None:
     with pytest.raises(ChecksumError):
         FileRecord.unpack(memoryview(block))
 

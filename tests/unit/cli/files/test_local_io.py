@@ -1,4 +1,4 @@
-"""Goal: a file appears whole or not at all, and token lists are read or refused with a reason."""
+"""Output files are written atomically, and invalid token lists are rejected with a reason."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def names(folder: Path) -> list[str]:
     return [path.name for path in folder.iterdir()]
 
 
-def break_off(path: Path) -> None:
+def write_and_fail(path: Path) -> None:
     with open_target(str(path)) as file:
         file.write(b"half")
         raise RuntimeError
 
 
-def test_a_target_appears_when_it_is_whole(tmp_path: Path) -> None:
+def test_target_appears_only_when_complete(tmp_path: Path) -> None:
     path = tmp_path / "out"
     with open_target(str(path)) as file:
         file.write(b"bytes")
@@ -37,7 +37,7 @@ def test_an_error_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
     path.write_bytes(b"old")
     path.chmod(0o640)
     with pytest.raises(RuntimeError):
-        break_off(path)
+        write_and_fail(path)
     assert path.read_bytes() == b"old"
     assert names(tmp_path) == ["out"]
     with open_target(str(path)) as file:
@@ -46,14 +46,14 @@ def test_an_error_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o640
 
 
-def test_a_target_that_is_no_regular_file_stays_what_it_is(tmp_path: Path) -> None:
-    """Goal: nobody, root included, replaces a device by a file. Method: a pipe stands for it."""
+def test_non_regular_target_is_not_replaced(tmp_path: Path) -> None:
+    """Goal: a device is never replaced by a file, even by root. Method: a FIFO stands in for it."""
     path = tmp_path / "pipe"
     os.mkfifo(path)
     reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         with pytest.raises(RuntimeError):
-            break_off(path)
+            write_and_fail(path)
         assert os.read(reader, 100) == b""
         with open_target(str(path)) as file:
             file.write(b"bytes")
@@ -77,7 +77,7 @@ def test_an_unreadable_source_is_a_file_error(tmp_path: Path, name: str) -> None
         pass
 
 
-def test_a_pipe_is_no_source() -> None:
+def test_pipe_is_rejected_as_a_source() -> None:
     reader, writer = os.pipe()
     try:
         with pytest.raises(FileError, match="regular"), open_source(f"/dev/fd/{reader}"):
@@ -116,7 +116,7 @@ def test_ids_out_of_range_are_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["[1, 2.5]", "[true]", '["1"]', "[]"])
-def test_json_that_is_no_list_of_integers_is_refused(tmp_path: Path, text: str) -> None:
+def test_json_other_than_a_list_of_integers_is_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "t.json"
     path.write_text(text)
     with pytest.raises(InvalidArgumentError):

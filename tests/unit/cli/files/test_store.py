@@ -1,4 +1,4 @@
-"""Goal: a file is read whole or not at all, whatever the cache holds.
+"""A file is read completely or not at all, whatever the cache holds.
 
 Method: a dictionary in place of the cluster, so that a test can damage what lies in it.
 """
@@ -42,12 +42,12 @@ def _small_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(block_format, name, globals()[name])
 
 
-class Blocks:
-    """What the client does, on a dictionary of prefixes; `room` bounds the blocks that stay."""
+class FakeClient:
+    """A fake client on a dictionary of prefixes that keeps at most `capacity` blocks."""
 
-    def __init__(self, room: int = 1_000) -> None:
+    def __init__(self, capacity: int = 1_000) -> None:
         self.held: dict[bytes, bytes] = {}
-        self.room = room
+        self.capacity = capacity
 
     def _keys(self, tokens: TokenArray) -> list[bytes]:
         ends = range(BLOCK_TOKENS, tokens.size + 1, BLOCK_TOKENS)
@@ -60,7 +60,7 @@ class Blocks:
                 return SimpleNamespace(blocks=found, reason=MissReason.EVICTED)
             size = len(self.held[key])
             found.append(SimpleNamespace(index=index, size_bytes=size, key=key))
-        return SimpleNamespace(blocks=found, reason=None) if found else Missed()
+        return SimpleNamespace(blocks=found, reason=None) if found else EmptyHit()
 
     def fetch(self, hit: Any, into: memoryview | None = None, **_: float) -> Any:
         blocks = [memoryview(self.held[block.key]) for block in hit.blocks]
@@ -76,15 +76,15 @@ class Blocks:
             if overwrite or key not in self.held:
                 self.held[key] = bytes(block)
                 stored += 1
-        while len(self.held) > self.room:
+        while len(self.held) > self.capacity:
             del self.held[next(iter(self.held))]
         already = len(kv) - stored
         return SimpleNamespace(errors=[], stored=stored, already_stored=already, zones=("a",))
 
 
 @dataclass
-class Missed:
-    """A hit of nothing."""
+class EmptyHit:
+    """An empty hit."""
 
     blocks: tuple[()] = ()
     reason: MissReason = MissReason.NEVER_STORED
@@ -93,11 +93,11 @@ class Missed:
         return False
 
 
-def store_of(blocks: Blocks) -> FileStore:
+def store_of(blocks: FakeClient) -> FileStore:
     return FileStore(cast("Client", blocks), 1.0, TransferProgress("test"))
 
 
-def tokens_of(blocks: Blocks) -> TokenStore:
+def tokens_of(blocks: FakeClient) -> TokenStore:
     return TokenStore(cast("Client", blocks), 1.0, TransferProgress("test"))
 
 
@@ -105,23 +105,23 @@ def content_of(size: int, seed: int = 0) -> bytes:
     return np.random.default_rng(seed).bytes(size)
 
 
-def get(blocks: Blocks, name: str) -> bytes:
+def get(blocks: FakeClient, name: str) -> bytes:
     out = io.BytesIO()
     store_of(blocks).get(name, out)
     return out.getvalue()
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, LARGE])
-def test_a_file_comes_back(size: int) -> None:
-    blocks, content = Blocks(), content_of(size)
+def test_file_round_trips(size: int) -> None:
+    blocks, content = FakeClient(), content_of(size)
     outcome = store_of(blocks).put("n", io.BytesIO(content), overwrite=False)
     assert outcome.stored == outcome.blocks == len(blocks.held)
     assert get(blocks, "n") == content
 
 
 @pytest.mark.parametrize("size", [100, LARGE])
-def test_other_bytes_than_those_stored_are_not_handed_out(size: int) -> None:
-    blocks = Blocks()
+def test_corrupt_block_fails_the_get(size: int) -> None:
+    blocks = FakeClient()
     store_of(blocks).put("n", io.BytesIO(content_of(size)), overwrite=False)
     key = next(iter(blocks.held))
     blocks.held[key] = blocks.held[key][:-1] + bytes([blocks.held[key][-1] ^ 1])
@@ -129,8 +129,8 @@ def test_other_bytes_than_those_stored_are_not_handed_out(size: int) -> None:
         get(blocks, "n")
 
 
-def test_a_block_of_another_size_is_not_taken() -> None:
-    blocks = Blocks()
+def test_block_of_the_wrong_size_fails_the_get() -> None:
+    blocks = FakeClient()
     store_of(blocks).put("n", io.BytesIO(content_of(LARGE)), overwrite=False)
     key = next(iter(blocks.held))
     blocks.held[key] += b"x"
@@ -147,15 +147,15 @@ def test_a_block_of_another_size_is_not_taken() -> None:
         FileRecord(b"s" * 32, 5, 0, 0).pack(b"12345"),
     ],
 )
-def test_what_is_no_record_of_a_name_is_refused(block: bytes) -> None:
-    blocks = Blocks()
+def test_invalid_name_record_is_rejected(block: bytes) -> None:
+    blocks = FakeClient()
     blocks.store(block_format.name_tokens("n"), [block])
     with pytest.raises(ChecksumError, match=r"no.*record"):
         get(blocks, "n")
 
 
 def test_a_lost_block_is_a_miss_with_its_reason() -> None:
-    blocks = Blocks()
+    blocks = FakeClient()
     store_of(blocks).put("n", io.BytesIO(content_of(LARGE)), overwrite=False)
     del blocks.held[list(blocks.held)[3]]
     with pytest.raises(NotFoundError, match="3 of 16 blocks found") as caught:
@@ -163,8 +163,8 @@ def test_a_lost_block_is_a_miss_with_its_reason() -> None:
     assert caught.value.reason == "EVICTED"
 
 
-def test_overwrite_replaces_and_its_absence_refuses() -> None:
-    blocks, old, new = Blocks(), content_of(10, 1), content_of(LARGE, 2)
+def test_existing_file_is_replaced_only_with_overwrite() -> None:
+    blocks, old, new = FakeClient(), content_of(10, 1), content_of(LARGE, 2)
     put = store_of(blocks).put
     put("n", io.BytesIO(old), overwrite=False)
     with pytest.raises(ConflictError, match="of 10 bytes"):
@@ -176,16 +176,16 @@ def test_overwrite_replaces_and_its_absence_refuses() -> None:
     assert (again.stored, again.already_stored) == (0, again.blocks)
 
 
-def test_a_file_that_pushes_itself_out_is_not_stored() -> None:
-    blocks = Blocks(room=5)
+def test_file_that_evicts_its_own_blocks_is_not_stored() -> None:
+    blocks = FakeClient(capacity=5)
     with pytest.raises(ArenaFullError, match="of 17 blocks were kept"):
         store_of(blocks).put("n", io.BytesIO(content_of(LARGE)), overwrite=False)
     with pytest.raises(NotFoundError):
         get(blocks, "n")
 
 
-class Changing(io.BytesIO):
-    """A file that is another one when it is read again."""
+class ChangingFile(io.BytesIO):
+    """A file whose content changes between two reads."""
 
     def seek(self, offset: int, whence: int = 0) -> int:
         if offset == 0 and whence == io.SEEK_SET and self.tell() == len(self.getvalue()):
@@ -194,15 +194,15 @@ class Changing(io.BytesIO):
 
 
 @pytest.mark.parametrize("size", [10, LARGE])
-def test_a_file_that_changes_meanwhile_is_refused(size: int) -> None:
-    blocks = Blocks()
+def test_file_that_changes_during_the_put_is_rejected(size: int) -> None:
+    blocks = FakeClient()
     with pytest.raises(FileError, match="changed"):
-        store_of(blocks).put("n", Changing(content_of(size)), overwrite=False)
+        store_of(blocks).put("n", ChangingFile(content_of(size)), overwrite=False)
     assert block_format.name_tokens("n").tobytes() not in blocks.held
 
 
 def test_shares_of_two_files_never_mix() -> None:
-    blocks = Blocks()
+    blocks = FakeClient()
     one, other = content_of(100, 1), content_of(100, 2)
     tokens_of(blocks).put(TOKENS, io.BytesIO(one))
     shares = block_format.shares(memoryview(other), hashlib.sha256(other).digest(), 3)
@@ -214,7 +214,7 @@ def test_shares_of_two_files_never_mix() -> None:
 
 
 def test_part_of_a_file_is_a_miss() -> None:
-    blocks = Blocks()
+    blocks = FakeClient()
     tokens_of(blocks).put(TOKENS, io.BytesIO(b"content"))
     del blocks.held[TOKENS.tobytes()]
     with pytest.raises(NotFoundError, match="2 of 3 blocks found"):
@@ -222,7 +222,7 @@ def test_part_of_a_file_is_a_miss() -> None:
 
 
 def test_a_longer_list_finds_the_file_of_its_prefix() -> None:
-    blocks, out = Blocks(), io.BytesIO()
+    blocks, out = FakeClient(), io.BytesIO()
     tokens_of(blocks).put(TOKENS[:32], io.BytesIO(b"content"))
     record, found = tokens_of(blocks).get(TOKENS, out)
     assert (out.getvalue(), record.size, found) == (b"content", 7, 32)
@@ -238,12 +238,14 @@ def test_a_longer_list_finds_the_file_of_its_prefix() -> None:
         (None, NotFoundError),
     ],
 )
-def test_the_reason_decides_the_error(reason: MissReason | None, error: type[Exception]) -> None:
+def test_miss_reason_determines_the_error_type(
+    reason: MissReason | None, error: type[Exception]
+) -> None:
     assert type(miss_error(reason, "what")) is error
 
 
-class Late(Blocks):
-    """A cluster that answers lookups of more than one block late."""
+class TimingOutClient(FakeClient):
+    """A fake client whose lookups time out after the first block."""
 
     def lookup(self, tokens: TokenArray, **kwargs: float) -> Any:
         hit = super().lookup(tokens, **kwargs)
@@ -252,7 +254,7 @@ class Late(Blocks):
         return hit
 
 
-def test_blocks_that_nobody_was_asked_for_in_time_are_not_said_to_be_gone() -> None:
-    files = store_of(Late())
+def test_verification_timeout_is_a_deadline_error_not_an_eviction() -> None:
+    files = store_of(TimingOutClient())
     with pytest.raises(DeadlineError, match="cannot verify"):
         files.put("late", io.BytesIO(bytes(LARGE)), overwrite=False)

@@ -1,4 +1,4 @@
-"""Goal: a child's life is known and ended for sure. Method: small Python children, real signals."""
+"""`NodeProcess` tracks and reliably stops its child. Method: Python children, real signals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableE
 
 READY = "print('ready n 127.0.0.1:1', flush=True);"
 SLEEP = "import time; time.sleep(60)"
-DEAF = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
+IGNORE_SIGTERM = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
 WAIT_S = 20.0
 
 Spawn = Callable[[str], NodeProcess]
@@ -53,19 +53,19 @@ def test_an_exit_is_reported_while_another_node_is_awaited(spawn: Spawn) -> None
         wait_all_ready([spawn(SLEEP), spawn("raise SystemExit(7)")], deadline())
 
 
-def test_the_end_before_ready_shows_the_log(spawn: Spawn) -> None:
+def test_exit_before_ready_is_reported_with_the_log(spawn: Spawn) -> None:
     process = spawn("raise SystemExit('the reason')")
     with pytest.raises(UnavailableError, match=r"status 1 before it was ready.*\nthe reason"):
         process.wait_ready(deadline())
 
 
-def test_bad_usage_is_bad_input(spawn: Spawn) -> None:
+def test_usage_exit_status_raises_invalid_argument(spawn: Spawn) -> None:
     process = spawn("raise SystemExit(2)")
     with pytest.raises(InvalidArgumentError, match="is empty"):
         process.wait_ready(deadline())
 
 
-def test_waiting_can_be_given_up(spawn: Spawn) -> None:
+def test_waits_can_be_cancelled(spawn: Spawn) -> None:
     process = spawn(SLEEP)
     with pytest.raises(CancelledError):
         process.wait_ready(deadline(), lambda: True)
@@ -73,13 +73,13 @@ def test_waiting_can_be_given_up(spawn: Spawn) -> None:
     assert process.running
 
 
-def test_silence_ends_at_the_deadline(spawn: Spawn) -> None:
+def test_wait_ready_times_out_at_the_deadline(spawn: Spawn) -> None:
     process = spawn(SLEEP)
     with pytest.raises(DeadlineError, match="n was not ready"):
         process.wait_ready(time.monotonic())
 
 
-def test_a_ready_line_of_an_earlier_life_does_not_count(spawn: Spawn) -> None:
+def test_ready_line_of_an_earlier_run_is_ignored(spawn: Spawn) -> None:
     first = spawn(READY)
     first.wait_ready(deadline())
     assert first.wait(deadline())
@@ -88,14 +88,14 @@ def test_a_ready_line_of_an_earlier_life_does_not_count(spawn: Spawn) -> None:
         second.wait_ready(time.monotonic() + 0.1)
 
 
-def test_the_tail_has_the_last_lines_of_this_life(spawn: Spawn) -> None:
+def test_tail_has_the_last_lines_of_the_current_run(spawn: Spawn) -> None:
     spawn("print('earlier')").wait(deadline())
     process = spawn("print('\\n'.join(f'line {n}' for n in range(5000)))")
     assert process.wait(deadline())
     assert process.tail().splitlines() == [f"line {n}" for n in range(4988, 5000)]
 
 
-def test_kill_is_known_at_once(spawn: Spawn) -> None:
+def test_kill_updates_the_state_immediately(spawn: Spawn) -> None:
     process = spawn(READY + SLEEP)
     process.wait_ready(deadline())
     process.kill()
@@ -104,7 +104,7 @@ def test_kill_is_known_at_once(spawn: Spawn) -> None:
     process.kill()
 
 
-def test_a_paused_process_stands_still_and_goes_on(spawn: Spawn) -> None:
+def test_pause_stops_the_process_and_resume_continues_it(spawn: Spawn) -> None:
     process = spawn(READY + SLEEP)
     process.wait_ready(deadline())
     process.pause()
@@ -114,7 +114,7 @@ def test_a_paused_process_stands_still_and_goes_on(spawn: Spawn) -> None:
     assert psutil.Process(process.pid).status() != psutil.STATUS_STOPPED
 
 
-def test_a_paused_process_can_be_asked_to_stop(spawn: Spawn) -> None:
+def test_paused_process_can_be_terminated(spawn: Spawn) -> None:
     process = spawn(READY + SLEEP)
     process.wait_ready(deadline())
     process.pause()
@@ -123,8 +123,8 @@ def test_a_paused_process_can_be_asked_to_stop(spawn: Spawn) -> None:
     assert process.returncode == -15
 
 
-def test_waiting_for_a_deaf_process_ends(spawn: Spawn) -> None:
-    process = spawn(DEAF + READY + SLEEP)
+def test_wait_times_out_if_sigterm_is_ignored(spawn: Spawn) -> None:
+    process = spawn(IGNORE_SIGTERM + READY + SLEEP)
     process.wait_ready(deadline())
     process.terminate()
     assert not process.wait(time.monotonic() + 0.1)
@@ -144,7 +144,7 @@ def test_pause_and_kill_wait_for_the_children_of_the_process(spawn: Spawn) -> No
         assert grandchild.status() in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 
-def test_misuse_is_refused(spawn: Spawn, tmp_path: Path) -> None:
+def test_invalid_start_or_pause_raises_unavailable(spawn: Spawn, tmp_path: Path) -> None:
     process = spawn(SLEEP)
     with pytest.raises(UnavailableError, match="already running"):
         process.start()

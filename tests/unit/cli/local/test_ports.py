@@ -1,4 +1,4 @@
-"""Goal: ports for a cluster are free, distinct, and not those of outgoing connections."""
+"""Ports for a cluster are free, distinct and below the ephemeral range."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_too_many_ports_are_refused() -> None:
         ports.free_ports(100)
 
 
-def test_ports_lie_below_those_of_outgoing_connections(
+def test_ports_are_below_the_ephemeral_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = int(ports._RANGE_FILE.read_text().split()[0])
@@ -65,7 +65,7 @@ def test_ports_lie_below_those_of_outgoing_connections(
     assert max(ports.free_ports(20)) < 32_768
 
 
-def test_a_port_in_use_is_found_out() -> None:
+def test_taken_ports_reports_a_port_in_use() -> None:
     (port,) = ports.free_ports(1)
     with socket.create_server(("127.0.0.1", port)):
         assert ports.taken_ports([port]) == [port]

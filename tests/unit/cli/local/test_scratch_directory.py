@@ -1,4 +1,4 @@
-"""Goal: no secret of a killed cluster stays on disk, and no living cluster loses its directory."""
+"""The directory of a killed cluster is removed with its secrets; that of a live one is kept."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_next_cluster_removes_what_a_killed_one_left() -> None:
+def test_sweep_removes_the_directory_of_a_killed_cluster() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", MAKE_AND_WAIT],
         stdin=subprocess.PIPE,
@@ -46,7 +46,7 @@ def test_the_next_cluster_removes_what_a_killed_one_left() -> None:
     assert sweep() == []
 
 
-def test_it_is_private_and_removes_itself() -> None:
+def test_scratch_directory_is_private_and_kept_until_removed() -> None:
     scratch = ScratchDirectory()
     assert scratch.path.stat().st_mode & 0o777 == 0o700
     assert sweep() == [], "it is in use by this process"
@@ -54,7 +54,7 @@ def test_it_is_private_and_removes_itself() -> None:
     assert not scratch.path.exists()
 
 
-def test_what_is_not_a_clusters_is_left_alone(temporary: Path) -> None:
+def test_sweep_ignores_unrelated_directories(temporary: Path) -> None:
     """Directories without a lock, of another name, and links to elsewhere."""
     (temporary / "kvorum-other").mkdir()
     (temporary / "elsewhere").mkdir()

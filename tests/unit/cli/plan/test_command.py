@@ -53,7 +53,7 @@ def test_figures_equal_a_calculation_by_hand(plan):
     assert found["helm_values"]["node"]["settings"] == {"cross_zone_price": 0.02}
 
 
-def test_size_carries_the_traffic(plan):
+def test_shard_count_covers_the_traffic(plan):
     _, local = plan(*ROUND, "--requests-per-s", "20")["placements"]
     assert local["shards"] == 12  # 21.5 GB/s, at 65 % of 3 GB/s per shard
 
@@ -124,6 +124,6 @@ def test_weights_must_fit_in_the_gpus(capsys):
 
 
 @pytest.mark.slow
-def test_plot(plan, tmp_path):
+def test_plot_flag_writes_an_svg(plan, tmp_path):
     plan("--plot", str(tmp_path / "plan.svg"))
     assert "local placement" in (tmp_path / "plan.svg").read_text()

@@ -25,7 +25,7 @@ def example(name, **options):
         ("qwen3-next-80b", 24, 80, 3.0),
     ],
 )
-def test_published_models(name, kib, billions, active):
+def test_sizes_match_those_of_published_models(name, kib, billions, active):
     model = example(name)
     assert model.token_bytes == kib * 1024
     assert model.weight_bytes == pytest.approx(2e9 * billions, rel=0.02)
@@ -50,7 +50,7 @@ def test_ranks_copy_kv_heads_but_not_latent_kv():
         ({"attention_chunk_size": 8}, 3, 9),
     ],
 )
-def test_sliding_windows(config, full, window):
+def test_sliding_window_layers_count_as_bounded_state(config, full, window):
     model = describe({"model_type": "multimodal", "text_config": SMALL | config})
     assert model.token_bytes == full * LAYER_BYTES
     assert model.state_bytes(100) == 8 * window * LAYER_BYTES
@@ -64,7 +64,7 @@ def test_experts_are_gated_without_an_intermediate_size():
     assert quantized.weight_bytes == describe(config).weight_bytes // 4
 
 
-def test_recurrent_state():
+def test_recurrent_layers_count_as_state():
     assert example("qwen3-next-80b").state_bytes(1) == 36 * 2 * (32 * 128 * 128 + 3 * 8_192)
 
 

@@ -50,7 +50,7 @@ def open_slots(client, cell):
     ],
     ids=["small", "larger-than-a-chunk", "unchecked"],
 )
-def test_what_is_put_comes_back(served, cell):
+def test_get_returns_the_blocks_that_were_put(served, cell):
     client, _ = served
     into = memoryview(bytearray(cell.call_bytes))
     for slot, blocks in enumerate(open_slots(client, cell)):
@@ -60,7 +60,7 @@ def test_what_is_put_comes_back(served, cell):
 
 
 @pytest.mark.parametrize("offset", [0, 1_200 * KIB - 1])
-def test_a_bit_that_flips_on_the_server_is_found(served, offset):
+def test_bit_flip_on_the_server_is_detected(served, offset):
     client, buffer = served
     cell = Cell(size_bytes=600 * KIB, count=2)
     open_slots(client, cell)

@@ -1,4 +1,4 @@
-"""A program is told a wrong time for as long as that is said."""
+"""A child process sees a skewed wall clock while an offset is set."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ for line in sys.stdin:
 """
 
 
-def test_a_clock_goes_wrong_and_right_again(tmp_path: Path) -> None:
+def test_offset_skews_only_the_wall_clock_until_it_is_reset(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     clock = ClockOffset(tmp_path / "dial", create=True)
     runner = [sys.executable, "-m", "kvorum.cli.chaos.faults.clock_skew", str(clock.path)]
@@ -29,20 +29,20 @@ def test_a_clock_goes_wrong_and_right_again(tmp_path: Path) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
 
-        def wrong_by_s() -> list[int]:
+        def skews() -> list[int]:
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write("\n")
-            *told, flag = process.stdout.readline().split()
+            *readings, flag = process.stdout.readline().split()
             assert flag == "--flag"
             true = (time.time(), time.time(), time.monotonic())
-            return [round((float(a) - b) / 100) for a, b in zip(told, true, strict=True)]
+            return [round((float(a) - b) / 100) for a, b in zip(readings, true, strict=True)]
 
-        assert wrong_by_s() == [0, 0, 0]
+        assert skews() == [0, 0, 0]
         assert clock.misread == 0
         clock.set_offset(3_600.0)
-        assert wrong_by_s() == [36, 36, 0]
+        assert skews() == [36, 36, 0]
         assert clock.misread == 2
         clock.set_offset(0.0)
-        assert wrong_by_s() == [0, 0, 0]
+        assert skews() == [0, 0, 0]
         process.stdin.close()

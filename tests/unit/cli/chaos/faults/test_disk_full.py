@@ -1,4 +1,4 @@
-"""A disk of a node's own can be filled and freed, and keeps what the node wrote."""
+"""A node's private disk can be filled and freed without losing its files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WRITE = 'printf "$1" >> "$0/file" && cat "$0/file"'
 
 
 def write(disk: SmallDisk, text: str) -> tuple[int, str]:
-    """Write as a node would that is started on the disk, and read what is there."""
+    """Append to a file as a node on that disk would; return the exit status and the content."""
     command = [*disk.prefix, "sh", "-c", WRITE, str(disk.directory), text]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     return done.returncode, done.stdout
@@ -30,4 +30,4 @@ def test_a_disk_is_full_until_it_is_freed(tmp_path: Path) -> None:
         disk.free()
         status, text = write(disk, "")
         assert (status, text[:3]) == (0, "one")
-    assert list((tmp_path / "disk").iterdir()) == []  # nobody else saw any of it
+    assert list((tmp_path / "disk").iterdir()) == []  # the disk is invisible outside

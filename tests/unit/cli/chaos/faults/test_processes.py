@@ -24,7 +24,7 @@ def test_a_server_is_found_by_its_port_until_it_is_gone() -> None:
         server_at(port)
 
 
-def test_a_child_belongs_to_the_family_whichever_thread_started_it() -> None:
+def test_family_includes_child_processes() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert {os.getpid(), child.pid} <= set(family(os.getpid()))
         child.communicate(b"\n")

@@ -1,4 +1,4 @@
-"""Rivals notice if zones disagree, if a delete is undone, and if an older value has stayed."""
+"""`ConflictWorkload` detects diverged zones, undone deletes and stale values."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvorum.cli.chaos.workloads.conflicts import (
 )
 from kvorum.client import MissReason, NamedValue
 
-IMPATIENT = RetryWindow(lambda: 1.0, 0.0)
+NO_RETRY = RetryWindow(lambda: 1.0, 0.0)
 
 
-class Found(NamedTuple):
-    """A hit and what is fetched of it."""
+class FakeHit(NamedTuple):
+    """A fake that serves as both a hit and a fetch result."""
 
     blocks: list[bytes]
     reason: MissReason | None
@@ -31,8 +31,8 @@ class Found(NamedTuple):
         return bool(self.blocks)
 
 
-class Zone:
-    """A client whose zone holds what its cluster gave it."""
+class FakeZoneClient:
+    """A fake client of one zone, backed by a dictionary."""
 
     def __init__(self, cluster: dict[int, list[bytes]]) -> None:
         self.held = cluster
@@ -44,60 +44,62 @@ class Zone:
     async def delete(self, tokens: Sequence[int]) -> None:
         self.held.pop(tokens[0], None)
 
-    async def lookup(self, tokens: Sequence[int], **_: object) -> Found:
+    async def lookup(self, tokens: Sequence[int], **_: object) -> FakeHit:
         found = self.held.get(tokens[0], [])
-        return Found(found, None if found else MissReason.NEVER_STORED)
+        return FakeHit(found, None if found else MissReason.NEVER_STORED)
 
-    async def fetch(self, hit: Found, **_: object) -> Found:
+    async def fetch(self, hit: FakeHit, **_: object) -> FakeHit:
         return hit
 
 
-def writers(*zones: Zone) -> ZoneClients:
+def writers(*zones: FakeZoneClient) -> ZoneClients:
     return cast("ZoneClients", SimpleNamespace(clients=zones))
 
 
 def audit(
-    zones: list[Zone], harm: Callable[[ConflictWorkload], None] = lambda _: None
+    zones: list[FakeZoneClient], tamper: Callable[[ConflictWorkload], None] = lambda _: None
 ) -> ConflictResult:
     async def run() -> ConflictResult:
-        rivals = ConflictWorkload(writers(*zones), b"marker")
+        workload = ConflictWorkload(writers(*zones), b"marker")
         for number in range(6):
-            await rivals._store(number)
-        harm(rivals)
-        return await rivals.audit(IMPATIENT)
+            await workload._store(number)
+        tamper(workload)
+        return await workload.audit(NO_RETRY)
 
     return asyncio.run(run())
 
 
-def test_zones_that_hold_the_same_are_settled() -> None:
+def test_audit_passes_when_all_zones_agree() -> None:
     held: dict[int, list[bytes]] = {}
-    assert audit([Zone(held), Zone(held)]) == ConflictResult(keys=8)
+    assert audit([FakeZoneClient(held), FakeZoneClient(held)]) == ConflictResult(keys=8)
 
 
-def test_zones_that_never_heard_of_one_another_are_split() -> None:
-    assert audit([Zone({}), Zone({})]) == ConflictResult(keys=8, split=8, returned=2)
+def test_audit_counts_unreplicated_keys_as_split() -> None:
+    assert audit([FakeZoneClient({}), FakeZoneClient({})]) == ConflictResult(
+        keys=8, split=8, returned=2
+    )
 
 
-def test_what_is_gone_in_any_zone_is_lost_and_what_is_nobodys_is_wrong() -> None:
+def test_audit_counts_missing_blocks_as_lost_and_unwritten_bytes_as_wrong() -> None:
     here: dict[int, list[bytes]] = {}
-    first, second = Zone(here), Zone(here)
+    first, second = FakeZoneClient(here), FakeZoneClient(here)
 
-    def harm(_: ConflictWorkload) -> None:
+    def tamper(_: ConflictWorkload) -> None:
         second.held = {prompt: list(blocks) for prompt, blocks in here.items()}
         del second.held[tokens_of(1)[0]]
         for zone in (first, second):
             zone.held[tokens_of(2)[0]][0] = b"other bytes"
 
-    assert audit([first, second], harm) == ConflictResult(keys=8, lost=2, wrong=1)
+    assert audit([first, second], tamper) == ConflictResult(keys=8, lost=2, wrong=1)
 
 
-def test_a_deleted_prompt_that_is_there_again_is_noticed() -> None:
+def test_audit_detects_a_deleted_prompt_that_reappears() -> None:
     held: dict[int, list[bytes]] = {}
 
-    def harm(rivals: ConflictWorkload) -> None:
-        held[tokens_of(4)[0]] = rivals.payloads(4, 0)
+    def tamper(workload: ConflictWorkload) -> None:
+        held[tokens_of(4)[0]] = workload.payloads(4, 0)
 
-    assert audit([Zone(held), Zone(held)], harm).returned == 1
+    assert audit([FakeZoneClient(held), FakeZoneClient(held)], tamper).returned == 1
 
 
 def value(version: int, text: bytes) -> NamedValue:
@@ -119,7 +121,9 @@ def value(version: int, text: bytes) -> NamedValue:
         ([None, None], False),
     ],
 )
-def test_the_latest_value_stays_everywhere(found: list[NamedValue | None], settled: bool) -> None:
+def test_conflict_is_settled_only_if_all_zones_hold_the_latest_value(
+    found: list[NamedValue | None], settled: bool
+) -> None:
     contest = ConflictingWrites(
         acknowledged={(5, b"early"), (7, b"late"), (7, b"as late")}, unknown={b"perhaps"}
     )

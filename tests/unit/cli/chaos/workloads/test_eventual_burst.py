@@ -1,24 +1,24 @@
-"""A crowd of blocks is stored whole, and missed if any of it is gone or changed."""
+"""`BurstWorkload` stores many blocks, and its audit counts missing or changed ones."""
 
 from __future__ import annotations
 
 import asyncio
 
 from kvorum.cli.chaos.workloads.eventual import BurstWorkload
-from tests.unit.cli.chaos.workloads.test_conflicts import IMPATIENT, Zone, writers
+from tests.unit.cli.chaos.workloads.test_conflicts import NO_RETRY, FakeZoneClient, writers
 
 
-def test_blocks_that_are_gone_or_changed_are_counted() -> None:
+def test_audit_counts_missing_and_changed_blocks() -> None:
     held: dict[int, list[bytes]] = {}
 
     async def run() -> list[int]:
-        crowd = BurstWorkload(writers(Zone(held), Zone(held)), 300)
-        await crowd.run(0.0)
-        counts = [crowd.stored, await crowd.audit(IMPATIENT)]
+        workload = BurstWorkload(writers(FakeZoneClient(held), FakeZoneClient(held)), 300)
+        await workload.run(0.0)
+        counts = [workload.stored, await workload.audit(NO_RETRY)]
         first, second, last = sorted(held)
         del held[first]
         held[second][5] = b"other bytes"
         held[last].pop()
-        return [*counts, await crowd.audit(IMPATIENT)]
+        return [*counts, await workload.audit(NO_RETRY)]
 
     assert asyncio.run(run()) == [300, 0, 128 + 1 + 1]

@@ -1,4 +1,4 @@
-"""A client of the strong tier counts what it was answered, and nothing else."""
+"""`StrongClient` counts an operation as done only if it received a response."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
 from tests.integration.support.settling import eventually_async
 
 
-async def test_a_cluster_that_is_gone_answers_nothing(tmp_path: Path) -> None:
+async def test_no_operation_counts_as_done_while_the_cluster_is_down(tmp_path: Path) -> None:
     answered: list[str] = []
     tally = StrongCounters(on_done=answered.append)
     reach = ClientFactory(endpoints=("127.0.0.1:1",), zones=("a",))
