@@ -1,4 +1,4 @@
-"""What a Bloom filter promises: no present key is denied, and few absent ones seem present."""
+"""`Bloom` has no false negatives and few false positives."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def key(number: int) -> bytes:
 
 
 @given(st.lists(st.integers(0, 1 << 40), max_size=60))
-def test_a_present_key_is_never_denied_however_it_was_added(numbers: list[int]) -> None:
-    """Method: half of the keys come at once, the others one by one, more than it is made for."""
+def test_filter_has_no_false_negatives(numbers: list[int]) -> None:
+    """Method: half of the keys are added at once and the rest one by one, beyond capacity."""
     bloom = Bloom.for_keys(4)
     keys = [key(number) for number in numbers]
     bloom.add(keys[::2])
@@ -28,7 +28,7 @@ def test_a_present_key_is_never_denied_however_it_was_added(numbers: list[int]) 
 
 
 @pytest.mark.parametrize("keys", [32, 20_000])
-def test_under_a_thousandth_of_absent_keys_seem_present_at_the_design_load(keys: int) -> None:
+def test_false_positive_rate_is_below_one_in_a_thousand_at_the_design_load(keys: int) -> None:
     bloom = Bloom.for_keys(keys)
     bloom.add([key(number) for number in range(keys)])
     wrong = sum(key(number) in bloom for number in range(1 << 30, (1 << 30) + 50_000))
@@ -36,7 +36,7 @@ def test_under_a_thousandth_of_absent_keys_seem_present_at_the_design_load(keys:
 
 
 def test_keys_of_one_slot_spread_over_the_whole_filter() -> None:
-    """Goal: keys of one segment's slot begin alike, which must not make them collide."""
+    """Goal: keys that share a prefix, as those of one slot do, must not collide."""
     bloom = Bloom.for_keys(1_000)
     bloom.add([bytes(16) + key(number)[16:] for number in range(1_000)])
     ones = sum(byte.bit_count() for byte in bloom.bits)
@@ -58,7 +58,7 @@ def test_the_bits_of_a_key_are_those_that_the_module_documents() -> None:
         (8, HASHES_MAX + 1, "hashes"),
     ],
 )
-def test_a_filter_that_cannot_be_is_refused(size: int, hashes: int, field: str) -> None:
+def test_invalid_size_or_hash_count_is_rejected(size: int, hashes: int, field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         Bloom(bytearray(size), hashes)
     assert caught.value.field == field

@@ -26,20 +26,20 @@ RFC_3720 = [
 
 
 @pytest.mark.parametrize(("data", "expected"), RFC_3720, ids=lambda v: f"{v!r}"[:16])
-def test_the_vectors_of_rfc_3720(data: bytes, expected: int) -> None:
+def test_crc32c_matches_the_rfc_3720_vectors(data: bytes, expected: int) -> None:
     assert crc32c(data) == expected
     assert crc32c(bytearray(data)) == expected
     assert crc32c(memoryview(b"xx" + data)[2:]) == expected
     assert crc32c(np.frombuffer(data, dtype="<u4").data) == expected
 
 
-def test_the_check_value() -> None:
+def test_crc32c_matches_the_standard_check_value() -> None:
     assert crc32c(b"123456789") == 0xE3069283
     assert crc32c(b"") == 0
 
 
 @given(st.binary(max_size=200), st.binary(max_size=200))
-def test_it_goes_on_from_where_it_was(one: bytes, two: bytes) -> None:
+def test_crc32c_can_be_computed_incrementally(one: bytes, two: bytes) -> None:
     assert crc32c(two, crc32c(one)) == crc32c(one + two)
 
 
@@ -86,20 +86,20 @@ def test_frames_are_counted_in_bytes_whatever_the_elements() -> None:
 
 @pytest.mark.parametrize("sizes", [[], [3], [5], [2, 3], [4, 0, 1], [-1, 5]])
 def test_frames_of_another_length_than_the_data_are_refused(sizes: list[int]) -> None:
-    """A CRC-32C of nothing is 0: short data must not pass as frames that were announced so."""
+    """The CRC-32C of no bytes is 0, so short data could otherwise pass for the declared frames."""
     with pytest.raises(InvalidArgumentError) as caught:
         verify(memoryview(bytes(4)), sizes, [0] * len(sizes))
     assert caught.value.field == "frame_sizes"
 
 
 @pytest.mark.parametrize("checksums", [[], [0], [0, 0, 0]])
-def test_every_frame_has_a_checksum(checksums: list[int]) -> None:
+def test_checksum_count_must_equal_the_frame_count(checksums: list[int]) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         verify(memoryview(bytes(4)), [2, 2], checksums)
     assert caught.value.field == "frame_crc32c"
 
 
-def test_scattered_data_is_refused() -> None:
+def test_non_contiguous_data_is_rejected() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         frame_views(memoryview(bytes(8))[::2], [4])
     assert caught.value.field == "payload"

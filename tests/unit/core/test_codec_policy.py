@@ -10,7 +10,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.v1 import namespace_pb2
 
 
-def test_numbers_are_those_of_the_wire() -> None:
+def test_policy_numbers_match_the_wire_enum() -> None:
     for policy in CodecPolicy:
         assert policy.number == namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{policy.name}")
         assert codec_policy_of(policy.number, "codec") is policy
@@ -20,12 +20,12 @@ def test_numbers_are_those_of_the_wire() -> None:
     assert codec_policy_of(0, "codec") is CodecPolicy.RAW
 
 
-def test_lossy_codecs_have_the_class_of_their_name() -> None:
+def test_lossy_codec_class_is_the_lower_case_codec_name() -> None:
     assert {codec.value: codec.name.lower() for codec in LOSSY} == LOSSY_CLASSES
 
 
 @pytest.mark.parametrize("value", [7, -1, "zip", "", None, 1.0, True])
-def test_what_is_no_policy_is_refused(value: object) -> None:
+def test_unknown_policy_is_rejected(value: object) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         codec_policy_of(value, "policy.codec")
     assert caught.value.field == "policy.codec"

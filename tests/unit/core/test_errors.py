@@ -1,4 +1,4 @@
-"""The error tree: drawn once, numbered once, and the same after any journey."""
+"""The error tree matches its diagram and the wire codes, and errors survive pickling."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def drawn() -> list[tuple[int, str, bool]]:
     return [(len(indent) // 4, name, bool(retry)) for indent, name, retry in tree]
 
 
-def test_the_drawn_tree_is_the_real_one() -> None:
+def test_docstring_diagram_matches_the_class_hierarchy() -> None:
     def walk(cls: type[KvorumError], depth: int) -> list[tuple[int, str, bool]]:
         children = [child for child in cls.__subclasses__() if child.__module__ == errors.__name__]
         below = [row for child in children for row in walk(child, depth + 1)]
@@ -94,5 +94,5 @@ def test_an_error_without_field_and_limit_is_its_message() -> None:
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_a_value_is_shown_short_whatever_it_is(value: object, expected: str) -> None:
+def test_shown_gives_a_short_text_for_any_value(value: object, expected: str) -> None:
     assert shown(value) == expected

@@ -1,4 +1,4 @@
-"""Fingerprint: each field counts, none has a default, and what is wrong is refused by name."""
+"""`Fingerprint`: every field is required, affects the digest, and is named when invalid."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_no_two_single_changes_give_the_same_digest() -> None:
     assert {len(digest) for digest in digests} == {64}
 
 
-def test_text_does_not_run_from_one_field_into_the_next() -> None:
+def test_digest_distinguishes_field_boundaries() -> None:
     """Without the lengths of the texts, these two would be the same bytes."""
     inside = "\x09\0tokenizers"
     one = build(weights_revision=f"r{inside}1", tokenizer="2")
@@ -79,7 +79,7 @@ def test_an_unknown_field_is_refused_by_name() -> None:
 @pytest.mark.parametrize(
     "value", ["", None, 1, b"text", ["text"], "\ud800", "é" * 513], ids=lambda v: repr(v)[:12]
 )
-def test_text_that_is_none_is_refused_by_name(name: str, value: object) -> None:
+def test_invalid_text_field_is_rejected_by_name(name: str, value: object) -> None:
     with pytest.raises(FingerprintError) as caught:
         build(**{name: value})
     assert caught.value.field == f"fingerprint.{name}"
@@ -92,7 +92,7 @@ def test_text_that_is_none_is_refused_by_name(name: str, value: object) -> None:
     [0, -1, 2**32, 1.0, "1", None, True, np.int64(1), pytest.param(1 << 20_000, id="vast")],
     ids=repr,
 )
-def test_a_number_that_is_none_is_refused_by_name(name: str, value: object) -> None:
+def test_invalid_integer_field_is_rejected_by_name(name: str, value: object) -> None:
     with pytest.raises(FingerprintError) as caught:
         build(**{name: value})
     assert caught.value.field == f"fingerprint.{name}"
@@ -141,5 +141,5 @@ def test_composed_and_decomposed_text_differ() -> None:
     assert build(model="\u00e9").digest() != build(model="e\u0301").digest()
 
 
-def test_a_fingerprint_survives_a_mapping() -> None:
+def test_fingerprint_round_trips_through_a_mapping() -> None:
     assert Fingerprint.from_mapping(asdict(build())) == build()

@@ -23,7 +23,7 @@ def test_a_bound_belongs_to_its_bucket():
     ("durations_s", "share", "expected_s"),
     [((), 0.5, 0), ((0.6, 0.7), 0.5, 0.75), ((0.0,) * 98 + (4.0,) * 2, 0.99, 4), ((1e9,), 0.5, 60)],
 )
-def test_quantiles(durations_s, share, expected_s):
+def test_quantiles_are_interpolated_within_buckets(durations_s, share, expected_s):
     assert of(*durations_s).quantile_s(share) == pytest.approx(expected_s)
 
 

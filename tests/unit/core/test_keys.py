@@ -43,7 +43,7 @@ class Id(enum.IntEnum):
     ONE = 1
 
 
-# ---------------------------------------------------------------- the same ids in other clothes
+# ---------------------------------------------------------------- containers of token ids
 
 
 @pytest.mark.parametrize("code", INTEGERS)
@@ -114,7 +114,7 @@ def test_eight_fresh_processes_agree_whatever_their_hash_seed() -> None:
     assert answers == [line] * 8
 
 
-# ---------------------------------------------------------------- what is no prompt
+# ---------------------------------------------------------------- invalid prompts
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_eight_fresh_processes_agree_whatever_their_hash_seed() -> None:
         pytest.param(np.ma.MaskedArray([1, -1], [False, True]), id="masked"),
     ],
 )
-def test_what_is_no_prompt_is_refused_by_name(tokens: Any) -> None:
+def test_invalid_tokens_are_rejected_by_name(tokens: Any) -> None:
     for use in (token_array, lambda bad: chain(FINGERPRINT, SALT, bad)):
         with pytest.raises(InvalidArgumentError) as caught:
             use(tokens)
@@ -169,7 +169,7 @@ def test_what_is_no_prompt_is_refused_by_name(tokens: Any) -> None:
 
 
 @pytest.mark.parametrize("make", ["[0.5]", "[True]", "[[1]]", "[]", "1", "[-1]"])
-def test_tensors_that_are_no_prompt_are_refused_by_name(make: str) -> None:
+def test_invalid_token_tensors_are_rejected_by_name(make: str) -> None:
     torch: Any = pytest.importorskip("torch")
     with pytest.raises(InvalidArgumentError) as caught:
         token_array(torch.tensor(json.loads(make.replace("True", "true"))))
@@ -187,7 +187,7 @@ def test_a_tensor_that_numpy_cannot_read_is_refused_by_name() -> None:
 @pytest.mark.parametrize(
     "tokens", [range(limits.PROMPT_TOKENS_MAX + 1), range(2**40), range(2**70)]
 )
-def test_a_prompt_too_long_is_refused_before_it_is_walked(tokens: range) -> None:
+def test_oversized_prompt_is_rejected_before_iteration(tokens: range) -> None:
     with pytest.raises(TooLargeError) as caught:
         token_array(tokens)
     assert (caught.value.field, caught.value.limit) == ("tokens", "1048576 tokens")
@@ -207,7 +207,7 @@ def test_the_longest_prompt_and_the_greatest_id_are_accepted() -> None:
 # ---------------------------------------------------------------- the chain
 
 
-def test_the_vectors_were_made_by_their_script() -> None:
+def test_key_vectors_match_their_generator_script() -> None:
     script = VECTORS.with_name("make_keys.py")
     subprocess.run([sys.executable, str(script), "--check"], check=True, timeout=60)
 
@@ -215,7 +215,7 @@ def test_the_vectors_were_made_by_their_script() -> None:
 @pytest.mark.parametrize(
     "vector", json.loads(VECTORS.read_text(encoding="ascii")), ids=lambda vector: vector["name"]
 )
-def test_keys_equal_those_of_an_independent_reading_of_the_document(vector: dict[str, Any]) -> None:
+def test_keys_match_the_independently_generated_vectors(vector: dict[str, Any]) -> None:
     fingerprint = Fingerprint.from_mapping(vector["fingerprint"])
     assert fingerprint.canonical().hex() == vector["canonical"]
     assert fingerprint.digest().hex() == vector["digest"]
@@ -318,7 +318,9 @@ def test_a_salt_is_32_bytes(salt: Any) -> None:
         (bytes(32), None, "tenant"),
     ],
 )
-def test_a_salt_is_made_of_a_secret_and_a_name(secret: Any, tenant: Any, field: str) -> None:
+def test_tenant_salt_rejects_an_invalid_secret_or_tenant(
+    secret: Any, tenant: Any, field: str
+) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         tenant_salt(secret, tenant)
     assert caught.value.field == field

@@ -1,4 +1,4 @@
-"""BlockLayout: tensors are cut into blocks and put together again bit by bit."""
+"""`BlockLayout` splits tensors into blocks and joins them again bit for bit."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_split_then_join_gives_the_same_bits(
     assert not room[:, :, :, blocks * 16 :].any()
 
 
-def test_a_block_holds_layer_by_layer_k_before_v_head_by_head() -> None:
+def test_block_byte_order_is_layer_then_kv_then_head_then_token() -> None:
     """The byte order that docs and other languages rely on, spelled out element by element."""
     sequence = noise(HALF.sequence_shape(2), 2)
     cut = HALF.split(sequence, 2)
@@ -84,7 +84,7 @@ def test_a_block_holds_layer_by_layer_k_before_v_head_by_head() -> None:
 
 
 @pytest.mark.parametrize("blocks", [1, 2])
-def test_blocks_never_share_memory_with_what_they_were_cut_from(blocks: int) -> None:
+def test_split_blocks_do_not_share_memory_with_the_input(blocks: int) -> None:
     sequence = noise(HALF.sequence_shape(blocks), 2).copy()
     cut = HALF.split(sequence, blocks)
     before = cut.copy()
@@ -92,7 +92,7 @@ def test_blocks_never_share_memory_with_what_they_were_cut_from(blocks: int) -> 
     assert np.array_equal(cut, before)
 
 
-def test_scattered_arrays_are_cut_and_filled_alike() -> None:
+def test_non_contiguous_arrays_are_split_and_joined() -> None:
     wide = noise((4, 2, 2, 32, 16), 2)
     sequence = wide[..., ::2]
     cut = HALF.split(sequence, 2)
@@ -165,7 +165,7 @@ def test_another_shape_is_refused(shape: tuple[int, ...]) -> None:
 @pytest.mark.parametrize(
     "shape", [(2, 4, 2, 2, 16, 4), (2, 1, 2, 2, 16, 8), (4, 2, 2, 16, 8), (2, 2048), ()]
 )
-def test_blocks_of_another_shape_are_refused_not_repeated(shape: tuple[int, ...]) -> None:
+def test_blocks_of_another_shape_are_rejected_not_broadcast(shape: tuple[int, ...]) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         HALF.join(np.zeros(shape, dtype=np.float16))
     assert caught.value.field == "blocks"
@@ -183,7 +183,9 @@ def test_read_only_memory_is_refused() -> None:
     ("changes", "field"),
     [({"layout": "opaque"}, "fingerprint.layout"), ({"cp_size": 2}, "fingerprint.cp_size")],
 )
-def test_blocks_without_a_shape_have_no_layout(changes: dict[str, object], field: str) -> None:
+def test_opaque_or_context_parallel_fingerprint_has_no_layout(
+    changes: dict[str, object], field: str
+) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         BlockLayout.of(build(**changes))
     assert caught.value.field == field
@@ -197,9 +199,7 @@ def test_blocks_without_a_shape_have_no_layout(changes: dict[str, object], field
         ({"head_size": 2**32 - 1, "kv_heads": 2**32 - 1}, "fingerprint.block_tokens"),
     ],
 )
-def test_a_part_that_could_never_be_stored_is_refused(
-    changes: dict[str, object], field: str
-) -> None:
+def test_oversized_part_is_rejected(changes: dict[str, object], field: str) -> None:
     with pytest.raises(TooLargeError) as caught:
         BlockLayout.of(build(**changes))
     assert caught.value.field == field

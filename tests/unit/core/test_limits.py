@@ -1,4 +1,4 @@
-"""Limits hold together: what one allows, another does not forbid."""
+"""The limits are consistent with each other."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def test_slots_are_numbered_by_fourteen_bits_and_every_shard_can_own_some() -> N
     assert limits.REPLICAS_DEFAULT <= limits.REPLICAS_MAX <= limits.ZONES_MAX
 
 
-def test_times_are_ordered() -> None:
+def test_lookup_budget_lease_and_call_limits_are_ordered() -> None:
     assert limits.LOOKUP_BUDGET_S_DEFAULT < limits.LEASE_S_DEFAULT <= limits.LEASE_S_MAX
     assert limits.LEASE_S_MAX <= limits.CALL_S_MAX

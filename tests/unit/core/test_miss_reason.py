@@ -9,7 +9,7 @@ from kvorum.core.miss_reason import WireEnum
 
 
 @pytest.mark.parametrize("kind", [MissReason, StoreOutcome, NodeState])
-def test_people_see_names_and_the_wire_sees_numbers(kind: type[WireEnum]) -> None:
+def test_wire_enums_format_as_names_and_convert_to_numbers(kind: type[WireEnum]) -> None:
     for member in kind:
         assert f"{member}" == str(member) == member.name
         assert f"{member:>20}" == member.name.rjust(20)

@@ -23,7 +23,7 @@ def node(loop_delay_s, **round_trip_s):
         pytest.param(node(0.0), 0.2, ["b"], id="older release"),
     ],
 )
-def test_slow_nodes(b, to_b_s, slow):
+def test_only_the_slow_node_is_flagged(b, to_b_s, slow):
     nodes = {"a": node(0.001, b=to_b_s, c=0.002), "b": b, "c": node(0.001, a=0.002, b=to_b_s)}
     assert [name for name, one in node_latencies(nodes).items() if one.is_slow] == slow
 

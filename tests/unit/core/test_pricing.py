@@ -26,7 +26,7 @@ from kvorum.core.pricing import PriceList, format_amount, parse_price
         (512, 1024, "0"),
     ],
 )
-def test_the_default_schedule(cached, free, cost):
+def test_default_schedule_gives_the_expected_costs(cached, free, cost):
     assert str(PriceList(list_price=Decimal(1)).cached_cost(cached, free)) == cost
 
 
@@ -66,7 +66,7 @@ def test_the_callers_decimal_context_does_not_round():
         "€0.0025/1k",
     ],
 )
-def test_spellings_of_a_price(text):
+def test_price_is_parsed_in_every_accepted_form(text):
     assert parse_price(text) == Decimal("0.0000025")
 
 

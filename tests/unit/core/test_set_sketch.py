@@ -1,4 +1,4 @@
-"""Sketches give away what two sets do not share, and never anything else."""
+"""Sketches recover the symmetric difference of two sets exactly, or fail to decode."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def sketch(width: int, *parts: NDArray[np.uint64]) -> Sketch:
 
 @settings(max_examples=60)
 @given(st.integers(0, 2**32), st.integers(0, 3_000), st.integers(0, 60), st.integers(0, 60))
-def test_what_only_one_has_is_found_whatever_both_have(
+def test_difference_is_exact_regardless_of_shared_elements(
     seed: int, shared: int, here: int, there: int
 ) -> None:
-    """Method: a sketch that is wide enough; what is too much for it is refused, never wrong."""
+    """Method: a wide sketch must decode; a narrow one may fail but is never wrong."""
     everything = numbers(seed, shared + here + there)
     both, ours, theirs = np.split(everything, [shared, shared + here])
     for width in (WIDTH_MIN, 256):
@@ -39,13 +39,13 @@ def test_what_only_one_has_is_found_whatever_both_have(
             assert sorted(found.there) == sorted(theirs.tolist())
 
 
-def test_as_many_differences_as_two_thirds_of_the_cells_are_found() -> None:
-    """Goal: whoever chooses a width by what is expected seldom asks twice."""
+def test_differences_up_to_two_thirds_of_the_cells_are_recovered() -> None:
+    """Goal: a width chosen from the expected difference rarely needs a second request."""
     for seed in range(40):
         assert sketch(512, numbers(seed, 1_024)).difference(sketch(512)) is not None, seed
 
 
-def test_a_sketch_that_was_damaged_gives_nothing_away() -> None:
+def test_damaged_sketch_yields_no_difference() -> None:
     good = sketch(64, numbers(1, 20)).encode()
     for at in range(0, len(good), 7):
         bad = good[:at] + bytes([good[at] ^ 16]) + good[at + 1 :]
@@ -58,7 +58,7 @@ def test_a_width_is_a_power_of_two_within_bounds(width: int) -> None:
         Sketch(width)
 
 
-def test_bytes_that_are_no_sketch_are_refused() -> None:
+def test_malformed_bytes_and_mismatched_widths_are_rejected() -> None:
     for data in (b"", bytes(3 * CELL_BYTES * WIDTH_MIN + 1), bytes(3 * CELL_BYTES * 5)):
         with pytest.raises(InvalidArgumentError):
             Sketch.decode(data)

@@ -9,7 +9,7 @@ from kvorum.core.tuning import Tuning
 
 
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(compact=True, eviction="lru", warm=True)])
-def test_round_trip(tuning):
+def test_tuning_round_trips(tuning):
     assert Tuning.decode(tuning.encode()) == tuning
 
 

@@ -1,4 +1,4 @@
-"""One rule for every name."""
+"""`check_name`, which validates all names."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from kvorum.core.validation import check_name
 
 
 @given(st.from_regex(r"[a-z0-9._-]{1,128}", fullmatch=True))
-def test_a_name_is_returned(name: str) -> None:
+def test_valid_name_is_returned(name: str) -> None:
     assert check_name(name, "x") == name
 
 
 @given(st.text(max_size=140))
-def test_everything_else_is_refused(text: str) -> None:
+def test_invalid_name_is_rejected_with_field_and_limit(text: str) -> None:
     if re.fullmatch(r"[a-z0-9._\-]{1,128}", text):
         return
     with pytest.raises(InvalidArgumentError) as caught:
@@ -28,7 +28,7 @@ def test_everything_else_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("value", [None, 1, b"a", "", "a\n", "ä", "A", "a b", "a/b", "\u0661"])
-def test_what_looks_like_a_name_is_refused(value: object) -> None:
+def test_wrong_types_and_disallowed_characters_are_rejected(value: object) -> None:
     with pytest.raises(InvalidArgumentError):
         check_name(value, "x")
 

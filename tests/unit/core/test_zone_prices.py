@@ -22,7 +22,7 @@ def test_policy_round_trip_ignores_later_keys():
 @pytest.mark.parametrize(
     "value", [b"[]", b"{", b'{"gpu_price": NaN}', b'{"gpu_price": "1"}', b'{"copy_share": 2}']
 )
-def test_invalid_policy(value):
+def test_invalid_price_policy_is_rejected(value):
     with pytest.raises(InvalidArgumentError):
         ZonePrices.decode(value)
 

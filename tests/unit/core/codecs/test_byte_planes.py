@@ -37,7 +37,7 @@ def unaligned(data: bytes) -> memoryview:
 @given(shapes, st.integers(0, 1 << 32), st.sampled_from((0, 0.002, 0.05)))
 @example(FrameShape(8, 128, 128, "bfloat16"), 1, 0.002)
 @example(FrameShape(8, 128, 128, "float16"), 1, 0.002)
-def test_both_implementations_agree(shape: FrameShape, seed: int, noise: float) -> None:
+def test_native_and_numpy_implementations_agree(shape: FrameShape, seed: int, noise: float) -> None:
     """Method: random bytes replace a share of normal KV, which gives outliers and each form."""
     random = np.random.default_rng(seed)
     raws = []

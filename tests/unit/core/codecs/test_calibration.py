@@ -1,6 +1,6 @@
-"""Goal: a calibration names the heads with the most mass and survives its file; bad ones are told.
+"""A calibration selects the heads with the most mass and round-trips through its file.
 
-Method: small calibrations, written, read, and spoiled field by field.
+Method: small calibrations are written, read, and corrupted one field at a time.
 """
 
 from __future__ import annotations
@@ -45,21 +45,21 @@ def test_the_calibration_of_another_model_is_refused(name: str, value: Any) -> N
      ("precise", [[0]]), ("precise", [[1, 0], [], []]), ("precise", [[2], [], []]),
      ("precise", [[0.0], [], []]), ("precise", [3, [], []]), ("precise", None)],
 )  # fmt: skip
-def test_a_spoiled_file_is_told_by_its_field(field: str, value: Any) -> None:
-    told = json.loads(Calibration.choose("m", MASS).text())
-    told[field] = value
+def test_invalid_field_is_rejected_by_name(field: str, value: Any) -> None:
+    document = json.loads(Calibration.choose("m", MASS).text())
+    document[field] = value
     with pytest.raises(InvalidArgumentError) as caught:
-        Calibration.parse(json.dumps(told))
+        Calibration.parse(json.dumps(document))
     assert caught.value.field == f"calibration.{field}"
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"version": 1}', "[" * 100_000])
-def test_what_is_no_calibration_is_refused(text: str) -> None:
+def test_malformed_calibration_text_is_rejected(text: str) -> None:
     with pytest.raises(InvalidArgumentError):
         Calibration.parse(text)
 
 
-def test_sizes_are_bounded() -> None:
+def test_oversized_file_bad_share_and_ragged_mass_are_rejected() -> None:
     with pytest.raises(TooLargeError):
         Calibration.parse(" " * ((4 << 20) + 1))
     with pytest.raises(InvalidArgumentError):

@@ -1,8 +1,8 @@
-"""Goal: frames come back as they were, whatever is in them, and hostile bytes are typed errors.
+"""Frames of any content round-trip, and malformed bytes raise typed errors.
 
-Method: hypothesis chooses type, shape and content; damaged frames are made by flips, cuts, and
-headers that lie about sizes. The golden vectors pin the formats: what an earlier release wrote must
-decode for ever.
+Method: hypothesis chooses type, shape and content; frames are damaged by bit flips, truncation and
+wrong sizes in the header. The golden vectors pin the formats: data written by an earlier release
+must always decode.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def test_exact_codecs_return_every_bit(
 
 @pytest.mark.parametrize("kv_dtype", FLOATS)
 @pytest.mark.parametrize("is_dense", [False, True])
-def test_special_numbers_among_ordinary_ones_come_back(kv_dtype: str, is_dense: bool) -> None:
+def test_special_float_values_round_trip(kv_dtype: str, is_dense: bool) -> None:
     shape = FrameShape(2, 128, 16, kv_dtype)
     octets = np.frombuffer(bytearray(normal(shape)), dtype=np.uint8)
     elements = octets.view(f"<u{shape.item_bytes}")
@@ -76,7 +76,7 @@ def test_special_numbers_among_ordinary_ones_come_back(kv_dtype: str, is_dense: 
     [("bfloat16", False, 1.43), ("bfloat16", True, 1.43), ("float16", False, 1.1),
      ("float32", False, 1.15)],
 )  # fmt: skip
-def test_numbers_like_keys_and_values_become_smaller(
+def test_kv_like_data_reaches_the_expected_compression_ratio(
     kv_dtype: str, is_dense: bool, ratio: float
 ) -> None:
     shape = FrameShape(3, 128, 64, kv_dtype)
@@ -84,7 +84,7 @@ def test_numbers_like_keys_and_values_become_smaller(
     assert shape.raw_bytes / len(data) > ratio
 
 
-def test_float32_that_was_bfloat16_loses_its_empty_half() -> None:
+def test_float32_widened_from_bfloat16_compresses_by_more_than_half() -> None:
     shape = FrameShape(3, 128, 64, "float32")
     short = np.frombuffer(normal(FrameShape(3, 128, 64, "bfloat16")), dtype="<u2")
     raw = (short.astype("<u4") << 16).tobytes()
@@ -104,7 +104,7 @@ def test_frames_that_differ_in_form_decode_in_one_call() -> None:
     assert bytes(into) == b"".join(frames)
 
 
-def test_a_delta_of_near_frames_is_small_and_knows_its_base() -> None:
+def test_delta_of_similar_frames_is_small_and_verifies_its_base() -> None:
     base = bytearray(normal(SHAPE))
     raw = bytearray(base)
     raw[100] ^= 1
@@ -124,7 +124,7 @@ CODED = (*EXACT[1:], Codec.INT8, Codec.MIXED, Codec.FP8)
 
 @given(st.sampled_from(CODED), st.booleans(), st.data())
 @settings(max_examples=300, deadline=None)
-def test_a_damaged_frame_is_never_taken_for_another(
+def test_damaged_frame_never_decodes_to_wrong_bytes(
     codec: Codec, is_dense: bool, data: st.DataObject
 ) -> None:
     options: dict[str, Any] = {"dense": is_dense} if codec is Codec.LOSSLESS else {}
@@ -137,7 +137,7 @@ def test_a_damaged_frame_is_never_taken_for_another(
         decoded = decode(codec, memoryview(frame), SHAPE)
     except ChecksumError:
         return
-    assert decoded == whole  # what was flipped is not read: padding
+    assert decoded == whole  # only padding was changed
 
 
 @given(st.sampled_from(CODED), st.binary(max_size=300))
@@ -150,7 +150,7 @@ def test_arbitrary_bytes_are_typed_errors(codec: Codec, content: bytes) -> None:
 
 
 @pytest.mark.parametrize("told", [None, 1 << 60, 2_048 + 2 * 2 * 16])
-def test_a_bomb_is_refused_before_it_takes_memory(told: int | None) -> None:
+def test_decompression_bomb_is_rejected_before_allocation(told: int | None) -> None:
     raw = normal(SHAPE)
     frame = encode(Codec.LOSSLESS, raw, SHAPE)
     assert frame[2] == 4
@@ -160,7 +160,7 @@ def test_a_bomb_is_refused_before_it_takes_memory(told: int | None) -> None:
     bomb = zstandard.ZstdCompressor(write_content_size=told != 1 << 60).compress(bytes(64 << 20))
     if told is None:
         assert zstandard.frame_content_size(bomb) == 64 << 20
-    elif told != 1 << 60:  # a header that tells the right size before a content that is larger
+    elif told != 1 << 60:  # the header has the expected size, but the content is larger
         bomb = bomb[:4] + bytes([0x60]) + (told - 256).to_bytes(2, "little") + bomb[9:]
     body = low + origins + bomb[:1_500]
     packed = struct.pack("<4I", lengths[0], lengths[1], len(bomb[:1_500]), 0)
@@ -174,7 +174,7 @@ def test_a_bomb_is_refused_before_it_takes_memory(told: int | None) -> None:
     assert peak < 1 << 20
 
 
-def test_sizes_and_codecs_that_cannot_be_are_refused() -> None:
+def test_wrong_buffer_sizes_and_unknown_codecs_are_rejected() -> None:
     raw, into = normal(SHAPE), memoryview(bytearray(SHAPE.raw_bytes))
     for codec in Codec:
         with pytest.raises(InvalidArgumentError):
@@ -194,14 +194,14 @@ def test_sizes_and_codecs_that_cannot_be_are_refused() -> None:
     [((-1, 1, 1, "float16"), "shape.heads"), ((1, True, 1, "float16"), "shape.tokens"),
      ((1, 1, 1, "float64"), "shape.kv_dtype"), ((1024, 2048, 128, "float32"), "shape")],
 )  # fmt: skip
-def test_shapes_that_cannot_be_are_refused(values: tuple[Any, ...], field: str) -> None:
+def test_invalid_frame_shapes_are_rejected(values: tuple[Any, ...], field: str) -> None:
     with pytest.raises(KvorumError) as caught:
         FrameShape(*values)
     assert getattr(caught.value, "field", "") == field
 
 
 @pytest.mark.parametrize("vector", json.loads(VECTORS.read_text()), ids=lambda v: v["name"])
-def test_what_was_written_once_decodes_for_ever(vector: dict[str, Any]) -> None:
+def test_golden_vectors_still_decode(vector: dict[str, Any]) -> None:
     heads, tokens, dim = vector["shape"]
     shape = FrameShape(heads, tokens, dim, vector["kv_dtype"])
     into = bytearray(shape.raw_bytes)

@@ -1,7 +1,7 @@
-"""Goal: the paired form takes what it is for, and nothing else; what lies far off comes back exact.
+"""The paired form is chosen only for suitable frames, and outliers round-trip exactly.
 
-Method: frames of ordinary numbers with a known share of words that no channel's offset explains.
-The form that was chosen is read from the header.
+Method: frames of ordinary numbers with a known number of outliers. The chosen form is read from the
+header.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ SHAPE = FrameShape(2, 64, 16, "bfloat16")
 PAIRED, WIDE = 4, 2
 
 
-def with_far(words: int) -> memoryview:
-    """An ordinary frame, of which so many words are a zero or the largest number there is."""
+def with_outliers(words: int) -> memoryview:
+    """Return an ordinary frame in which `words` elements are zero or the largest finite number."""
     octets = np.frombuffer(bytearray(normal(SHAPE)), dtype="<u2")
     places = np.linspace(0, octets.size - 1, words).astype(int)
     octets[places[::2]] = 0x8000
@@ -35,8 +35,8 @@ def decoded(frame: bytes) -> memoryview:
 
 
 @pytest.mark.parametrize(("words", "form"), [(0, PAIRED), (9, PAIRED), (200, WIDE)])
-def test_few_far_words_are_listed_and_many_take_the_wide_form(words: int, form: int) -> None:
-    raw = with_far(words)
+def test_few_outliers_use_the_paired_form_and_many_the_wide_form(words: int, form: int) -> None:
+    raw = with_outliers(words)
     frame = encode_frame(Codec.LOSSLESS, raw, SHAPE)
     assert frame[2] == form
     assert decoded(frame) == raw
@@ -47,7 +47,7 @@ def test_few_far_words_are_listed_and_many_take_the_wide_form(words: int, form: 
     [(FrameShape(2, 63, 16, "bfloat16"), WIDE), (FrameShape(2, 64, 16, "float16"), WIDE),
      (FrameShape(2, 6, 15, "bfloat16"), PAIRED), (FrameShape(1, 300, 16, "float32"), PAIRED)],
 )  # fmt: skip
-def test_odd_tokens_and_other_types_take_the_wide_form(shape: FrameShape, form: int) -> None:
+def test_odd_token_counts_and_float16_use_the_wide_form(shape: FrameShape, form: int) -> None:
     raw = normal(shape)
     frame = encode_frame(Codec.LOSSLESS, raw, shape)
     assert frame[2] == form
@@ -56,8 +56,8 @@ def test_odd_tokens_and_other_types_take_the_wide_form(shape: FrameShape, form: 
     assert into == raw
 
 
-def test_sections_that_no_encoder_writes_are_refused() -> None:
-    frame = bytearray(encode_frame(Codec.LOSSLESS, with_far(9), SHAPE))
+def test_malformed_sections_are_rejected() -> None:
+    frame = bytearray(encode_frame(Codec.LOSSLESS, with_outliers(9), SHAPE))
     low, origins, symbols, far = struct.unpack_from("<4I", frame, 16)
     flag = 32 + low + origins - 1
     place = 32 + low + origins + symbols
@@ -70,7 +70,7 @@ def test_sections_that_no_encoder_writes_are_refused() -> None:
             decoded(bytes(broken))
 
 
-def test_a_body_that_claims_the_form_for_an_unfit_shape_is_refused() -> None:
+def test_paired_form_with_an_odd_token_count_is_rejected() -> None:
     odd = FrameShape(2, 63, 16, "bfloat16")
     frame = bytearray(encode_frame(Codec.LOSSLESS, normal(odd), odd))
     frame[2] = PAIRED

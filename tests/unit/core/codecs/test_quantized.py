@@ -1,4 +1,4 @@
-"""Goal: lossy codecs stay inside their error, keep precise heads exact, and never invent numbers.
+"""Lossy codecs stay within their error bound and keep precise heads exact.
 
 Method: random frames, compared number by number with the error that a scale allows; tables of
 float8 are compared with their definition.
@@ -19,7 +19,7 @@ LOSSY = (Codec.INT8, Codec.MIXED, Codec.FP8)
 ULP = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24}
 
 
-def through(codec: Codec, raw: memoryview, shape: FrameShape, **options: Any) -> tuple[Any, Any]:
+def round_trip(codec: Codec, raw: memoryview, shape: FrameShape, **options: Any) -> tuple[Any, Any]:
     data = memoryview(encode_frame(codec, raw, shape, **options))
     into = bytearray(shape.raw_bytes)
     decode_frame(codec, data, memoryview(into), shape)
@@ -32,7 +32,7 @@ def through(codec: Codec, raw: memoryview, shape: FrameShape, **options: Any) ->
 @pytest.mark.parametrize("tokens", [1, 16, 128])
 def test_int8_is_within_half_a_step(kv_dtype: str, tokens: int) -> None:
     shape = FrameShape(3, tokens, 16, kv_dtype)
-    before, after = through(Codec.INT8, normal(shape), shape)
+    before, after = round_trip(Codec.INT8, normal(shape), shape)
     high, low = before[0].max(axis=1, keepdims=True), before[0].min(axis=1, keepdims=True)
     middle = np.abs(high + low) / 2 * 2**-8  # a midpoint is rounded to bfloat16
     peaks = [(high - low) / 2 + middle, np.abs(before[1]).max(-1, keepdims=True)]
@@ -45,7 +45,7 @@ def test_int8_is_within_half_a_step(kv_dtype: str, tokens: int) -> None:
 @pytest.mark.parametrize("kv_dtype", FLOATS)
 def test_fp8_is_within_a_sixteenth(kv_dtype: str) -> None:
     shape = FrameShape(3, 64, 16, kv_dtype)
-    before, after = through(Codec.FP8, normal(shape), shape)
+    before, after = round_trip(Codec.FP8, normal(shape), shape)
     high, low = before[0].max(axis=1, keepdims=True), before[0].min(axis=1, keepdims=True)
     centred = np.stack([before[0] - (high + low) / 2, before[1]])  # keys are, at their midpoints
     rest = np.abs(before) * 2.0**-8 + np.abs(before).max() * 2.0**-15
@@ -55,7 +55,7 @@ def test_fp8_is_within_a_sixteenth(kv_dtype: str) -> None:
 @pytest.mark.parametrize("kv_dtype", FLOATS)
 def test_precise_heads_keep_sixteen_bits(kv_dtype: str) -> None:
     shape = FrameShape(10, 32, 8, kv_dtype)
-    before, after = through(Codec.MIXED, normal(shape), shape, precise_heads=(1, 9))
+    before, after = round_trip(Codec.MIXED, normal(shape), shape, precise_heads=(1, 9))
     exact = before if kv_dtype != "float32" else before.astype(np.float16).astype(np.float32)
     for head in range(10):
         assert np.array_equal(after[:, head], exact[:, head]) == (head in (1, 9))
@@ -63,7 +63,7 @@ def test_precise_heads_keep_sixteen_bits(kv_dtype: str) -> None:
 
 @pytest.mark.parametrize("codec", LOSSY)
 @pytest.mark.parametrize("kv_dtype", FLOATS)
-def test_frames_with_infinities_or_nan_come_back_as_they_were(codec: Codec, kv_dtype: str) -> None:
+def test_frames_with_infinities_or_nan_round_trip_exactly(codec: Codec, kv_dtype: str) -> None:
     shape = FrameShape(2, 64, 16, kv_dtype)
     raw = bits(shape)
     data = encode_frame(codec, raw, shape)
@@ -75,27 +75,27 @@ def test_frames_with_infinities_or_nan_come_back_as_they_were(codec: Codec, kv_d
 @pytest.mark.parametrize("codec", LOSSY)
 def test_zeros_stay_zeros(codec: Codec) -> None:
     shape = FrameShape(2, 16, 8, "bfloat16")
-    before, after = through(codec, memoryview(bytes(shape.raw_bytes)), shape)
+    before, after = round_trip(codec, memoryview(bytes(shape.raw_bytes)), shape)
     assert not before.any()
     assert not after.any()
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_what_is_quantised_already_is_refused(codec: Codec) -> None:
+def test_already_quantized_dtype_is_rejected(codec: Codec) -> None:
     shape = FrameShape(1, 16, 8, "float8_e4m3fn")
     with pytest.raises(InvalidArgumentError) as caught:
         encode_frame(codec, memoryview(bytes(shape.raw_bytes)), shape)
     assert caught.value.field == "shape.kv_dtype"
 
 
-def test_heads_that_are_not_there_are_refused() -> None:
+def test_precise_head_out_of_range_is_rejected() -> None:
     shape = FrameShape(2, 16, 8, "float16")
     for head in (-1, 2):
         with pytest.raises(InvalidArgumentError):
             encode_frame(Codec.MIXED, normal(shape), shape, precise_heads=(head,))
 
 
-def test_the_table_of_e4m3_is_its_definition_and_rounding_is_to_the_nearest() -> None:
+def test_e4m3_table_matches_its_definition_and_rounds_to_nearest() -> None:
     values = floats.e4m3_values()
     finite = values[np.isfinite(values)].astype(np.float64)
     assert len(finite) == 254
@@ -105,7 +105,7 @@ def test_the_table_of_e4m3_is_its_definition_and_rounding_is_to_the_nearest() ->
     numbers = np.random.default_rng(1).uniform(-460, 460, 5_000).astype(np.float32)
     got = values[floats.to_e4m3(numbers)].astype(np.float64)
     best = np.abs(finite[None] - numbers[:, None]).min(axis=1)
-    halves = np.abs(numbers) * 2.0**-10  # rounded to float16 on the way, both ways
+    halves = np.abs(numbers) * 2.0**-10  # allows for the intermediate rounding to float16
     assert (np.abs(got - numbers) <= best + halves).all()
 
 

@@ -44,7 +44,7 @@ def test_the_share_stays_just_below_the_point_where_delays_begin(capacity):
     assert capacity / 2 <= min(shares) < max(shares) <= capacity + 0.01
 
 
-def test_lasting_delays_neither_stop_the_work_nor_become_usual():
+def test_sustained_delay_keeps_the_minimum_share_and_the_baseline():
     assert set(work(serving(), 600, lambda _: 10 * USUAL_S)) == {SHARE_MIN}
 
 
@@ -58,7 +58,7 @@ def test_timer_jitter_on_a_fast_node_is_not_a_delay():
     assert work(serving(0.0001), 70, lambda _: 0.0012)[-1] == 1.0
 
 
-def test_the_usual_delay_follows_a_change_of_load():
+def test_baseline_delay_follows_a_change_of_load():
     rate = serving(10 * USUAL_S)
     for _ in range(600):
         rate.observe(0.5, 10, USUAL_S, is_working=False)

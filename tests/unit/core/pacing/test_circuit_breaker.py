@@ -22,7 +22,7 @@ def open_up(breaker: CircuitBreaker, now: float) -> None:
         breaker.record_failure(now)
 
 
-def test_it_opens_after_failures_in_a_row_and_not_before(breaker: CircuitBreaker) -> None:
+def test_breaker_opens_only_after_consecutive_failures(breaker: CircuitBreaker) -> None:
     breaker.record_failure(0.0)
     breaker.record_failure(0.0)
     breaker.record_success()
@@ -34,7 +34,7 @@ def test_it_opens_after_failures_in_a_row_and_not_before(breaker: CircuitBreaker
     assert not breaker.allows
 
 
-def test_late_answers_alone_never_stop_calls(breaker: CircuitBreaker) -> None:
+def test_timeouts_alone_never_open_the_breaker(breaker: CircuitBreaker) -> None:
     for _ in range(100):
         breaker.record_timeout()
     assert breaker.state is BreakerState.SUSPECT
@@ -51,7 +51,7 @@ def test_one_stall_makes_the_target_suspect(breaker: CircuitBreaker) -> None:
 
 
 @pytest.mark.parametrize(("answered", "state"), [(True, "closed"), (False, "open")])
-def test_a_probe_decides_about_a_suspect_target(
+def test_probe_result_closes_or_opens_a_suspect_breaker(
     breaker: CircuitBreaker, answered: bool, state: str
 ) -> None:
     assert not breaker.probe_due(0.0)
@@ -66,7 +66,7 @@ def test_a_probe_decides_about_a_suspect_target(
     assert breaker.state.value == state
 
 
-def test_probes_of_an_open_breaker_come_ever_more_rarely_up_to_a_limit(
+def test_probe_interval_doubles_up_to_its_limit(
     breaker: CircuitBreaker,
 ) -> None:
     open_up(breaker, 10.0)
@@ -83,7 +83,7 @@ def test_probes_of_an_open_breaker_come_ever_more_rarely_up_to_a_limit(
     assert waits == [1.0, 2.0, 3.0, 3.0]
 
 
-def test_after_an_answer_the_waits_are_short_again(breaker: CircuitBreaker) -> None:
+def test_successful_probe_resets_the_probe_interval(breaker: CircuitBreaker) -> None:
     open_up(breaker, 0.0)
     breaker.probe_started()
     breaker.probe_ended(1.0, passed=False)
@@ -96,7 +96,9 @@ def test_after_an_answer_the_waits_are_short_again(breaker: CircuitBreaker) -> N
     assert breaker.probe_due(7.0)
 
 
-def test_an_answer_that_overtakes_its_probe_closes_too(breaker: CircuitBreaker) -> None:
+def test_success_during_a_probe_closes_the_breaker_even_if_the_probe_fails(
+    breaker: CircuitBreaker,
+) -> None:
     open_up(breaker, 0.0)
     breaker.probe_started()
     breaker.record_success()
@@ -105,8 +107,8 @@ def test_an_answer_that_overtakes_its_probe_closes_too(breaker: CircuitBreaker) 
 
 
 @given(st.lists(st.sampled_from(["success", "failure", "timeout", "probe", "lost", "tick"])))
-def test_it_always_comes_back_once_the_node_answers(steps: list[str]) -> None:
-    """Whatever happened, a node that answers again is asked again within the longest wait."""
+def test_breaker_always_recovers_once_the_node_responds(steps: list[str]) -> None:
+    """After any history, a recovered node receives calls again within the longest wait."""
     breaker, now = CircuitBreaker(FAILURES_MAX, 1.0, OPEN_S_MAX, timeouts_max=2), 0.0
     for step in steps:
         match step:

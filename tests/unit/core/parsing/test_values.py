@@ -33,7 +33,7 @@ from kvorum.core.parsing.values import (
         (parse_token, "\ufeffsecret\r\n", "secret"),
     ],
 )
-def test_accepted(parse, text, value) -> None:
+def test_common_spellings_are_parsed(parse, text, value) -> None:
     assert parse(text, "field") == value
 
 
@@ -48,7 +48,7 @@ def test_accepted(parse, text, value) -> None:
     ],
     ids=lambda value: str(getattr(value, "__name__", value))[:20],
 )
-def test_rejected_with_the_name_of_the_field(parse, text) -> None:
+def test_invalid_text_is_rejected_with_the_field_name(parse, text) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         parse(text, "field")
     assert caught.value.field == "field"
