@@ -1,4 +1,4 @@
-"""Engines that misbehave in one way each, and a plug-in made of one."""
+"""Fake engines with one fault each, and helpers that install one as a plug-in."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from kvorum.offload.software import SoftwareEngine
 
 
 class Stub(SoftwareEngine):
-    """Right answers, under another name and narrower limits."""
+    """Correct results, with another name and narrower limits."""
 
     batch_items_max = 4
 
     def __init__(self) -> None:
         super().__init__(workers=2)
-        self.asked = 0
+        self.item_calls = 0
 
     @property
     def capabilities(self) -> Capabilities:
@@ -35,20 +35,20 @@ class Stub(SoftwareEngine):
         )
 
     def crc32c_one(self, data: memoryview) -> int:
-        self.asked += 1
+        self.item_calls += 1
         return super().crc32c_one(data)
 
     def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:
-        self.asked += 1
+        self.item_calls += 1
         return super().compress_one(algorithm, data)
 
     def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
-        self.asked += 1
+        self.item_calls += 1
         super().decompress_one(algorithm, data, into)
 
 
 class Failing(Stub):
-    """Fails while it is told to."""
+    """Fails compression while `fails` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Failing(Stub):
 
 
 class FailingOnLong(Stub):
-    """Does short items only."""
+    """Fails to compress items longer than 1,000 bytes."""
 
     def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:
         if data.nbytes > 1_000:
@@ -71,42 +71,42 @@ class FailingOnLong(Stub):
 
 
 class Hanging(Stub):
-    """Never answers before it is let go; then it scribbles over its targets."""
+    """Blocks until `unblock` is set; decompression then overwrites its target with garbage."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.let_go = threading.Event()
-        self.scribbled = threading.Event()
+        self.unblock = threading.Event()
+        self.overwritten = threading.Event()
 
     def crc32c_one(self, data: memoryview) -> int:
-        self.let_go.wait(30)
+        self.unblock.wait(30)
         return super().crc32c_one(data)
 
     def compress_one(self, algorithm: Algorithm, data: memoryview) -> bytes:
-        self.let_go.wait(30)
+        self.unblock.wait(30)
         return super().compress_one(algorithm, data)
 
     def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
         del algorithm, data
-        self.let_go.wait(30)
+        self.unblock.wait(30)
         into[:] = b"\xee" * into.nbytes
-        self.scribbled.set()
+        self.overwritten.set()
 
 
-class HangingAtOnce(Stub):
-    """Does not even come back from taking the work."""
+class HangingInSubmit(Stub):
+    """Blocks in the submit call itself."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.let_go = threading.Event()
+        self.unblock = threading.Event()
 
     def submit_compress(self, algorithm: Algorithm, views: Sequence[Octets]) -> list[Future[bytes]]:
-        self.let_go.wait(30)
+        self.unblock.wait(30)
         return super().submit_compress(algorithm, views)
 
 
 class Lying(Stub):
-    """Wrong answers that look right."""
+    """Returns well-formed but wrong results."""
 
     def crc32c_one(self, data: memoryview) -> int:
         return super().crc32c_one(data) ^ 1
@@ -119,16 +119,16 @@ class Lying(Stub):
         into[0] ^= 1
 
 
-class LyingLater(Stub):
-    """Right at first, wrong about items that are longer than the first ones."""
+class WrongOnLong(Stub):
+    """Returns wrong checksums only for items longer than 2,000 bytes."""
 
     def crc32c_one(self, data: memoryview) -> int:
         value = super().crc32c_one(data)
         return value ^ 1 if data.nbytes > 2_000 else value
 
 
-class Trusting(Stub):
-    """Takes everything for good."""
+class AcceptingMalformedData(Stub):
+    """Accepts malformed data."""
 
     def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
         try:
@@ -137,8 +137,8 @@ class Trusting(Stub):
             into[:] = bytes(into.nbytes)
 
 
-class Fussy(Stub):
-    """Calls everything malformed."""
+class RejectingValidData(Stub):
+    """Rejects all data as malformed."""
 
     def decompress_one(self, algorithm: Algorithm, data: memoryview, into: memoryview) -> None:
         del algorithm, data, into

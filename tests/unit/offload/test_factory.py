@@ -1,4 +1,4 @@
-"""choose: software if nothing else is named, or if what is named is refused."""
+"""`choose` selects software by default and when the named engine is rejected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_software_is_the_default() -> None:
     engine.close()
 
 
-def test_isal_does_deflate_and_software_the_rest() -> None:
+def test_isal_handles_deflate_and_software_the_rest() -> None:
     engine = choose(OffloadSettings(engine="isal"), {Algorithm.DEFLATE})
     assert engine.name == "isal"
     engine.compress(Algorithm.DEFLATE, [b"abc"])
@@ -24,7 +24,7 @@ def test_isal_does_deflate_and_software_the_rest() -> None:
     engine.close()
 
 
-def test_a_refusal_is_told_and_software_takes_over() -> None:
+def test_rejected_engine_is_reported_and_replaced_by_software() -> None:
     engine = choose(OffloadSettings(engine="isal"), {Algorithm.ZSTD})
     assert engine.name == "software"
     assert engine.refusal is not None
@@ -33,7 +33,7 @@ def test_a_refusal_is_told_and_software_takes_over() -> None:
     engine.close()
 
 
-def test_strict_settings_make_it_an_error() -> None:
+def test_strict_mode_raises_for_a_missing_engine() -> None:
     with pytest.raises(UnavailableError, match="not_found") as caught:
         choose(OffloadSettings(engine="nowhere", strict=True))
     assert caught.value.field == "settings.engine"

@@ -22,7 +22,7 @@ def test_a_large_batch_is_spread_and_stays_in_order() -> None:
     engine.close()
 
 
-def test_after_an_error_nothing_writes_into_a_target_any_more() -> None:
+def test_decompress_error_is_raised_only_after_all_items_have_ended() -> None:
     engine = SoftwareEngine(workers=3)
     packed = engine.compress(Algorithm.ZSTD, BIG)
     packed[-1] = b"bad"
@@ -33,14 +33,14 @@ def test_after_an_error_nothing_writes_into_a_target_any_more() -> None:
     engine.close()
 
 
-def test_a_full_queue_refuses_but_a_plain_call_still_works() -> None:
+def test_full_queue_rejects_submit_and_blocking_calls_work_afterwards() -> None:
     engine = Hanging()
     engine._pending_max = 2
     waiting = engine.submit_compress(Algorithm.ZSTD, [b"a", b"b"])
     with pytest.raises(OverloadedError) as caught:
         engine.submit_compress(Algorithm.ZSTD, [b"c"])
     assert caught.value.limit == "2 items"
-    engine.let_go.set()
+    engine.unblock.set()
     assert engine.compress(Algorithm.ZSTD, BIG[:3]) == SoftwareEngine().compress(
         Algorithm.ZSTD, BIG[:3]
     )
@@ -49,12 +49,12 @@ def test_a_full_queue_refuses_but_a_plain_call_still_works() -> None:
 
 
 @pytest.mark.parametrize("bad", [{"workers": -1}, {"workers": 65}, {"pending_items_max": 0}])
-def test_arguments_have_limits(bad: dict[str, int]) -> None:
+def test_out_of_range_arguments_are_rejected(bad: dict[str, int]) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         SoftwareEngine(**bad)
     assert caught.value.field == next(iter(bad))
 
 
-def test_one_item_functions_are_the_subclass_to_write() -> None:
+def test_base_class_item_method_raises_not_implemented() -> None:
     with pytest.raises(NotImplementedError):
         ItemEngine.crc32c_one(SoftwareEngine(), memoryview(b""))

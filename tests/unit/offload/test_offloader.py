@@ -48,14 +48,16 @@ def test_a_verified_frame_decodes_whatever_the_engine_does(engine: type[engines.
 
 
 @pytest.mark.parametrize("codec", [Codec.LOSSLESS, Codec.INT8])
-@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying, engines.Fussy])
-def test_decoding_gives_softwares_bytes(engine: type[engines.Stub], codec: Codec) -> None:
+@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying, engines.RejectingValidData])
+def test_decoding_matches_software_whatever_the_engine_does(
+    engine: type[engines.Stub], codec: Codec
+) -> None:
     frame, into = encode_frame(codec, RAW, SHAPE), memoryview(bytearray(SHAPE.raw_bytes))
     with engines.offloading(engine()) as offloader:
         offloader.decode_frames(codec, [memoryview(frame)], into, SHAPE)
         counts = offloader.counts()
     assert into == decoded(frame, codec)
-    assert (counts["decompress"] > 0) == (engine is not engines.Fussy)
+    assert (counts["decompress"] > 0) == (engine is not engines.RejectingValidData)
     assert counts["wrong"] == (engine is engines.Lying)
 
 
@@ -88,9 +90,9 @@ def test_a_wrong_checksum_disables_the_engine() -> None:
     engine = engines.Lying()
     with engines.offloading(engine) as offloader:
         assert not offloader.is_intact(RAW, SIZES, SUMS)
-        asked = engine.asked
+        item_calls = engine.item_calls
         assert encode(offloader) == encode(None)
-        assert (offloader.counts()["wrong"], engine.asked) == (1, asked)
+        assert (offloader.counts()["wrong"], engine.item_calls) == (1, item_calls)
 
 
 @pytest.mark.parametrize("size", [300, 5_000, 70_000, 3 << 20])
@@ -101,14 +103,14 @@ def test_frames_of_an_engine_with_a_small_window_are_usable(size: int) -> None:
     assert zstd.decompress(memoryview(zstd.single_segment(frame, size)), size) == data
 
 
-def test_frames_that_readers_do_not_take_are_made_again() -> None:
+def test_invalid_engine_frame_is_recompressed_in_software() -> None:
     rubbish = b"\x28\xb5\x2f\xfd rubbish"
     assert zstd.single_segment(rubbish, 9) == b""
     assert encode_frame(Codec.LOSSLESS, RAW, SHAPE, compressor=lambda _: rubbish) == encode(None)
 
 
 @pytest.mark.parametrize("name", ["not-installed", "isal"])
-def test_a_useless_engine_leaves_the_work_to_the_codec(name: str) -> None:
+def test_missing_or_unsuitable_engine_falls_back_to_the_codec(name: str) -> None:
     offloader = Offloader(name)
     assert encode(offloader) == encode(None)
     assert not offloader.is_intact(RAW, SIZES, SUMS)
@@ -116,7 +118,7 @@ def test_a_useless_engine_leaves_the_work_to_the_codec(name: str) -> None:
     offloader.close()
 
 
-def test_software_is_the_codecs_own() -> None:
+def test_software_offloader_is_falsy_and_an_empty_name_is_rejected() -> None:
     assert not Offloader("software")
     with pytest.raises(InvalidArgumentError):
         Offloader("")

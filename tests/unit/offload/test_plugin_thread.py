@@ -1,4 +1,4 @@
-"""Guard: what hangs in it holds up nobody, and what has not begun in time never does."""
+"""`PluginThread`: a hung call blocks no caller past its deadline; expired calls never start."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from kvorum.offload.plugin_thread import WAITING_CALLS_MAX, PluginThread
 
 
 @pytest.fixture
-def guard() -> Iterator[PluginThread]:
-    guard = PluginThread("test")
-    yield guard
-    guard.close()
+def plugin_thread() -> Iterator[PluginThread]:
+    plugin_thread = PluginThread("test")
+    yield plugin_thread
+    plugin_thread.close()
 
 
 def soon() -> float:
@@ -27,41 +27,41 @@ def later() -> float:
     return time.monotonic() + 30.0
 
 
-def test_it_returns_and_raises_what_the_function_does(guard: PluginThread) -> None:
-    assert guard.call(lambda: 7, later()) == 7
+def test_call_returns_the_result_or_raises_the_exception(plugin_thread: PluginThread) -> None:
+    assert plugin_thread.call(lambda: 7, later()) == 7
     with pytest.raises(ZeroDivisionError):
-        guard.call(lambda: 1 // 0, later())
+        plugin_thread.call(lambda: 1 // 0, later())
 
 
-def test_a_call_that_hangs_costs_its_deadline_and_those_behind_it_never_begin(
-    guard: PluginThread,
+def test_hung_call_times_out_and_expired_queued_calls_never_start(
+    plugin_thread: PluginThread,
 ) -> None:
-    let_go = threading.Event()
+    unblock = threading.Event()
     begun: list[int] = []
     with pytest.raises(DeadlineError):
-        guard.call(let_go.wait, soon())
+        plugin_thread.call(unblock.wait, soon())
     with pytest.raises(DeadlineError):
-        guard.call(lambda: begun.append(1), soon())
-    let_go.set()
-    assert guard.call(lambda: len(begun), later()) == 0
+        plugin_thread.call(lambda: begun.append(1), soon())
+    unblock.set()
+    assert plugin_thread.call(lambda: len(begun), later()) == 0
 
 
-def test_no_more_calls_wait_than_the_limit(guard: PluginThread) -> None:
-    let_go = threading.Event()
+def test_waiting_calls_are_bounded(plugin_thread: PluginThread) -> None:
+    unblock = threading.Event()
     with pytest.raises(DeadlineError):
-        guard.call(let_go.wait, soon())
+        plugin_thread.call(unblock.wait, soon())
     for _ in range(WAITING_CALLS_MAX):
         with pytest.raises(DeadlineError):
-            guard.call(lambda: None, 0.0)
+            plugin_thread.call(lambda: None, 0.0)
     with pytest.raises(OverloadedError):
-        guard.call(lambda: None, 0.0)
-    let_go.set()
+        plugin_thread.call(lambda: None, 0.0)
+    unblock.set()
 
 
-def test_a_closed_guard_calls_nothing() -> None:
-    guard = PluginThread("test")
-    assert guard.call(lambda: 1, later()) == 1
-    guard.close()
-    guard.close()
+def test_closed_thread_rejects_calls() -> None:
+    plugin_thread = PluginThread("test")
+    assert plugin_thread.call(lambda: 1, later()) == 1
+    plugin_thread.close()
+    plugin_thread.close()
     with pytest.raises(UnavailableError):
-        guard.call(lambda: 1, later())
+        plugin_thread.call(lambda: 1, later())

@@ -1,4 +1,4 @@
-"""Capabilities: what an engine says about itself has limits too."""
+"""`Capabilities` validates its fields, and the built-in engines implement the protocol."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ GOOD: dict[str, Any] = {"name": "n", "version": "1", "algorithms": frozenset(Alg
         ("item_bytes_max", 1.5e6),
     ],
 )
-def test_a_bad_claim_is_named(field: str, value: object) -> None:
+def test_invalid_capability_is_rejected_by_name(field: str, value: object) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         Capabilities(**{**GOOD, field: value})
     assert caught.value.field == field
 
 
-def test_the_engines_here_have_every_member() -> None:
+def test_built_in_engines_implement_the_protocol() -> None:
     assert isinstance(SoftwareEngine(), OffloadEngine)
     assert isinstance(IsalEngine(), OffloadEngine)

@@ -1,4 +1,4 @@
-"""registry: an engine that is missing, broken, slow or a liar is refused, and the reason is typed.
+"""The registry rejects a missing, broken, slow or incorrect engine with a typed reason.
 
 Method: entry points of a module made for each test, found as installed ones are.
 """
@@ -62,11 +62,11 @@ def test_a_plugin_is_found_tested_and_started(install: Install) -> None:
     found.thread.close()
 
 
-def test_a_name_that_nobody_has() -> None:
+def test_unknown_name_is_rejected_as_not_found() -> None:
     assert refused("nobody").reason is RefusalReason.NOT_FOUND
 
 
-def test_a_name_that_two_have_or_that_is_taken(install: Install) -> None:
+def test_duplicate_or_built_in_name_is_rejected_as_ambiguous(install: Install) -> None:
     install("vendor", engines.Stub)
     install("vendor", engines.Stub, "other")
     assert refused("vendor").reason is RefusalReason.AMBIGUOUS
@@ -74,13 +74,13 @@ def test_a_name_that_two_have_or_that_is_taken(install: Install) -> None:
     assert refused("software").reason is RefusalReason.AMBIGUOUS
 
 
-def test_one_that_cannot_be_made(install: Install) -> None:
+def test_factory_that_raises_is_rejected_as_load_failed(install: Install) -> None:
     install("vendor", lambda: 1 // 0)
     refusal = refused("vendor")
     assert (refusal.reason, refusal.detail[:17]) == (RefusalReason.LOAD_FAILED, "ZeroDivisionError")
 
 
-def test_one_that_is_something_else(install: Install) -> None:
+def test_object_that_is_not_an_engine_is_rejected(install: Install) -> None:
     install("vendor", object)
     assert refused("vendor").reason is RefusalReason.NOT_AN_ENGINE
 
@@ -89,25 +89,28 @@ def with_capabilities(capabilities: Any) -> type[engines.Stub]:
     return type("Other", (engines.Stub,), {"capabilities": capabilities})
 
 
-def test_one_that_says_nothing_sensible_of_itself(install: Install) -> None:
+def test_engine_with_invalid_capabilities_is_rejected(install: Install) -> None:
     install("vendor", with_capabilities({"name": "vendor"}))
     assert refused("vendor").reason is RefusalReason.NOT_AN_ENGINE
 
 
-def test_one_for_another_version_of_the_interface(install: Install) -> None:
+def test_engine_for_another_interface_version_is_rejected(install: Install) -> None:
     install("vendor", with_capabilities(replace(engines.Stub().capabilities, interface_version=2)))
     assert refused("vendor").reason is RefusalReason.INTERFACE_VERSION
 
 
-def test_one_without_what_is_required(install: Install) -> None:
+def test_engine_without_a_required_algorithm_is_rejected(install: Install) -> None:
     only_crc = Capabilities(name="v", version="1", algorithms=frozenset({Algorithm.CRC32C}))
     install("vendor", with_capabilities(only_crc))
     refusal = refused("vendor", Algorithm.ZSTD, Algorithm.CRC32C)
     assert (refusal.reason, refusal.detail) == (RefusalReason.MISSING_ALGORITHMS, "zstd")
 
 
-@pytest.mark.parametrize("liar", [engines.Lying, engines.Failing, engines.Fussy, engines.Trusting])
-def test_one_that_lies_or_fails(
+@pytest.mark.parametrize(
+    "liar",
+    [engines.Lying, engines.Failing, engines.RejectingValidData, engines.AcceptingMalformedData],
+)
+def test_faulty_engine_fails_its_self_test(
     install: Install, liar: type[engines.Stub], caplog: pytest.LogCaptureFixture
 ) -> None:
     install("vendor", liar)
@@ -117,6 +120,6 @@ def test_one_that_lies_or_fails(
     assert "offload engine rejected: engine=vendor reason=self_test_failed" in caplog.text
 
 
-def test_one_that_does_not_come_to_an_end(install: Install) -> None:
+def test_engine_that_starts_too_slowly_is_rejected(install: Install) -> None:
     install("vendor", lambda: time.sleep(1.0))
     assert refused("vendor", start_s=0.05).reason is RefusalReason.TOO_SLOW

@@ -1,4 +1,4 @@
-"""SoftwareEngine: what compressed data claims decides nothing before it is checked."""
+"""`SoftwareEngine` round-trips data and does not trust sizes in compressed input."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ ENGINE = SoftwareEngine(workers=1)
 
 
 @given(data=st.binary(max_size=5_000), algorithm=st.sampled_from(COMPRESSIONS))
-def test_what_goes_in_comes_out(data: bytes, algorithm: Algorithm) -> None:
+def test_compression_round_trips(data: bytes, algorithm: Algorithm) -> None:
     target = memoryview(bytearray(len(data)))
     ENGINE.decompress(algorithm, ENGINE.compress(algorithm, [data]), [target])
     assert target == data
 
 
 @given(data=st.binary(max_size=300), algorithm=st.sampled_from(COMPRESSIONS))
-def test_anything_else_is_a_checksum_error(data: bytes, algorithm: Algorithm) -> None:
+def test_arbitrary_bytes_raise_a_checksum_error(data: bytes, algorithm: Algorithm) -> None:
     target = memoryview(bytearray(100_000))
     with pytest.raises(ChecksumError):
         ENGINE.decompress(algorithm, [data], [target])

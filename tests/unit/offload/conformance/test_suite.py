@@ -1,4 +1,4 @@
-"""The conformance suite passes what is right, and tells what is wrong apart."""
+"""The conformance suite passes correct engines and identifies faulty ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GOOD: list[Factory] = [SoftwareEngine, IsalEngine, lambda: FallbackEngine(Offloa
 
 @pytest.mark.parametrize("factory", GOOD, ids=["software", "isal", "fallback"])
 @pytest.mark.parametrize("case", CASES, ids=str)
-def test_conformance(case: Case, factory: Factory) -> None:
+def test_built_in_engines_pass_the_conformance_suite(case: Case, factory: Factory) -> None:
     case.run(factory)
 
 
@@ -23,19 +23,19 @@ def failures(factory: Factory) -> set[str]:
     return {each.case for each in run(factory) if each.ending is CaseOutcome.FAILED}
 
 
-def test_an_engine_that_lies_fails_where_answers_are_compared() -> None:
+def test_engine_with_wrong_results_fails_the_comparison_cases() -> None:
     found = failures(engines.Lying)
     assert {"checksums_of_known_data", "round_trips", "threads_do_not_mix"} <= found
     assert "limits_are_enforced" not in found
 
 
-def test_an_engine_that_takes_everything_for_good_is_found_out() -> None:
-    assert "malformed_data_is_refused" in failures(engines.Trusting)
+def test_engine_that_accepts_malformed_data_fails() -> None:
+    assert "malformed_data_is_refused" in failures(engines.AcceptingMalformedData)
 
 
-def test_an_engine_without_an_end_is_found_out() -> None:
-    class Endless(engines.Stub):
+def test_engine_that_ignores_close_fails() -> None:
+    class IgnoresClose(engines.Stub):
         def close(self) -> None:
             return
 
-    assert failures(Endless) == {"the_end_is_final"}
+    assert failures(IgnoresClose) == {"the_end_is_final"}
