@@ -1,4 +1,4 @@
-"""Canonical bytes cannot be read in two ways."""
+"""The canonical encoding is stable and unambiguous."""
 
 from __future__ import annotations
 
@@ -14,6 +14,6 @@ def test_the_bytes_are_pinned() -> None:
 
 
 @given(st.lists(st.text("ab", max_size=4), max_size=4), st.lists(st.text("ab", max_size=4)))
-def test_texts_one_after_the_other_do_not_run_together(one: list[str], two: list[str]) -> None:
+def test_concatenated_texts_are_unambiguous(one: list[str], two: list[str]) -> None:
     joined = [b"".join(map(canonical_encoding.text, texts)) for texts in (one, two)]
     assert (joined[0] == joined[1]) == (one == two)

@@ -1,4 +1,4 @@
-"""ClusterFile: what is written is read back, the digest is exact, contradictions are refused."""
+"""`ClusterFile`: round trip, digest and validation."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def cluster_files(draw: st.DrawFn) -> ClusterFile:
 
 @settings(max_examples=60)
 @given(cluster_files())
-def test_what_is_rendered_parses_to_the_same_value(file: ClusterFile) -> None:
+def test_render_and_parse_round_trip(file: ClusterFile) -> None:
     again = ClusterFile.parse(file.render())
     assert again == file
     assert again.digest() == file.digest()
@@ -176,7 +176,7 @@ def test_order_and_tokens_do_not_change_the_digest() -> None:
     assert same.digest() == FULL.digest()
 
 
-def test_secrets_are_neither_shown_nor_told() -> None:
+def test_secrets_appear_in_neither_repr_nor_errors() -> None:
     shown = repr(FULL)
     assert PEER not in shown
     assert ADMIN not in shown
@@ -254,7 +254,7 @@ def test_tenants_and_namespaces_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1:7000", "0.0.0.0:7000", "host:7000", "[::]:7000"])
-def test_nothing_listens_beyond_the_machine_without_tls(address: str) -> None:
+def test_non_loopback_address_requires_tls(address: str) -> None:
     member = replace(LOCAL.map.members[0], address=address)
     exposed = replace(LOCAL, map=replace(LOCAL.map, members=(member, *LOCAL.map.members[1:])))
     exposed.check_exposure(tls=True)

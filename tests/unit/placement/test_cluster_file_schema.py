@@ -65,7 +65,7 @@ codec_class = "lossless"
 """
 
 
-def test_what_is_left_out_takes_its_default() -> None:
+def test_omitted_keys_take_their_defaults() -> None:
     file = ClusterFile.parse(BY_HAND)
     assert file.map.slots == SlotMap.even(2)
     assert file.map.epoch == 3

@@ -64,7 +64,7 @@ def test_blocks_that_are_read_only_a_few_times_get_no_mirror(reads, blocks):
     assert not adapted(cluster(3), {}, {0: reads}, blocks=blocks)
 
 
-def test_each_zone_is_balanced_by_itself():
+def test_each_zone_is_balanced_independently():
     cluster_map = cluster(2, "ab")
     loads = loads_of(cluster_map, {}, {0: 9_000})
     loads |= loads_of(cluster_map, {}, {16_383: 9_000}, zone="b")
@@ -79,5 +79,5 @@ def test_a_member_without_a_report_mirrors_nothing(silent, shards):
     assert plan_mirrors(cluster_map, loads, plan) == {("a", 0): shards}
 
 
-def test_an_entry_is_void_once_its_slot_has_moved():
+def test_mirror_entry_is_ignored_after_its_slot_moves():
     assert mirror_shards(cluster(3), {("a", 0): (1, 2)}, "a", 0) == ()

@@ -1,4 +1,4 @@
-"""The driver orders each thing once, a few batches at a time, and lets no write wait for long."""
+"""`MoveDriver` issues each order once, limits concurrent batches and bounds write freezes."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def only(orders: list[Order]) -> Order:
 
 
 def reach(made: MoveDriver, todo: Action | MoveStep, now_ms: int = 0) -> Order:
-    """Do all that is ordered until something is, and return that."""
+    """Complete orders until one for `todo` is issued, and return it."""
     while (order := only(made.orders(now_ms))).todo is not todo:
         made.report(order, now_ms, is_done=True)
     return order
 
 
-def test_batches_begin_a_few_at_a_time_and_one_of_each_source() -> None:
+def test_active_batches_are_bounded_and_one_per_source() -> None:
     entries = [Entry(at, Batch(at // 2, 99, (at,))) for at in range(40)]
     made = driver(*entries)
     first = made.orders(0)
@@ -59,15 +59,15 @@ def test_batches_begin_a_few_at_a_time_and_one_of_each_source() -> None:
         first = made.orders(0)
         busy = [order.batch.source for order in first if order.step in COPYING]
         assert len(busy) == len(set(busy)) <= ACTIVE_MAX
-    assert {entry.number for entry in entries} == made._tasks.keys()  # all are over
+    assert {entry.number for entry in entries} == made._tasks.keys()  # every batch has a task
     assert {task.step for task in made._tasks.values()} == {MoveStep.DONE}
 
 
 @pytest.mark.parametrize(
     ("sources", "share"), [(1, FAST), (2, FAST // 2), (ACTIVE_MAX + 9, FAST // ACTIVE_MAX)]
 )
-def test_what_copies_payload_has_its_share_of_the_throttle(sources: int, share: int) -> None:
-    """Goal: one source may take it all, and as many as copy at one time no more than that."""
+def test_copying_batches_share_the_throttle(sources: int, share: int) -> None:
+    """Goal: a single source gets the whole rate; concurrent sources split it."""
     made = driver(
         Entry(1, Batch(0, 99, (1,)), MoveStep.COPY),
         Entry(2, Batch(0, 99, (2,))),
@@ -79,7 +79,7 @@ def test_what_copies_payload_has_its_share_of_the_throttle(sources: int, share: 
     assert set(rates.values()) <= {0}  # a step that is committed copies nothing
 
 
-def test_what_fails_is_tried_again_more_and_more_rarely() -> None:
+def test_failed_action_is_retried_with_exponential_backoff() -> None:
     made = driver(Entry(1, Batch(0, 1, (1,)), MoveStep.COPY))
     now_ms, pauses = 0, []
     for _ in range(12):
@@ -96,7 +96,7 @@ def test_what_fails_is_tried_again_more_and_more_rarely() -> None:
 
 
 @pytest.mark.parametrize("todo", [Action.FREEZE, Action.COMPLETE])
-def test_writes_go_on_if_the_switch_is_not_reached_in_time(todo: Action) -> None:
+def test_writes_resume_if_the_freeze_deadline_passes(todo: Action) -> None:
     made = driver(Entry(1, Batch(0, 1, (1,)), MoveStep.VERIFY))
     order = reach(made, todo)
     assert order.deadline_ms == FREEZE_MS
@@ -105,11 +105,11 @@ def test_writes_go_on_if_the_switch_is_not_reached_in_time(todo: Action) -> None
     assert again.todo is Action.RESUME
     assert again.fence > order.fence
     made.report(again, FREEZE_MS + 1, is_done=True)
-    assert made.orders(FREEZE_MS + 1) == []  # writes have a rest from it
+    assert made.orders(FREEZE_MS + 1) == []  # a pause before the next freeze
 
 
-def test_a_switch_whose_outcome_is_not_known_is_asked_for_until_it_is() -> None:
-    """Goal: writes must not go on at the source while its slots may already be another's."""
+def test_switch_with_an_unknown_outcome_is_retried() -> None:
+    """Goal: writes must not resume at the source while the target may already own the slots."""
     made = driver(Entry(1, Batch(0, 1, (1,)), MoveStep.VERIFY))
     now_ms = 0
     for _ in range(5):
@@ -119,7 +119,7 @@ def test_a_switch_whose_outcome_is_not_known_is_asked_for_until_it_is() -> None:
     assert only(made.orders(now_ms)).todo is MoveStep.SWITCH
 
 
-def test_a_cancelled_batch_has_its_orders_called_back() -> None:
+def test_cancelling_a_batch_invalidates_its_orders() -> None:
     planned = Entry(1, Batch(0, 1, (1,)))
     made = driver(planned)
     order = reach(made, Action.COMPARE)
@@ -133,7 +133,7 @@ def test_a_cancelled_batch_has_its_orders_called_back() -> None:
     assert made.is_wanted(withdrawal)
 
 
-def test_progress_is_told_from_what_the_control_group_knows() -> None:
+def test_progress_is_derived_from_the_control_group_state() -> None:
     owners = [0] * limits.SLOTS
     entries = [Entry(at, Batch(0, 1, (2 * at, 2 * at + 1))) for at in range(5)]
     assert progress(entries, tuple(owners), 1_000) == Progress(10, 0, 0, None)

@@ -1,4 +1,4 @@
-"""The steps of a move: each leads on, failures repeat what may be repeated, batches are a plan."""
+"""Migration steps always progress, failed actions are retried, and batches partition a plan."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from kvorum.placement.moves import (
 
 
 def walk(step: MoveStep) -> list[Action | MoveStep]:
-    """All that is done from a step on, if everything succeeds."""
+    """Return all actions and steps that follow `step` if everything succeeds."""
     found: list[Action | MoveStep] = []
     now = next_action(step)
     while now is not None:
@@ -39,7 +39,7 @@ def walk(step: MoveStep) -> list[Action | MoveStep]:
     return found
 
 
-def test_a_batch_goes_through_every_step_and_action_but_those_of_a_cancellation() -> None:
+def test_successful_batch_runs_every_step_and_action_except_cancellation() -> None:
     done = walk(MoveStep.PLANNED)
     assert [one for one in done if isinstance(one, MoveStep)] == [
         MoveStep.PREPARE,
@@ -53,20 +53,20 @@ def test_a_batch_goes_through_every_step_and_action_but_those_of_a_cancellation(
 
 
 @pytest.mark.parametrize("step", MoveStep)
-def test_every_step_ends_the_batch_by_itself(step: MoveStep) -> None:
+def test_every_step_leads_to_done(step: MoveStep) -> None:
     assert step is MoveStep.DONE or walk(step)[-1] is MoveStep.DONE
 
 
 @pytest.mark.parametrize(("step", "action"), [(s, a) for s in MoveStep for a in ACTIONS[s]])
-def test_what_failed_is_done_again_and_writes_never_wait_for_it(
+def test_failed_action_is_retried_but_a_failed_freeze_resumes_writes(
     step: MoveStep, action: Action
 ) -> None:
     again = next_action(step, action, is_done=False)
     assert again is (Action.RESUME if action in FREEZE_ACTIONS else action)
 
 
-def test_whoever_takes_over_lets_writes_go_on_before_anything_slow() -> None:
-    """Method: wherever writes may wait because an earlier driver died, quick actions come first."""
+def test_new_driver_resumes_writes_before_any_slow_action() -> None:
+    """Method: in each step where a dead driver may have frozen writes, quick actions come first."""
     quick = {Action.RESUME, Action.WITHDRAW, Action.LEAVE, Action.OPEN}
     for step in (MoveStep.VERIFY, MoveStep.SWITCH, MoveStep.CANCEL):
         before, after = ACTIONS[step], {Action.RESUME, Action.OPEN}
@@ -86,7 +86,7 @@ def test_a_batch_can_be_cancelled_until_its_slots_have_another_owner() -> None:
 @pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(1, 20), st.sets(st.integers(0, 25), min_size=1, max_size=20))
-def test_batches_are_the_plan_cut_up(before: int, shards: set[int]) -> None:
+def test_batches_partition_the_plan(before: int, shards: set[int]) -> None:
     moves = plan(SlotMap.even(before), shards)
     cut = batches(moves)
     again = [Move(slot, one.source, one.target) for one in cut for slot in one.slots]
@@ -105,6 +105,6 @@ def test_a_source_has_one_batch_at_a_time_and_a_cluster_a_few() -> None:
     assert not may_begin(one, others)
 
 
-def test_batches_next_to_one_another_differ_in_their_source() -> None:
+def test_adjacent_batches_have_different_sources() -> None:
     cut = batches(plan(SlotMap.even(4), range(6)))
     assert all(first.source != second.source for first, second in pairwise(cut[:8]))

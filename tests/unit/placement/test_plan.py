@@ -35,7 +35,7 @@ def problems(draw: st.DrawFn) -> tuple[SlotMap, set[int], dict[int, int]]:
 
 
 def least(slots: SlotMap, shards: set[int], weights: dict[int, int]) -> int:
-    """Sum of shortfalls, the least over every way to round the exact shares."""
+    """Return the minimum number of moves over all roundings of the exact shares."""
     total = sum(weights.get(shard, 1) for shard in shards)
     share = {shard: Fraction(limits.SLOTS * weights.get(shard, 1), total) for shard in shards}
     broken = [shard for shard in sorted(shards) if share[shard].denominator > 1]
@@ -49,7 +49,7 @@ def least(slots: SlotMap, shards: set[int], weights: dict[int, int]) -> int:
 
 @settings(max_examples=40)
 @given(problems())
-def test_a_plan_is_as_short_as_can_be_and_ends_balanced(
+def test_plan_is_minimal_and_ends_balanced(
     problem: tuple[SlotMap, set[int], dict[int, int]],
 ) -> None:
     slots, shards, weights = problem
@@ -69,7 +69,7 @@ def test_a_plan_is_as_short_as_can_be_and_ends_balanced(
 @pytest.mark.slow
 @settings(max_examples=40)
 @given(problems())
-def test_a_plan_is_deterministic_and_then_there_is_nothing_left_to_do(
+def test_plan_is_deterministic_and_replanning_moves_nothing(
     problem: tuple[SlotMap, set[int], dict[int, int]],
 ) -> None:
     slots, shards, weights = problem
@@ -99,7 +99,7 @@ def test_adding_and_removing_shards_returns_balanced_and_moves_only_what_it_must
 
 @settings(max_examples=30)
 @given(st.integers(1, 170), st.sampled_from([-2, -1, 1, 2]), st.data())
-def test_at_any_size_of_a_cluster_slots_stay_spread_by_weight(
+def test_slots_stay_proportional_to_weights_at_any_cluster_size(
     before: int, change: int, data: st.DataObject
 ) -> None:
     """Goal: in a cluster of up to 512 nodes no shard has more than 1.15 times its share."""
@@ -142,7 +142,7 @@ def test_a_weight_of_zero_empties_a_shard() -> None:
         ((0, 1), {0: 0, 1: 0}, "weights"),
     ],
 )
-def test_a_plan_refuses_what_it_cannot_weigh(
+def test_plan_rejects_invalid_shards_or_weights(
     shards: tuple[int, ...], weights: dict[int, int] | None, field: str
 ) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
@@ -154,7 +154,7 @@ def test_a_plan_refuses_what_it_cannot_weigh(
 @pytest.mark.parametrize(
     "move", [Move(0, 1, 0), Move(limits.SLOTS, 0, 1), Move(-1, 1, 0), Move(16_383, 0, 1)]
 )
-def test_apply_refuses_a_move_from_a_map_that_is_another(move: Move) -> None:
+def test_apply_rejects_a_move_with_the_wrong_source_or_slot(move: Move) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         apply(SlotMap.even(2), [move])
     assert caught.value.field == "moves[0].source"

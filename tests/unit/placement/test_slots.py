@@ -27,7 +27,7 @@ def slot_maps(draw: st.DrawFn) -> SlotMap:
 
 
 @given(slot_maps())
-def test_runs_round_trip_and_are_as_few_as_can_be(slots: SlotMap) -> None:
+def test_runs_round_trip_and_are_minimal(slots: SlotMap) -> None:
     runs = slots.runs()
     assert SlotMap.from_runs(runs) == slots
     assert all(a.shard != b.shard for a, b in pairwise(runs))
@@ -40,7 +40,7 @@ def test_counts_add_up_and_owner_reads_the_map(slots: SlotMap) -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 7, 100, limits.SHARDS_MAX])
-def test_even_is_even_to_within_one_slot_in_one_run_a_shard(shards: int) -> None:
+def test_even_map_is_balanced_within_one_slot_with_one_run_per_shard(shards: int) -> None:
     counts = SlotMap.even(shards).counts()
     assert sorted(counts) == list(range(shards))
     assert max(counts.values()) - min(counts.values()) <= 1
@@ -55,14 +55,14 @@ def test_even_refuses_an_impossible_number_of_shards(shards: int) -> None:
 
 
 @pytest.mark.parametrize("count", [0, limits.SLOTS - 1, limits.SLOTS + 1])
-def test_a_map_has_exactly_all_slots(count: int) -> None:
+def test_map_with_the_wrong_slot_count_is_rejected(count: int) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         SlotMap((0,) * count)
     assert (caught.value.field, caught.value.limit) == ("slots", "exactly 16384 slots")
 
 
 @pytest.mark.parametrize("shard", [-1, limits.SHARDS_MAX, True, 0.0, "0"])
-def test_a_map_refuses_what_is_no_shard(shard: int) -> None:
+def test_map_with_an_invalid_shard_is_rejected(shard: int) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         SlotMap((0,) * (limits.SLOTS - 1) + (shard,))
     assert caught.value.field == "slots.shard"
@@ -90,7 +90,7 @@ def test_runs_must_cover_the_slots_exactly(runs: list[tuple[int, int]], field: s
 
 
 @pytest.mark.parametrize("slot", [-1, limits.SLOTS])
-def test_there_is_no_other_slot(slot: int) -> None:
+def test_owner_rejects_a_slot_out_of_range(slot: int) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         SlotMap.even(1).owner(slot)
     assert (caught.value.field, caught.value.limit) == ("slot", "0 to 16383")

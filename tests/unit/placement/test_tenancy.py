@@ -66,7 +66,7 @@ def test_a_malformed_namespace_is_refused(changes: dict[str, object], field: str
     assert caught.value.limit
 
 
-def test_the_policy_holds_every_field_that_is_no_name() -> None:
+def test_policy_holds_all_fields_except_names_and_fingerprint() -> None:
     spec = NamespaceSpec("acme", "chat", FINGERPRINT, 3, 1, 2, 4)
     assert spec.policy() == {
         "replicas": 3,
@@ -80,7 +80,7 @@ def test_the_policy_holds_every_field_that_is_no_name() -> None:
     }
 
 
-def test_a_file_that_names_no_tier_keeps_its_digest() -> None:
+def test_default_tier_does_not_change_the_canonical_bytes() -> None:
     eventual = NamespaceSpec("acme", "chat", FINGERPRINT)
     strong = NamespaceSpec("acme", "chat", FINGERPRINT, tier=2)
     assert eventual.canonical() == NamespaceSpec("acme", "chat", FINGERPRINT, tier=1).canonical()

@@ -100,17 +100,17 @@ def test_a_shard_may_have_members_before_it_owns_slots() -> None:
 
 
 @pytest.mark.parametrize("count", [0, -1])
-def test_there_is_at_least_one_replica(count: int) -> None:
+def test_replica_count_below_one_is_rejected(count: int) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         TWO_BY_THREE.replicas(0, count)
     assert caught.value.field == "replicas"
 
 
 @pytest.mark.parametrize("slot", [-1, limits.SLOTS])
-def test_there_is_no_other_slot(slot: int) -> None:
-    for ask in (lambda: TWO_BY_THREE.shard_of(slot), lambda: TWO_BY_THREE.replicas(slot, 1)):
+def test_slot_out_of_range_is_rejected(slot: int) -> None:
+    for call in (lambda: TWO_BY_THREE.shard_of(slot), lambda: TWO_BY_THREE.replicas(slot, 1)):
         with pytest.raises(InvalidArgumentError) as caught:
-            ask()
+            call()
         assert caught.value.field == "slot"
 
 
@@ -217,7 +217,7 @@ def test_a_malformed_address_is_refused(address: str) -> None:
         ("localhost.example:7000", ("localhost.example", 7000), False),
     ],
 )
-def test_addresses_say_whether_they_leave_the_machine(
+def test_address_is_split_and_classified_as_loopback_or_not(
     address: str, parts: tuple[str, int], loopback: bool
 ) -> None:
     assert split_address(address) == parts
@@ -254,7 +254,7 @@ def test_the_digest_changes_with_every_field() -> None:
     assert len({variant.digest() for variant in variants}) == len(variants)
 
 
-def test_the_canonical_bytes_are_spelled_out() -> None:
+def test_canonical_bytes_are_pinned() -> None:
     """Members of different versions must agree on them: a change here changes the protocol."""
     expected = (
         b"kvorum.cluster-map.v1\0"
