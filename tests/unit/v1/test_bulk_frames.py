@@ -1,4 +1,4 @@
-"""Frames of the bulk plane: what is packed is what is parsed, and nothing else parses."""
+"""Bulk frames round-trip, and malformed ones raise typed errors."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def framed(
     request_id=U64, epoch=U64, incarnation=U64, handle=st.integers(0, 2**32 - 1),
     flags=st.integers(0, 2**16 - 1), body=st.binary(max_size=100),
 )  # fmt: skip
-def test_a_header_comes_back(body: bytes, request_id: int, **fields: int) -> None:
+def test_header_round_trips(body: bytes, request_id: int, **fields: int) -> None:
     data = bulk.pack_frame(bulk.Opcode.PING, request_id, body, deadline_ms=5, **fields)
     header = bulk.parse_header(data)
     assert (header.request_id, header.body_bytes, header.deadline_ms) == (request_id, len(body), 5)
@@ -102,13 +102,15 @@ def test_a_header_comes_back(body: bytes, request_id: int, **fields: int) -> Non
 
 
 @given(st.lists(GET_ITEMS, min_size=1, max_size=30), U64, st.integers(0, 60_000))
-def test_a_read_comes_back(items: list[bulk.GetItem], incarnation: int, view_ms: int) -> None:
+def test_read_request_round_trips(
+    items: list[bulk.GetItem], incarnation: int, view_ms: int
+) -> None:
     header, body = framed(bulk.pack_read(items, incarnation, view_ms), len(items))
     assert bulk.parse_read(header, body) == (incarnation, view_ms, items)
 
 
 @given(st.lists(PARTS, min_size=1, max_size=30), st.integers(0, 1_000))
-def test_parts_come_back(parts: list[bulk.Part], first: int) -> None:
+def test_parts_response_round_trips(parts: list[bulk.Part], first: int) -> None:
     size = sum(part.size for part in parts)
     answer = bulk.Parts(first, 0, 0, 0, 0, parts)
     header, body = framed(bulk.pack_parts(answer), len(parts), payload=size)
@@ -116,14 +118,14 @@ def test_parts_come_back(parts: list[bulk.Part], first: int) -> None:
 
 
 @given(st.lists(put_items(), min_size=1, max_size=20, unique_by=lambda one: one.key))
-def test_a_store_comes_back(items: list[bulk.PutItem]) -> None:
+def test_put_request_round_trips(items: list[bulk.PutItem]) -> None:
     header, body = framed(bulk.pack_put(items, "wörker", bulk.OVERWRITE), len(items))
     size = sum(one.size for one in items)
     assert bulk.parse_put(header, body) == (bulk.OVERWRITE, "wörker", items, size)
 
 
 @given(st.lists(KEYS, min_size=1, max_size=30), st.integers(0, 60_000))
-def test_a_lookup_comes_back(keys: list[bytes], lease_ms: int) -> None:
+def test_lookup_request_round_trips(keys: list[bytes], lease_ms: int) -> None:
     header, body = framed(bulk.pack_lookup(keys, lease_ms), len(keys))
     assert bulk.parse_lookup(header, body) == (tuple(keys), lease_ms)
 
@@ -135,14 +137,14 @@ def test_a_lookup_comes_back(keys: list[bytes], lease_ms: int) -> None:
         max_size=30,
     )
 )  # fmt: skip
-def test_what_was_found_comes_back(states: list[bulk.BlockState]) -> None:
+def test_lookup_response_round_trips(states: list[bulk.BlockState]) -> None:
     found = bulk.LookupResult(len(states), 5, 7, states)
     flags = bulk.DESCRIBE if states else 0
     header, body = framed(bulk.pack_found(found), len(states), flags)
     assert bulk.parse_found(header, body) == found
 
 
-def test_results_come_back_and_equal_errors_travel_once() -> None:
+def test_put_results_round_trip_and_equal_errors_are_sent_once() -> None:
     error = OverloadedError("full", field="f", limit="l", retry_after_s=0.05)
     results = [
         bulk.PutResult(1, None, 1, 7, ("a", "b"), 2),
@@ -162,7 +164,7 @@ def test_results_come_back_and_equal_errors_travel_once() -> None:
     assert back[1].error.retry_after_s == 0.05
 
 
-def test_many_different_errors_keep_their_kind() -> None:
+def test_many_distinct_errors_keep_their_type_in_a_bounded_response() -> None:
     """Goal: an answer stays bounded however long and different the errors of its items are."""
     results = [
         bulk.PutResult(bulk.REFUSED, OverloadedError(f"{index} " + "x" * 5_000))
@@ -176,7 +178,7 @@ def test_many_different_errors_keep_their_kind() -> None:
 
 
 @pytest.mark.parametrize("code", ErrorCode)
-def test_every_error_comes_back_as_itself(code: ErrorCode) -> None:
+def test_every_error_round_trips(code: ErrorCode) -> None:
     error = ERROR_BY_CODE[code]("m", field="f", limit="l", retry_after_s=1.5)
     back = bulk.parse_error(bulk.pack_error(error))
     assert type(back) is type(error)
@@ -191,12 +193,12 @@ def test_an_unknown_code_is_internal_and_long_texts_are_cut_between_characters()
     assert type(bulk.parse_error(data)) is InternalError
 
 
-def test_errors_are_cut_as_in_grpc() -> None:
+def test_error_texts_have_the_same_limits_as_in_grpc() -> None:
     assert status._MESSAGE_BYTES_MAX == errors.MESSAGE_BYTES_MAX
     assert status._FIELD_BYTES_MAX == errors.FIELD_BYTES_MAX
 
 
-def test_the_small_frames_come_back() -> None:
+def test_auth_open_stage_release_and_verdict_frames_round_trip() -> None:
     auth = bulk.Auth(b"t" * 32, b"d" * 32)
     assert bulk.parse_auth(bulk.pack_auth(*auth)) == auth
     assert bulk.parse_auth(bulk.pack_auth(b"t" * 32)).map_digest == b""
@@ -231,7 +233,7 @@ ONE = bulk.PutItem(b"k" * 64, b"p" * 64, 0, 0, 0, 1, (4,), bytes(4), size=4)
          "items[0].frame_sizes"),
     ],
 )  # fmt: skip
-def test_what_a_store_may_not_say_is_refused_by_name(
+def test_invalid_put_request_is_rejected_by_field(
     items: list[bulk.PutItem], condition: int, field: str
 ) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
@@ -240,7 +242,7 @@ def test_what_a_store_may_not_say_is_refused_by_name(
 
 
 @pytest.mark.parametrize("writer", ["", "x" * 129, "\ud800"])
-def test_a_writer_needs_a_name(writer: str) -> None:
+def test_invalid_writer_name_is_rejected(writer: str) -> None:
     body = bulk.pack_put([ONE], "w")[:-1] + writer.encode(errors="surrogatepass")
     size = len(writer.encode(errors="surrogatepass"))
     body = body[:2] + struct.pack("<H", size) + body[4:]
@@ -259,7 +261,7 @@ def test_a_writer_needs_a_name(writer: str) -> None:
         ({"frame_begin": 5, "frame_end": 5}, "items[0].frame_end"),
     ],
 )
-def test_what_a_read_may_not_say_is_refused_by_name(changes: dict[str, Any], field: str) -> None:
+def test_invalid_read_request_is_rejected_by_field(changes: dict[str, Any], field: str) -> None:
     item = bulk.GetItem(b"k" * 64)._replace(**changes)
     with pytest.raises(InvalidArgumentError) as caught:
         bulk.parse_read(*framed(bulk.pack_read([item]), 1))
@@ -323,7 +325,7 @@ def damaged(draw: st.DrawFn) -> bytes:
     st.integers(0, 10),
 )
 @example(b"", 0, 0, 0)
-def test_no_body_makes_a_parser_fail_otherwise_than_typed(
+def test_body_parsers_raise_only_typed_errors(
     body: bytes, count: int, flags: int, payload: int
 ) -> None:
     parse_all(body, count, flags, payload)
@@ -331,7 +333,7 @@ def test_no_body_makes_a_parser_fail_otherwise_than_typed(
 
 @settings(max_examples=500)
 @given(st.one_of(st.binary(max_size=100), st.binary(min_size=56, max_size=56)))
-def test_no_header_makes_the_parser_fail_otherwise_than_typed(data: bytes) -> None:
+def test_header_parser_raises_only_typed_errors(data: bytes) -> None:
     for whole in (data, b"KVB1\1" + data):
         try:
             bulk.parse_header(whole)
@@ -339,7 +341,7 @@ def test_no_header_makes_the_parser_fail_otherwise_than_typed(data: bytes) -> No
             continue
 
 
-def test_a_header_is_bounded_before_anything_is_allocated() -> None:
+def test_header_with_an_oversized_payload_is_rejected() -> None:
     with pytest.raises(TooLargeError) as caught:
         bulk.parse_header(
             bulk.pack_frame(4, 1, payload_bytes=limits.BATCH_ITEMS_MAX * limits.PART_BYTES_MAX + 1)

@@ -60,7 +60,7 @@ def maker() -> Any:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
-def test_a_frame_holds_what_the_vector_says(vector: dict[str, Any]) -> None:
+def test_vector_frame_parses_to_its_listed_fields(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["frame"])
     header = bulk.parse_header(data)
     assert header._asdict() == vector["header"]
@@ -76,11 +76,11 @@ def test_a_frame_holds_what_the_vector_says(vector: dict[str, Any]) -> None:
     assert shown == vector["fields"]
 
 
-def test_the_packers_make_the_vectors() -> None:
+def test_packers_reproduce_the_vectors() -> None:
     assert json.loads(json.dumps(maker().vectors())) == VECTORS
 
 
-def test_every_opcode_has_a_vector_and_a_place_in_the_document() -> None:
+def test_every_opcode_has_a_vector_and_is_documented() -> None:
     assert {vector["header"]["opcode"] for vector in VECTORS} == set(bulk.Opcode)
     for opcode in bulk.Opcode:
         assert f"| `{opcode.name}` | {opcode.value} |" in DOCUMENT

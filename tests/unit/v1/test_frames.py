@@ -119,7 +119,7 @@ def test_a_frame_is_written_as_protobuf_writes_the_message(message: Whole, cuts:
 
 
 @given(messages())
-def test_what_protobuf_wrote_is_read_and_the_payload_is_a_view(message: Whole) -> None:
+def test_protobuf_message_is_decoded_with_its_payload_as_a_view(message: Whole) -> None:
     head, payload = apart(message)
     data = message.SerializeToString()
     frame = DECODE[type(message)](data)
@@ -130,7 +130,7 @@ def test_what_protobuf_wrote_is_read_and_the_payload_is_a_view(message: Whole) -
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 2**20, 2**21])
-def test_every_length_of_the_length_is_written_as_protobuf_writes_it(size: int) -> None:
+def test_payload_length_varints_match_protobuf(size: int) -> None:
     payload = bytes(size)
     frame = Frame(cache_pb2.GetResponse(), memoryview(payload))
     assert encode(frame) == cache_pb2.GetResponse(payload=payload).SerializeToString()
@@ -144,7 +144,7 @@ def test_the_payload_is_the_last_field_of_every_message() -> None:
 
 
 @given(messages())
-def test_a_payload_that_comes_first_is_found_too(message: Whole) -> None:
+def test_payload_before_the_other_fields_is_decoded(message: Whole) -> None:
     head, payload = apart(message)
     data = type(message)(payload=payload).SerializeToString() + head.SerializeToString()
     frame = DECODE[type(message)](data)
@@ -157,7 +157,7 @@ def test_a_payload_that_comes_first_is_found_too(message: Whole) -> None:
 
 @settings(max_examples=300)
 @given(st.sampled_from(list(DECODE)), st.binary(max_size=60))
-def test_random_bytes_decode_as_protobuf_says_or_not_at_all(kind: type[Whole], data: bytes) -> None:
+def test_random_bytes_decode_like_protobuf_or_raise(kind: type[Whole], data: bytes) -> None:
     check_against_protobuf(kind, data)
 
 
@@ -168,14 +168,12 @@ FIELDS = st.tuples(
 
 @settings(max_examples=300)
 @given(st.sampled_from(list(DECODE)), st.lists(FIELDS, max_size=4).map(b"".join))
-def test_nearly_valid_bytes_decode_as_protobuf_says_or_not_at_all(
-    kind: type[Whole], data: bytes
-) -> None:
+def test_nearly_valid_bytes_decode_like_protobuf_or_raise(kind: type[Whole], data: bytes) -> None:
     check_against_protobuf(kind, data)
 
 
 @given(messages(), st.data())
-def test_a_truncated_or_flipped_message_decodes_as_protobuf_says_or_not_at_all(
+def test_truncated_or_flipped_message_decodes_like_protobuf_or_raises(
     message: Whole, draw: st.DataObject
 ) -> None:
     data = bytearray(message.SerializeToString())
@@ -186,7 +184,7 @@ def test_a_truncated_or_flipped_message_decodes_as_protobuf_says_or_not_at_all(
 
 
 @given(messages())
-def test_every_cut_through_the_payload_is_an_error(message: Whole) -> None:
+def test_truncated_payload_is_an_error(message: Whole) -> None:
     """A payload cut short must never pass for a shorter one."""
     data, start = message.SerializeToString(), len(apart(message)[0].SerializeToString())
     for end in range(start + 1, len(data)):
@@ -212,7 +210,7 @@ def test_every_cut_through_the_payload_is_an_error(message: Whole) -> None:
         pytest.param(b"\x00\x00", id="field 0"),
     ],
 )
-def test_what_no_honest_writer_sends_is_refused(data: bytes) -> None:
+def test_malformed_or_non_canonical_encodings_are_rejected(data: bytes) -> None:
     for decode in DECODE.values():
         with pytest.raises(DecodeError):
             decode(data)
@@ -268,7 +266,7 @@ async def channel() -> AsyncIterator[grpc.aio.Channel]:
     await server.stop(None)
 
 
-async def test_raw_and_generated_ends_understand_each_other(channel: grpc.aio.Channel) -> None:
+async def test_raw_and_generated_stubs_interoperate(channel: grpc.aio.Channel) -> None:
     keys = [b"abcdef", b"", b"x" * 1000]
     request = cache_pb2.GetRequest(
         items=[cache_pb2.GetItem(block=common_pb2.BlockRef(key=key)) for key in keys]
@@ -297,7 +295,9 @@ async def test_raw_and_generated_ends_understand_each_other(channel: grpc.aio.Ch
     assert [ack.acknowledged_sequence async for ack in pipe] == [6, 0, 1000]
 
 
-async def test_the_generated_handlers_serve_what_has_no_raw_one(channel: grpc.aio.Channel) -> None:
+async def test_methods_without_a_raw_handler_use_the_generated_one(
+    channel: grpc.aio.Channel,
+) -> None:
     request = cache_pb2.StatRequest(blocks=[common_pb2.BlockRef()] * 3)
     answer = await cache_pb2_grpc.CacheServiceStub(channel).Stat(request, timeout=20)
     assert answer.stats[0].size_bytes == 3

@@ -1,4 +1,4 @@
-"""pack: messages of at most 1 MiB that say exactly which bytes they carry."""
+"""`pack` builds messages of at most 1 MiB whose chunks describe their payload exactly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ITEMS = st.lists(st.lists(st.integers(0, 2 * MIB // 3), max_size=4), max_size=6)
 
 @settings(max_examples=20)
 @given(ITEMS)
-def test_the_chunks_say_what_the_payload_holds(sizes: list[list[int]]) -> None:
+def test_chunks_describe_the_payload_exactly(sizes: list[list[int]]) -> None:
     items = [[memoryview(DATA)[at : at + size] for at, size in enumerate(item)] for item in sizes]
     got = [bytearray() for _ in items]
     frames = list(pack(items))
@@ -40,7 +40,7 @@ def test_small_blocks_share_a_message() -> None:
     assert [chunk.item for chunk in frames[0].head.chunks] == list(range(100))
 
 
-def test_no_byte_is_copied() -> None:
+def test_pack_does_not_copy_the_payload() -> None:
     buffer = bytearray(10)
     (frame,) = pack([[memoryview(buffer)]])
     buffer[3] = 7

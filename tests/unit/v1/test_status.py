@@ -79,12 +79,14 @@ def test_any_error_becomes_a_detail_that_fits(
         (float("inf"), 2**32 - 1), (float("nan"), 0),
     ],
 )  # fmt: skip
-def test_a_hint_is_milliseconds_within_32_bits(retry_after_s: float | None, expected: int) -> None:
+def test_retry_after_is_clamped_to_32_bit_milliseconds(
+    retry_after_s: float | None, expected: int
+) -> None:
     assert to_detail(KvorumError("", retry_after_s=retry_after_s)).retry_after_ms == expected
 
 
 @pytest.mark.parametrize("code", [0, 24, 10_000])
-def test_a_code_of_a_later_version_is_internal(code: int) -> None:
+def test_unknown_error_code_becomes_internal_error(code: int) -> None:
     detail = common_pb2.ErrorDetail.FromString(b"\x08" + _varint(code) + b"\x12\x02hi")
     error = from_detail(detail)
     assert (type(error), error.message) == (InternalError, "hi")
@@ -143,7 +145,7 @@ async def test_every_error_survives_a_call(call: Any) -> None:
         assert str(error)[:8] == (raw.details() or "")[:8]
 
 
-async def test_any_client_finds_the_detail_where_grpc_puts_it(call: Any) -> None:
+async def test_error_detail_is_in_the_standard_grpc_trailer(call: Any) -> None:
     raw = await failure(call, b"TooLargeError")
     (found,) = (v for k, v in raw.trailing_metadata() or () if k == "grpc-status-details-bin")
     assert isinstance(found, bytes)
@@ -155,7 +157,7 @@ async def test_any_client_finds_the_detail_where_grpc_puts_it(call: Any) -> None
     assert detail == to_detail(ERRORS["TooLargeError"])
 
 
-async def test_a_dead_node_and_a_stranger_are_typed(call: Any) -> None:
+async def test_refused_connection_and_handler_crash_become_typed_errors(call: Any) -> None:
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         error = from_rpc_error(await failure(channel.unary_unary("/a/B"), b""), "node-1")
         assert type(error) is UnavailableError
@@ -199,7 +201,7 @@ OTHER.Pack(status_pb2.Status(code=3))
     ],
     ids=["empty", "garbage", "none", "another", "broken"],
 )
-def test_a_detail_that_cannot_be_read_leaves_the_status(detail: bytes) -> None:
+def test_unreadable_detail_falls_back_to_the_status_code(detail: bytes) -> None:
     metadata = Metadata(("grpc-status-details-bin", detail))
     raw = AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), metadata, "why")
     assert type(from_rpc_error(raw, "node-1")) is UnavailableError

@@ -1,8 +1,9 @@
-"""Verdict: a refusal that comes while its caller is sending arrives as the refusal that it is.
+"""A rejection that arrives while the client is sending keeps its error type.
 
-Method: the server, in threads of its own, refuses after the first message. The second is more than
-it has room for, and the caller's event loop is held up until the refusal is there: it learns of
-both at once, in any order. Without `prefer_server_status`, up to half of the refusals are lost.
+Method: a threaded server rejects the call after the first message. The second message exceeds the
+server's buffer, and the client's event loop is blocked until the rejection has arrived, so it sees
+both events at once, in any order. Without `prefer_server_status`, up to half of the rejections are
+lost.
 """
 
 from __future__ import annotations
