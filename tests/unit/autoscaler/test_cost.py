@@ -47,7 +47,7 @@ def test_the_marginal_is_one_while_performance_is_proportional_and_zero_after():
         pytest.param({}, 999, 64, id="the limit"),
     ],
 )
-def test_the_recommendation(misses, demand, shards):
+def test_recommended_shard_count_follows_the_curve_and_the_demand(misses, demand, shards):
     assert model(misses, demand).recommended() == shards
 
 
@@ -55,7 +55,7 @@ def test_the_recommendation(misses, demand, shards):
     "settings",
     [{"hit_weight": 0, "throughput_weight": 0}, {"marginal_min": math.nan}, {"hit_weight": -1}],
 )
-def test_bad_settings(settings):
+def test_invalid_cost_settings_are_rejected_by_name(settings):
     with pytest.raises(InvalidArgumentError) as caught:
         CostSettings(**settings)
     assert caught.value.field == next(iter(settings))

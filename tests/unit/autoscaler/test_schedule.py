@@ -23,7 +23,7 @@ OVERNIGHT = {"enabled": True, "peak_start": "20:00", "peak_end": "2:00"}
         (OVERNIGHT, "2025-01-15T02:00Z", "lfu"),
     ],
 )
-def test_policy(settings, moment, policy):
+def test_policy_follows_the_local_time_of_day(settings, moment, policy):
     time_s = dt.datetime.fromisoformat(moment).timestamp()
     assert EvictionSchedule(**settings).policy_at(time_s) == policy
 
@@ -39,7 +39,7 @@ def test_policy(settings, moment, policy):
         ("night_policy", "random"),
     ],
 )
-def test_bad_settings(name, value):
+def test_invalid_schedule_settings_are_rejected_by_name(name, value):
     with pytest.raises(InvalidArgumentError) as caught:
         EvictionSchedule(**{name: value})
     assert caught.value.field == name

@@ -29,7 +29,7 @@ def observations(rng: random.Random):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_invariants(seed):
+def test_invariants_hold_under_random_observations(seed):
     rng = random.Random(seed)
     settings = ControlSettings(
         shards_min=rng.randint(1, 3),

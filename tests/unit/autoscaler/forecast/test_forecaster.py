@@ -39,7 +39,7 @@ def pulses(period, days, width=12):
         (np.ones(3), None),
     ],
 )
-def test_selection(values, model):
+def test_backtest_selects_the_model_that_fits_the_series(values, model):
     forecaster = fitted(values)
     assert forecaster.model == model
     assert (forecaster.forecast() is None) == (model is None)
@@ -60,7 +60,7 @@ def test_a_disabled_forecaster_selects_nothing():
 
 
 @pytest.mark.parametrize("period", [7, 24, 101, 288])
-def test_period_detection(period):
+def test_period_is_detected_in_waves_and_pulses(period):
     wave = 5 + np.sin(2 * np.pi * np.arange(1_500) / period) + np.arange(1_500) / 300
     assert seasonal.detect_period(wave) == pytest.approx(period, rel=0.02)
     assert seasonal.detect_period(pulses(period, 5, width=2)) == period
@@ -70,7 +70,7 @@ def test_noise_has_no_period():
     assert seasonal.detect_period(np.random.default_rng(4).uniform(size=1_000)) == 0
 
 
-def test_one_old_spike_does_not_return():
+def test_seasonal_naive_does_not_repeat_a_single_old_spike():
     values = np.ones(40)
     values[25] = 9
     assert seasonal.seasonal_naive(10, 2)(values, np.array([34])) == [1]

@@ -30,7 +30,7 @@ def history_of(*samples):
     ],
     ids=["gap", "limit", "jump", "small step back", "large step back"],
 )
-def test_buckets(samples, closed):
+def test_buckets_handle_gaps_the_limit_and_clock_jumps(samples, closed):
     history = history_of(*samples)
     np.testing.assert_array_equal(history.closed, closed)
     np.testing.assert_array_equal(History.from_bytes(history.to_bytes(), 10, 5).closed, closed)

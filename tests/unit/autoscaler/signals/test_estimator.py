@@ -174,7 +174,7 @@ def test_demand_is_estimated_from_a_majority_of_the_nodes(dead, demand):
         ({"strong_under_replicated": 5}, "5 strong-tier blocks"),
     ],
 )
-def test_scale_in_guards(gauges, reason):
+def test_scale_in_guards_report_why_the_cluster_is_degraded(gauges, reason):
     degraded = read(times_s=(100, 115, 130), gauges=gauges).degraded
     assert reason in degraded
     assert bool(degraded) == bool(reason)
@@ -189,7 +189,7 @@ def test_strong_writes_in_flight_and_shards_without_slots_do_not_degrade():
     assert reading.degraded == ""
 
 
-def test_an_old_release_degrades():
+def test_node_of_an_old_release_marks_the_cluster_degraded():
     old = {"kvorum-b-0": ProtocolVersionError("unimplemented")}
     assert read(others=old).degraded == "the release of kvorum-b-0 has no load report"
 

@@ -17,7 +17,7 @@ from kvorum.autoscaler.simulation.hpa import Hpa
         pytest.param(7, 10, 5, 14, id="and may not be enough"),
     ],
 )
-def test_scale_up(demand, replicas, ready, desired):
+def test_scale_up_follows_tolerance_rate_limits_and_readiness(demand, replicas, ready, desired):
     assert Hpa(0.5, replicas, 1, 40).step(demand, replicas, ready) == desired
 
 

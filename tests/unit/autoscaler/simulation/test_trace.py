@@ -27,7 +27,7 @@ from kvorum.core.errors import InvalidArgumentError
         "2025-03-30 01:01:00;3\n2025-03-30 00:59:00;1500,5\n2025-03-30 01:00:00;0\n",
     ],
 )
-def test_forms_of_one_trace(text):
+def test_all_formats_of_a_trace_parse_alike(text):
     trace = parse_trace(text)
     assert trace.times_s.tolist() == [0, 60, 120, 180]
     assert trace.values.tolist() == [1500.5, 0, 3]
@@ -75,6 +75,6 @@ def test_rows_within_one_step_are_averaged():
         ("0,1\n1e9,2\n", "100 days"),
     ],
 )
-def test_refusals(text, message):
+def test_invalid_trace_is_rejected_with_the_reason(text, message):
     with pytest.raises(InvalidArgumentError, match=message):
         parse_trace(text).demand(15, 8)
