@@ -1,4 +1,4 @@
-"""Rig: a bulk server over a real engine, and a client that speaks the frames by hand.
+"""A bulk server over a real engine, and a minimal client that builds its frames directly.
 
 The client blocks, so tests run it in a thread: `await rig.call(client.get, ...)`.
 """
@@ -35,7 +35,7 @@ TIMEOUT_S: Final = 20.0
 
 
 class Reply(NamedTuple):
-    """One frame that came back."""
+    """One response frame."""
 
     header: bulk.Header
     body: bytes
@@ -44,7 +44,7 @@ class Reply(NamedTuple):
 
 
 def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> bulk.PutItem:
-    """Return what announces a block with these bytes; one frame unless sizes are given."""
+    """Return the `PutItem` for these bytes; it has one frame unless sizes are given."""
     key = os.urandom(limits.KEY_BYTES) if key is None else key
     cut = sizes or (len(data),)
     checksums = frame_checksums(memoryview(data), cut)
@@ -63,12 +63,12 @@ def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> b
 
 
 def wanted(one: bulk.PutItem, **fields: Any) -> bulk.GetItem:
-    """Return what asks for an item that was stored."""
+    """Return the `GetItem` that reads a stored item."""
     return bulk.GetItem(one.key, one.part, 0, one.slot)._replace(**fields)
 
 
 class Client:
-    """A connection that blocks."""
+    """A blocking connection."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
@@ -112,7 +112,7 @@ class Client:
         return Reply(header, body, self._exactly(header.payload_bytes), files)
 
     def ask(self, opcode: int, body: bytes = b"", payload: bytes = b"", **fields: Any) -> Reply:
-        """Send a request and return its answer of one frame."""
+        """Send a request and return its single-frame response."""
         request_id = self.send(opcode, body, payload, **fields)
         reply = self.receive()
         assert reply.header.request_id == request_id
@@ -120,7 +120,7 @@ class Client:
         return reply
 
     def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> bulk.AuthResult:
-        """Show the session and open the namespace."""
+        """Authenticate and open the namespace."""
         reply = self.ask(bulk.Opcode.AUTH, bulk.pack_auth(token, DIGEST))
         self.files = reply.files
         opened = self.ask(bulk.Opcode.OPEN, bulk.pack_open(OPAQUE.digest(), name))
@@ -141,7 +141,7 @@ class Client:
         return self.parts(request_id)
 
     def parts(self, request_id: int) -> list[tuple[bulk.Part, bytes]]:
-        """Return the answer to a GET, of however many frames."""
+        """Return the response to a GET, which may span several frames."""
         out: list[tuple[bulk.Part, bytes]] = []
         while True:
             reply = self.receive()
@@ -207,7 +207,7 @@ class Rig:
     clients: list[Client] = field(default_factory=list)
 
     async def call(self, work: Callable[..., ResultT], *args: Any, **named: Any) -> ResultT:
-        """Run something that blocks, beside the server."""
+        """Run a blocking function in a thread."""
         return await asyncio.to_thread(work, *args, **named)
 
     async def client(self, kind: str = "tcp", *, opened: bool = True) -> Client:
@@ -268,7 +268,7 @@ async def running(
 
 
 def map_file(fd: int, size: int, *, writable: bool = False) -> memoryview:
-    """Map a descriptor that came with an answer."""
+    """Map a descriptor that came with a response."""
     protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
     return memoryview(mmap.mmap(fd, size, mmap.MAP_SHARED, protection))
 
@@ -279,5 +279,5 @@ def map_arena(fd: int, capacity: int) -> memoryview:
 
 
 def refused(results: Sequence[bulk.PutResult]) -> list[type[KvorumError] | None]:
-    """Return the kinds of errors of a store's items."""
+    """Return the error type of each item of a store, or None."""
     return [None if result.error is None else type(result.error) for result in results]

@@ -1,4 +1,4 @@
-"""TCP in TLS: the same frames, certificates on both sides, and no way in without one."""
+"""The bulk plane over mutual TLS: the same frames, and a client certificate is required."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def certificates(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path)
 
 
-async def test_blocks_travel_in_tls(certificates: Certificates) -> None:
+async def test_blocks_round_trip_over_tls(certificates: Certificates) -> None:
     async with running(memory=32 * MIB, **certificates.settings()) as rig:
         assert rig.endpoints.tls
         client = await rig.call(certificates.connect, rig, certificates.client)
@@ -69,7 +69,7 @@ async def test_blocks_travel_in_tls(certificates: Certificates) -> None:
 
 
 @pytest.mark.parametrize("stranger", [False, True])
-async def test_without_a_certificate_of_the_authority_there_is_no_way_in(
+async def test_client_without_a_trusted_certificate_is_refused(
     certificates: Certificates, stranger: bool
 ) -> None:
     async with running(**certificates.settings()) as rig:
@@ -84,7 +84,7 @@ async def test_without_a_certificate_of_the_authority_there_is_no_way_in(
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
 
 
-async def test_plain_bytes_on_a_tls_port_end_the_connection(certificates: Certificates) -> None:
+async def test_plaintext_on_a_tls_port_closes_the_connection(certificates: Certificates) -> None:
     async with running(**certificates.settings()) as rig:
         client = await rig.client(opened=False)
         with pytest.raises(ConnectionError):
@@ -92,7 +92,7 @@ async def test_plain_bytes_on_a_tls_port_end_the_connection(certificates: Certif
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
 
 
-async def test_a_certificate_that_is_none_is_refused_at_start(tmp_path: Path) -> None:
+async def test_invalid_certificate_file_is_refused_at_startup(tmp_path: Path) -> None:
     path = tmp_path / "none.pem"
     path.write_text("nothing")
     files: dict[str, Any] = dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), str(path))

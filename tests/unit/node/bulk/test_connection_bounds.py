@@ -1,4 +1,4 @@
-"""Slow peers, dead peers and greedy peers: each is bounded, and what they held comes back."""
+"""Slow, dead and greedy peers: each is bounded, and the memory that it held is released."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def abandon(client: Client) -> None:
 
 @pytest.mark.parametrize("where", ["tcp", "unix"])
 @pytest.mark.parametrize("share", [0.0, 0.0001, 0.1, 0.5, 0.999999])
-async def test_a_writer_that_dies_at_any_byte_leaves_nothing(where: str, share: float) -> None:
+async def test_writer_reset_at_any_byte_releases_all_memory(where: str, share: float) -> None:
     async with running() as rig:
         client = await rig.client(where)
         items = [item(DATA[i * 100_000 :][:100_000]) for i in range(40)]
@@ -51,7 +51,7 @@ async def test_a_writer_that_dies_at_any_byte_leaves_nothing(where: str, share: 
 
 @pytest.mark.parametrize("where", ["tcp", "unix"])
 @pytest.mark.parametrize("taken", [0, 10, 100, MIB])
-async def test_a_reader_that_dies_at_any_byte_leaves_nothing(where: str, taken: int) -> None:
+async def test_reader_reset_at_any_byte_releases_all_memory(where: str, taken: int) -> None:
     async with running(memory=32 * MIB) as rig:
         client = await rig.client(where)
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
@@ -64,8 +64,8 @@ async def test_a_reader_that_dies_at_any_byte_leaves_nothing(where: str, taken: 
 
 
 @pytest.mark.parametrize("where", ["tcp", "unix"])
-async def test_a_reader_that_stops_holds_little_and_is_cut_off(where: str) -> None:
-    """Goal: 100 reads of 4 MiB that nobody takes hold a bounded part of the arena, then none."""
+async def test_stalled_reader_holds_bounded_memory_and_is_disconnected(where: str) -> None:
+    """Goal: 100 unconsumed reads of 4 MiB hold a bounded part of the arena, then none."""
     async with running(memory=32 * MIB, stall_s=0.6) as rig:
         client = await rig.client(where)
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
@@ -84,14 +84,14 @@ async def test_a_reader_that_stops_holds_little_and_is_cut_off(where: str) -> No
         await rig.settled()
 
 
-async def test_a_reader_that_takes_nothing_is_cut_off_whatever_it_says_meanwhile() -> None:
+async def test_stalled_reader_is_disconnected_even_if_it_keeps_sending_pings() -> None:
     async with running(memory=32 * MIB, stall_s=0.6) as rig:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
         body = bulk.pack_read([wanted(one) for one in items] * 4)
         await rig.call(client.send, bulk.Opcode.GET, body, count=16)
-        with contextlib.suppress(OSError):  # that is how it learns
+        with contextlib.suppress(OSError):  # raised once the server disconnects
             for _ in range(100):
                 client.send(bulk.Opcode.PING, b"alive")
                 await asyncio.sleep(0.05)
@@ -99,8 +99,8 @@ async def test_a_reader_that_takes_nothing_is_cut_off_whatever_it_says_meanwhile
         await rig.settled()
 
 
-async def test_a_late_reader_sees_nothing_of_what_came_later_where_tcp_has_copies() -> None:
-    """Goal: once the node has let go of memory, what it holds next gets to no earlier reader."""
+async def test_late_tcp_reader_does_not_see_reused_memory_with_several_tenants() -> None:
+    """Goal: data written to released memory never reaches an earlier reader."""
     async with running(tenants=("one", "other")) as rig:
         client = await rig.client()
         one = item(DATA[: 96 << 10])
@@ -125,7 +125,7 @@ async def test_a_reader_that_pauses_holds_little_socket_memory():
         assert rig.server.status()["bytes_out"] - received <= 2 * UNSENT_BYTES_MAX
 
 
-async def test_a_reader_that_is_merely_slow_gets_everything() -> None:
+async def test_slow_reader_that_makes_progress_is_not_disconnected() -> None:
     async with running(memory=32 * MIB, stall_s=2.0) as rig:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
@@ -133,12 +133,12 @@ async def test_a_reader_that_is_merely_slow_gets_everything() -> None:
         client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one) for one in items]), count=4)
         reply = bytearray()
         while len(reply) < 4 * MIB:
-            await asyncio.sleep(0.15)  # 2.4 s in all, but something every moment
+            await asyncio.sleep(0.15)  # 2.4 s in total, with steady progress
             reply += await rig.call(client.socket.recv, 256 << 10)
         assert rig.server.status()["cut_off"] == 0
 
 
-async def test_a_writer_that_stops_is_cut_off() -> None:
+async def test_stalled_writer_is_disconnected() -> None:
     async with running(stall_s=0.6) as rig:
         client = await rig.client()
         frame = put_frame(item(DATA[:MIB]), payload=DATA[: MIB // 2], handle=client.handle)
@@ -148,7 +148,7 @@ async def test_a_writer_that_stops_is_cut_off() -> None:
         await rig.settled()
 
 
-async def test_a_connection_that_shows_no_session_is_cut_off_and_an_idle_one_is_not() -> None:
+async def test_unauthenticated_connection_times_out_and_an_idle_one_does_not() -> None:
     async with running(stall_s=0.3, auth_s=0.3) as rig:
         idle = await rig.client()
         silent = await rig.client(opened=False)
@@ -193,7 +193,7 @@ async def test_requests_on_one_connection_are_bounded() -> None:
         assert refused == ["bulk.requests_max"] * 2
 
 
-async def test_a_request_number_is_used_once_at_a_time() -> None:
+async def test_request_id_that_is_in_use_is_refused() -> None:
     async with running(memory=32 * MIB) as rig:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
@@ -218,7 +218,7 @@ async def test_a_read_ends_at_its_deadline_between_two_frames() -> None:
         await rig.call(client.put, *items, payload=DATA)
         body = bulk.pack_read([wanted(one) for one in items] * 25)
         client.send(bulk.Opcode.GET, body, count=100, deadline_ms=30)
-        await asyncio.sleep(0.1)  # nobody reads meanwhile
+        await asyncio.sleep(0.1)  # the client does not read meanwhile
 
         def drain() -> None:
             while not client.receive().header.flags & bulk.LAST:
@@ -253,7 +253,7 @@ async def test_a_read_can_be_cancelled() -> None:
         assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
 
 
-async def test_a_store_that_is_too_late_keeps_nothing_and_the_connection_lives() -> None:
+async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection() -> None:
     async with running() as rig:
         client = await rig.client()
         body = bulk.pack_put([item(DATA[:MIB])], "rig")
@@ -269,8 +269,8 @@ async def test_a_store_that_is_too_late_keeps_nothing_and_the_connection_lives()
         assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
 
 
-async def test_answers_that_nobody_takes_stop_the_input() -> None:
-    """Goal: a caller that only asks makes the server hold no more than its bound of answers."""
+async def test_unread_responses_apply_backpressure_to_requests() -> None:
+    """Goal: the server buffers a bounded amount of responses for a client that never reads."""
     async with running(stall_s=0.6) as rig:
         client = await rig.client()
         body = bulk.pack_lookup([bytes([i]) * 64 for i in range(256)])

@@ -1,4 +1,4 @@
-"""Whatever bytes come, the server answers with a typed error or closes, and goes on for others."""
+"""Malformed input gets a typed error or a closed connection, and the server keeps serving."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ HEADER = bulk.pack_frame(bulk.Opcode.AUTH, 1, bulk.pack_auth(TOKEN))
 
 
 def after(client: Client, data: bytes) -> KvorumError | None:
-    """Send bytes; return the error that the server ends the connection with, None if without."""
+    """Send bytes; return the error with which the server closes the connection, or None."""
     client.socket.sendall(data)
     client.socket.shutdown(socket.SHUT_WR)
     try:
@@ -65,7 +65,7 @@ def after(client: Client, data: bytes) -> KvorumError | None:
     ],
 )
 @pytest.mark.parametrize("where", ["tcp", "unix"])
-async def test_first_bytes_that_are_wrong_end_the_connection(
+async def test_invalid_first_bytes_close_the_connection(
     where: str, data: bytes, kind: type[KvorumError] | None
 ) -> None:
     async with running() as rig:
@@ -76,7 +76,7 @@ async def test_first_bytes_that_are_wrong_end_the_connection(
 
 
 def forged(**fields: int) -> bytes:
-    """A header with values that `pack_frame` would not write, and a right checksum."""
+    """Return a header with a valid checksum and values that `pack_frame` would not write."""
     head = bytearray(bulk.pack_frame(bulk.Opcode.AUTH, 1))
     places = {"count": (36, "<I"), "body_bytes": (40, "<I"), "payload_bytes": (48, "<Q")}
     for name, value in fields.items():
@@ -94,7 +94,7 @@ def forged(**fields: int) -> bytes:
         {"payload_bytes": 2**63},
     ],
 )
-async def test_a_header_that_promises_too_much_is_refused_at_once(fields: dict[str, int]) -> None:
+async def test_header_over_the_limits_is_refused_immediately(fields: dict[str, int]) -> None:
     async with running() as rig:
         client = await rig.client(opened=False)
         error = await rig.call(after, client, forged(**fields))
@@ -128,7 +128,7 @@ async def test_a_header_that_promises_too_much_is_refused_at_once(fields: dict[s
         (bulk.Opcode.AUTH, bulk.pack_auth(TOKEN, b"m" * 32), {}, MapMismatchError),
     ],
 )  # fmt: skip
-async def test_a_bad_request_is_refused_and_the_connection_lives(
+async def test_bad_request_is_refused_and_keeps_the_connection(
     opcode: int, body: bytes, fields: dict[str, Any], kind: type[KvorumError]
 ) -> None:
     async with running() as rig:
@@ -138,14 +138,14 @@ async def test_a_bad_request_is_refused_and_the_connection_lives(
         assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
 
 
-async def test_the_map_and_the_life_that_are_meant_are_accepted() -> None:
+async def test_matching_epoch_and_incarnation_are_accepted() -> None:
     async with running() as rig:
         client = await rig.client()
         reply = await rig.call(client.ask, bulk.Opcode.PING, epoch=epoch_of(DIGEST), incarnation=7)
         assert (reply.header.epoch, reply.header.incarnation) == (epoch_of(DIGEST), 7)
 
 
-async def test_payload_of_a_refused_request_is_let_go() -> None:
+async def test_payload_of_a_refused_request_is_discarded() -> None:
     async with running() as rig:
         client = await rig.client()
         body = bulk.pack_put([item(b"x" * 1_000_000)], "w")
@@ -159,7 +159,7 @@ async def test_payload_of_a_refused_request_is_let_go() -> None:
         assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
 
 
-async def test_a_namespace_that_is_not_there_is_said_so() -> None:
+async def test_unknown_namespace_raises_namespace_not_found() -> None:
     async with running() as rig:
         client = await rig.client()
         await rig.call(client.open, TOKEN, "other")
@@ -179,14 +179,14 @@ async def test_handles_are_bounded() -> None:
             await rig.call(client.ask, bulk.Opcode.OPEN, body)
 
 
-async def test_a_session_that_ended_ends_its_connections() -> None:
+async def test_expired_session_closes_its_connections() -> None:
     async with running() as rig:
         first, second = await rig.client(), await rig.client()
         rig.stand.time.pass_ms(60_001)
         with pytest.raises(UnauthenticatedError):
             await rig.call(first.ask, bulk.Opcode.PING)
         with pytest.raises(UnauthenticatedError):
-            await rig.call(second.receive)  # without asking anything
+            await rig.call(second.receive)  # without sending a request
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
         late = await rig.client(opened=False)
         with pytest.raises(UnauthenticatedError):
@@ -221,15 +221,15 @@ async def fuzz(rig: Rig, data: bytes) -> None:
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(data=st.binary(max_size=300))
-async def test_random_first_bytes_never_hurt_the_server(data: bytes) -> None:
+async def test_random_first_bytes_leak_no_connection_or_memory(data: bytes) -> None:
     async with running(memory=1 << 20) as rig:
         await fuzz(rig, data)
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
         await rig.settled()
 
 
-async def test_changed_frames_never_hurt_the_server() -> None:
-    """Method: a valid conversation, changed at random, 300 times with seeds; then a right one."""
+async def test_server_keeps_serving_after_mutated_frames() -> None:
+    """Method: 300 seeded mutations of a valid exchange, then a valid exchange."""
     one = item(b"x" * 5_000, 2_000, 3_000)
     frames = [
         bulk.pack_frame(bulk.Opcode.AUTH, 1, bulk.pack_auth(TOKEN)),

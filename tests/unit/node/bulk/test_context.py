@@ -1,4 +1,4 @@
-"""Vigil: the loop stays awake after news, for a moment, and then sleeps."""
+"""BusyPoller: polls the event loop briefly after a request, then lets it sleep."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from collections.abc import Callable
 from kvorum.node.bulk.context import BusyPoller
 
 
-def test_it_has_one_call_pending_however_much_comes() -> None:
+def test_poller_schedules_one_callback_for_many_requests() -> None:
     pending: list[Callable[[], None]] = []
     poller = BusyPoller(pending.append, 0.01)
     poller.on_request()
     poller.on_request()
     assert len(pending) == 1
     pending.pop()()
-    assert len(pending) == 1  # it looks again
+    assert len(pending) == 1  # it polls again
 
 
-def test_it_sleeps_when_nothing_comes() -> None:
+def test_poller_stops_without_new_requests() -> None:
     pending: list[Callable[[], None]] = []
     poller = BusyPoller(pending.append, 0.0001)
     poller.on_request()
@@ -29,13 +29,13 @@ def test_it_sleeps_when_nothing_comes() -> None:
     assert not pending
 
 
-def test_without_a_span_the_loop_is_left_alone() -> None:
+def test_zero_poll_interval_disables_polling() -> None:
     pending: list[Callable[[], None]] = []
     BusyPoller(pending.append, 0.0).on_request()
     assert not pending
 
 
-async def test_others_on_the_loop_have_their_turn() -> None:
+async def test_polling_does_not_starve_other_tasks() -> None:
     poller = BusyPoller(asyncio.get_running_loop().call_soon, 0.01)
     poller.on_request()
     async with asyncio.timeout(10):

@@ -1,4 +1,4 @@
-"""Reads that meet cold blocks, wrong bytes, and readers' reports."""
+"""GET and REPORT: cold blocks, corrupt bytes, and corruption reports from readers."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def reported(client: Client, *items: bulk.GetItem) -> list[bool]:
     return bulk.parse_verdicts(reply.header, reply.body)
 
 
-async def test_a_report_drops_what_is_wrong_and_nothing_else() -> None:
+async def test_corruption_report_drops_only_corrupt_blocks() -> None:
     async with running() as rig:
         client = await rig.client()
         pieces = [DATA[:2_000_000], DATA[2_000_000:2_100_000], DATA[2_100_000:2_200_000]]
         items = [item(piece, len(piece) - 10, 10) for piece in pieces]
         await rig.call(client.put, *items, payload=b"".join(pieces))
         rig.flip(pieces[0][-10:])
-        asked = [wanted(one, frame_begin=1) for one in items]
-        verdicts = await rig.call(reported, client, *asked, wanted(item(b"never")))
+        requested = [wanted(one, frame_begin=1) for one in items]
+        verdicts = await rig.call(reported, client, *requested, wanted(item(b"never")))
         assert verdicts == [True, False, False, False]
         got = await rig.call(client.get, *map(wanted, items))
         assert [part.miss for part, _ in got] == [Miss.CHECKSUM, 0, 0]
@@ -42,8 +42,8 @@ async def test_a_report_drops_what_is_wrong_and_nothing_else() -> None:
         assert rig.stand.driver.engine.status().counters["corrupt_blocks"] == 1
 
 
-async def test_a_flipped_bit_reaches_the_reader_as_a_wrong_checksum() -> None:
-    """The bytes are not checked before they leave: the reader always does, with their checksum."""
+async def test_flipped_bit_reaches_the_reader_as_a_checksum_mismatch() -> None:
+    """The node does not verify bytes before sending; the reader verifies their checksum."""
     async with running() as rig:
         client = await rig.client()
         one = item(DATA[:1_000])
@@ -55,7 +55,7 @@ async def test_a_flipped_bit_reaches_the_reader_as_a_wrong_checksum() -> None:
 
 
 class ColdEngine:
-    """Answers that the first reads are cold, until they are promoted."""
+    """Reports the keys in `cold` as cold until they are promoted."""
 
     def __init__(self, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cold: set[bytes] = set()
@@ -113,13 +113,13 @@ async def test_cold_blocks_are_promoted_or_are_misses(
         engine.error = error
         got = await cold_read(rig, engine, client)
         assert len(engine.promoted) == 1
-        assert len(engine.promoted[0]) == 1  # once, though it was asked for twice
+        assert len(engine.promoted[0]) == 1  # once, although it was requested twice
         miss = Miss.EVICTED if error else 0
         assert [part.miss for part, _ in got] == [0, miss, miss, 0]
         assert error or b"".join(data for _, data in got) == DATA[:2_000] + DATA[1_000:3_000]
 
 
-async def test_a_defect_of_the_cold_tier_ends_the_read_with_an_error(
+async def test_unexpected_cold_tier_exception_fails_the_read_with_internal_error(
     monkeypatch: pytest.MonkeyPatch, hook: list[ColdEngine]
 ) -> None:
     async with running(promote=lambda *a: promoting(hook, *a)) as rig:
@@ -131,7 +131,7 @@ async def test_a_defect_of_the_cold_tier_ends_the_read_with_an_error(
             await cold_read(rig, engine, client)
 
 
-async def test_without_a_cold_tier_what_is_cold_is_evicted(
+async def test_cold_block_is_reported_as_evicted_without_a_cold_tier(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running() as rig:
@@ -140,7 +140,7 @@ async def test_without_a_cold_tier_what_is_cold_is_evicted(
         assert [part.miss for part, _ in got] == [0, Miss.EVICTED, Miss.EVICTED, 0]
 
 
-def test_neighbours_in_the_arena_leave_in_one_run() -> None:
+def test_adjacent_arena_ranges_are_merged_into_one_run() -> None:
     places = [(0, 100), (100, 50), (4_096, 10), (0, 0), (4_106, 5)]
     parts = [bulk.Part(0, offset=offset, size=size) for offset, size in places]
     assert get._runs(parts) == [(0, 150), (4_096, 15)]

@@ -1,4 +1,4 @@
-"""Tenants: none gets the last connections, so that the others can still come."""
+"""Connection limit per tenant: some connections stay available to other tenants."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_a_tenant_gets_no_more_than_seven_of_eight_connections() -> None:
         assert caught.value.field == "bulk.connections_max"
         body = bulk.pack_auth(OTHER, DIGEST)
         await rig.call(third.ask, bulk.Opcode.AUTH, body)
-        await rig.call(third.ask, bulk.Opcode.AUTH, body)  # shown again, and counted once
+        await rig.call(third.ask, bulk.Opcode.AUTH, body)  # authenticated twice, counted once
         first.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 7)
         await rig.client()

@@ -1,4 +1,4 @@
-"""Goal: no tenant holds all of the arena that readers and writers may hold at one time."""
+"""Goal: no tenant can use up the limit on bytes granted to readers and writers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KIB = 1 << 10
 OTHER = b"o" * 32
 
 
-def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None:
+def test_tenant_is_limited_to_seven_eighths_except_for_a_single_large_part() -> None:
     granted = GrantLimit(800)
     granted.check_for("a", 5_000)
     granted.acquire("a", 600)
@@ -40,7 +40,7 @@ def test_one_tenant_gets_seven_eighths_and_all_of_a_part_that_is_alone() -> None
 
 
 async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
-    """Method: views of four connections hold what one tenant may; then another tenant stores."""
+    """Method: views on four connections reach one tenant's limit; then another tenant stores."""
     async with running(granted_bytes_max=800 * KIB, share_arena_across_tenants=True) as rig:
         session_ms = rig.stand.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(OTHER).digest(), "other", session_ms)
@@ -57,9 +57,9 @@ async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
             for client, one in zip(clients[:4], items, strict=False)
         ]
         assert rig.server.status()["granted_bytes"] == 700 * KIB
-        for ask in (clients[4].view, clients[4].get):
+        for read in (clients[4].view, clients[4].get):
             with pytest.raises(OverloadedError) as caught:
-                await rig.call(ask, wanted(items[4]))
+                await rig.call(read, wanted(items[4]))
             assert "per tenant" in caught.value.limit
         late = await rig.call(clients[4].put, item(b"l" * KIB), payload=b"l" * KIB)
         assert refused(late) == [OverloadedError]

@@ -24,12 +24,12 @@ def test_a_name_is_bound_on_all_its_addresses(monkeypatch) -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::"])  # noqa: S104  # loopback is bound instead
 def test_either_wildcard_means_both_families(monkeypatch, host) -> None:
-    create, asked = socket.create_server, []
+    create, requested = socket.create_server, []
 
     def on_loopback(address, **options):
-        asked.append((address, options["dualstack_ipv6"]))
+        requested.append((address, options["dualstack_ipv6"]))
         return create(("127.0.0.1", 0))
 
     monkeypatch.setattr(socket, "create_server", on_loopback)
     listen(host, 7, 1)[0].close()
-    assert asked == [(("::", 7), True)]
+    assert requested == [(("::", 7), True)]

@@ -1,4 +1,4 @@
-"""Outbox: reads last until their bytes have arrived, because the kernel refers to the arena."""
+"""Outbox: a read grant lasts until delivery, because the kernel references the arena."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DATA = random.Random(13).randbytes(100_000)
 
 
 class Kernel:
-    """A channel that takes and delivers as many bytes as it is told."""
+    """A fake channel; the test sets how many bytes it accepts and delivers."""
 
     shares = True
     copies = False
@@ -56,7 +56,7 @@ def send(box: Outbox, budget: int = 1_000) -> int | None:
     return budget
 
 
-def test_frames_leave_in_pieces_and_their_reads_end_in_order_when_they_arrived() -> None:
+def test_frames_are_sent_in_pieces_and_grants_end_in_order_after_delivery() -> None:
     kernel, ended = Kernel(), list[int]()
     box = outbox(kernel, ended)
     box.push(OutgoingFrame(b"head", [(100, 10), (500, 20)], 1, 30))
@@ -80,7 +80,7 @@ def test_frames_leave_in_pieces_and_their_reads_end_in_order_when_they_arrived()
     assert ended == [1, 2]
 
 
-def test_a_turn_sends_its_budget_of_arena_bytes_and_what_announces_them() -> None:
+def test_one_turn_sends_the_header_and_at_most_its_budget_of_arena_bytes() -> None:
     kernel, ended = Kernel(), list[int]()
     box = outbox(kernel, ended)
     box.push(OutgoingFrame(b"head", [(0, 1_000)], 1, 1_000))
@@ -91,7 +91,7 @@ def test_a_turn_sends_its_budget_of_arena_bytes_and_what_announces_them() -> Non
     assert ended == [1]
 
 
-def test_a_short_answer_waits_behind_others_or_for_what_the_kernel_did_not_take() -> None:
+def test_short_responses_stay_in_order_after_a_partial_send() -> None:
     kernel = Kernel()
     box = outbox(kernel, [])
     kernel.free_space = 3
@@ -103,8 +103,8 @@ def test_a_short_answer_waits_behind_others_or_for_what_the_kernel_did_not_take(
     assert box.waiting_bytes == 0
 
 
-async def test_what_a_reader_has_not_taken_stays_granted() -> None:
-    """Goal: over a Unix socket nobody may use memory anew whose bytes wait to be read."""
+async def test_grant_is_held_until_the_reader_consumes_the_bytes() -> None:
+    """Goal: over a Unix socket, memory is not reused while its bytes wait to be read."""
     async with running() as rig:
         client = await rig.client("unix")
         one = item(DATA)
@@ -118,8 +118,8 @@ async def test_what_a_reader_has_not_taken_stays_granted() -> None:
         await rig.settled()
 
 
-def test_a_reader_that_takes_a_byte_now_and_then_is_stuck_in_the_end() -> None:
-    """Goal: a trickle holds memory no longer than ten seconds and what its bytes may take."""
+def test_trickling_reader_is_eventually_stuck() -> None:
+    """Goal: a trickle holds memory for at most 10 s plus its transfer time at the minimum rate."""
     kernel = Kernel()
     box = outbox(kernel, [])
     size = 2 * READ_BYTES_PER_S_MIN
@@ -134,7 +134,7 @@ def test_a_reader_that_takes_a_byte_now_and_then_is_stuck_in_the_end() -> None:
     box.close()
 
 
-def test_a_reader_that_takes_its_time_frame_by_frame_is_not_stuck() -> None:
+def test_slow_reader_that_completes_frames_is_not_stuck() -> None:
     kernel = Kernel()
     box = outbox(kernel, [])
     for second in range(100):

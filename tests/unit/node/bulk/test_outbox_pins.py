@@ -1,4 +1,4 @@
-"""Loans: what arrived stays until the peer was heard, or for a while, and within a bound."""
+"""SendfilePins: delivered bytes stay pinned until the peer's next frame, within limits."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from kvorum.node.bulk.outbox import Counters, Outbox, OutgoingFrame, SendfilePin
 from tests.unit.node.bulk.test_outbox import Kernel
 
 
-class Stand:
-    """An outbox that lends at most 50 bytes."""
+class PinningOutbox:
+    """An outbox that pins at most 50 bytes."""
 
     def __init__(self) -> None:
         self.kernel = Kernel()
@@ -32,46 +32,46 @@ class Stand:
             self.box.send(1_000)
 
 
-def test_what_arrived_is_lent_until_the_peer_is_heard() -> None:
-    stand = Stand()
-    stand.send(1, 30)
-    stand.kernel.flying = 0
-    stand.box.reap()
-    assert (stand.ended, stand.granted.held, stand.pins.held) == ([], 0, 30)
-    stand.box.on_peer_frame()
-    stand.box.reap()
-    assert (stand.ended, stand.pins.held) == ([1], 0)
+def test_delivered_bytes_stay_pinned_until_the_next_peer_frame() -> None:
+    sender = PinningOutbox()
+    sender.send(1, 30)
+    sender.kernel.flying = 0
+    sender.box.reap()
+    assert (sender.ended, sender.granted.held, sender.pins.held) == ([], 0, 30)
+    sender.box.on_peer_frame()
+    sender.box.reap()
+    assert (sender.ended, sender.pins.held) == ([1], 0)
 
 
-def test_what_has_not_arrived_does_not_end_though_the_peer_is_heard() -> None:
-    stand = Stand()
-    stand.send(1, 30)
-    stand.box.on_peer_frame()
-    stand.box.reap()
-    assert (stand.ended, stand.granted.held) == ([], 30)
-    stand.kernel.flying = 0
-    stand.box.on_peer_frame()
-    stand.box.reap()
-    assert stand.ended == [1]
+def test_peer_frame_does_not_release_undelivered_bytes() -> None:
+    sender = PinningOutbox()
+    sender.send(1, 30)
+    sender.box.on_peer_frame()
+    sender.box.reap()
+    assert (sender.ended, sender.granted.held) == ([], 30)
+    sender.kernel.flying = 0
+    sender.box.on_peer_frame()
+    sender.box.reap()
+    assert sender.ended == [1]
 
 
-def test_a_loan_ends_at_the_second_look_and_a_bound_ends_it_at_once() -> None:
-    stand = Stand()
-    stand.send(1, 30)
-    stand.send(2, 30)
-    stand.kernel.flying = 0
-    stand.box.reap()
-    assert (stand.ended, stand.pins.held, stand.granted.held) == ([2], 30, 0)
-    stand.box.expire()
-    assert stand.ended == [2]
-    stand.box.expire()
-    assert (stand.ended, stand.pins.held) == ([2, 1], 0)
+def test_pin_ends_at_the_second_expiry_check_or_immediately_over_the_limit() -> None:
+    sender = PinningOutbox()
+    sender.send(1, 30)
+    sender.send(2, 30)
+    sender.kernel.flying = 0
+    sender.box.reap()
+    assert (sender.ended, sender.pins.held, sender.granted.held) == ([2], 30, 0)
+    sender.box.expire()
+    assert sender.ended == [2]
+    sender.box.expire()
+    assert (sender.ended, sender.pins.held) == ([2, 1], 0)
 
 
-def test_the_end_of_the_connection_ends_loans() -> None:
-    stand = Stand()
-    stand.send(1, 30)
-    stand.kernel.flying = 0
-    stand.box.reap()
-    stand.box.close()
-    assert (stand.ended, stand.pins.held, stand.box.has_pins) == ([1], 0, False)
+def test_closing_the_outbox_releases_pins() -> None:
+    sender = PinningOutbox()
+    sender.send(1, 30)
+    sender.kernel.flying = 0
+    sender.box.reap()
+    sender.box.close()
+    assert (sender.ended, sender.pins.held, sender.box.has_pins) == ([1], 0, False)

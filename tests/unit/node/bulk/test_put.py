@@ -24,7 +24,7 @@ DATA = random.Random(11).randbytes(2 * MIB)
 
 
 def feed(incoming: PutReceiver, data: bytes, draw: random.Random) -> list[bulk.PutResult]:
-    """Let bytes arrive in pieces of any size, as a connection does."""
+    """Deliver bytes in pieces of random size, as a connection does."""
     while incoming.left:
         fill(incoming, memoryview(data)[-incoming.left :][: draw.choice((1, 7, 1_000, 1 << 20))])
     return incoming.results()
@@ -39,7 +39,7 @@ def receiver(rig: Rig, one: bulk.PutItem, trailer_bytes: int = 0) -> PutReceiver
 
 @pytest.mark.parametrize("flaw", [None, 0, 9_999, 10_000, 59_999])
 async def test_pieces_of_any_size_are_verified(flaw: int | None) -> None:
-    """Goal: 40 random ways to cut frames of 4,000 to 30,000 bytes, with one byte wrong or none."""
+    """Goal: 40 random splits of frames of 4,000 to 30,000 bytes, with one corrupt byte or none."""
     async with running() as rig:
         draw = random.Random(5)
         sizes = (10_000, 4_000, 16_000, 30_000)
@@ -55,7 +55,7 @@ async def test_pieces_of_any_size_are_verified(flaw: int | None) -> None:
         assert status["items_stored"] == 40 * (flaw is None)
 
 
-async def test_what_is_refused_is_drained_and_the_connection_goes_on() -> None:
+async def test_refused_payload_is_drained_and_keeps_the_connection() -> None:
     async with running(granted_bytes_max=3 * MIB) as rig:
         client = await rig.client()
         one = item(DATA)
@@ -77,7 +77,7 @@ async def test_what_is_refused_is_drained_and_the_connection_goes_on() -> None:
         assert data == DATA
 
 
-async def test_a_store_that_is_given_up_gives_its_memory_back_at_once() -> None:
+async def test_failed_put_releases_its_memory_immediately() -> None:
     async with running() as rig:
         straight = receiver(rig, item(DATA))
         fill(straight, memoryview(DATA[:100]))
@@ -95,8 +95,8 @@ def blank(one: bulk.PutItem) -> bulk.PutItem:
 
 
 @pytest.mark.parametrize(("flaw", "frame"), [(None, 0), (0, 0), (59, 1), (60, 0), (67, 1)])
-async def test_a_trailer_is_compared_however_it_is_cut(flaw: int | None, frame: int) -> None:
-    """Goal: a wrong bit in the 60 bytes, or in the two checksums behind them, names its frame."""
+async def test_trailer_is_verified_however_it_is_split(flaw: int | None, frame: int) -> None:
+    """Goal: a flipped bit in the 60 bytes or the two trailing checksums names its frame."""
     async with running() as rig:
         draw = random.Random(6)
         for _ in range(60):
@@ -125,7 +125,7 @@ async def test_one_receive_takes_a_block_and_its_trailer() -> None:
 
 @pytest.mark.parametrize("sizes", [(MIB,), (1_000, MIB - 1_000)])
 async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[int, ...]) -> None:
-    """Goal: readers get its true checksums, and replicas its true group; new, and overwritten."""
+    """Goal: new and overwritten blocks get their real checksums and their real part group."""
     async with running() as rig:
         client, key = await rig.client(), DATA[:64]
         for data in (DATA[:MIB], DATA[MIB:]):
@@ -138,7 +138,7 @@ async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[in
             assert (first.outcome, again.outcome, again.group) == (1, 2, first.group)
 
 
-async def test_a_trailer_is_for_one_whole_block_and_goes_with_what_is_refused() -> None:
+async def test_trailer_requires_one_whole_block_and_is_drained_for_duplicates() -> None:
     async with running() as rig:
         client = await rig.client()
         put = partial(rig.call, client.put, flags=bulk.TRAILER)

@@ -1,4 +1,4 @@
-"""Stores item by item: what is refused takes nobody along, and leaves nothing behind."""
+"""Batched PUTs: a refused item does not affect the others and leaks nothing."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def cut(count: int, size: int) -> list[bytes]:
     return [DATA[i * size : (i + 1) * size] for i in range(count)]
 
 
-async def test_an_item_with_a_wrong_byte_is_refused_alone() -> None:
-    """Goal: of 100 items over two windows, two are wrong; 98 are stored, and come back right."""
+async def test_corrupt_item_is_refused_without_affecting_the_others() -> None:
+    """Goal: of 100 items over two windows, two are corrupt; 98 are stored and read back."""
     async with running() as rig:
         client = await rig.client()
         pieces = cut(100, 10_000)
@@ -48,7 +48,7 @@ async def test_an_item_with_a_wrong_byte_is_refused_alone() -> None:
         assert rig.stand.driver.engine.status().counters["corrupt_writes"] == 2
 
 
-async def test_items_that_are_refused_for_different_reasons_let_the_others_pass() -> None:
+async def test_items_refused_for_different_reasons_do_not_affect_the_others() -> None:
     async with running(part_bytes_max=20_000) as rig:
         client = await rig.client()
         pieces = [*cut(4, 10_000), DATA[:20_001], DATA[:1_000]]
@@ -90,7 +90,7 @@ async def test_another_fingerprint_is_refused() -> None:
         assert refused(results) == [FingerprintError]
 
 
-async def test_a_store_that_would_hold_too_much_is_refused_item_by_item() -> None:
+async def test_put_over_the_grant_limit_is_refused_per_item() -> None:
     """Method: a view holds most of what may be granted."""
     async with running(granted_bytes_max=MIB) as rig:
         client = await rig.client("unix")
@@ -105,7 +105,7 @@ async def test_a_store_that_would_hold_too_much_is_refused_item_by_item() -> Non
         assert refused(results) == [None]
 
 
-async def test_what_is_stored_already_is_not_written_again() -> None:
+async def test_identical_block_is_not_written_again() -> None:
     async with running() as rig:
         client = await rig.client()
         one = item(DATA[:100])
@@ -121,7 +121,7 @@ async def test_what_is_stored_already_is_not_written_again() -> None:
         assert (await rig.call(client.get, wanted(one)))[0][1] == DATA[100:200]
 
 
-async def test_a_payload_of_another_length_is_refused_and_the_connection_lives() -> None:
+async def test_payload_length_mismatch_is_refused_and_keeps_the_connection() -> None:
     async with running() as rig:
         client = await rig.client()
         for sent in (DATA[:99], DATA[:101]):

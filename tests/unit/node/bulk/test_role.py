@@ -1,4 +1,4 @@
-"""Role: which map and which life a caller means, and which slots are owned."""
+"""Role: checks of a request's epoch and incarnation, and slot ownership."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_slots_are_owned_by_their_shard() -> None:
     assert [role().owns(slot) for slot in range(4)] == [False, True, False, False]
 
 
-def test_the_map_and_the_life_must_be_the_same_or_any() -> None:
+def test_epoch_and_incarnation_must_match_or_be_zero() -> None:
     made = role()
     assert made.epoch == 0x0807060504030201
     for epoch, incarnation in ((0, 0), (epoch_of(DIGEST), 7)):
@@ -43,14 +43,14 @@ def test_the_map_and_the_life_must_be_the_same_or_any() -> None:
         role(map_digest=b"").check(1, 0)
 
 
-def test_a_node_just_born_does_not_say_that_there_is_no_namespace() -> None:
+def test_unsynced_node_reports_a_missing_namespace_as_unavailable() -> None:
     missing, full = NamespaceNotFoundError("no namespace 'n'", field="name"), ArenaFullError("full")
     assert role().told(missing) is missing
-    born = role(informed=False)
-    told = born.told(missing)
+    unsynced = role(informed=False)
+    told = unsynced.told(missing)
     assert (told.code, told.field, told.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
-    assert born.told(full) is full
-    frame = bytes(error_frame(born, 5, missing))
+    assert unsynced.told(full) is full
+    frame = bytes(error_frame(unsynced, 5, missing))
     assert bulk.parse_error(frame[bulk.HEADER_BYTES :]).code == ErrorCode.UNAVAILABLE
 
 

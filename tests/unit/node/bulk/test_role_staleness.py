@@ -1,6 +1,6 @@
-"""Goal: a lookup over the bulk plane says how far its replica lags, as one over gRPC does.
+"""Goal: a bulk lookup reports its replica's staleness, as a gRPC lookup does.
 
-Method: a server whose role is told of a lag, as its control process would.
+Method: set the lag on the server's role, as the control process would.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ def staleness_ms(client: Client) -> int:
 
 
 @pytest.mark.parametrize(("lag_ms", "told_ms"), [(0, 0), (700, 700), (-700_000, 0), (1 << 41, -1)])
-async def test_a_lookup_says_how_far_its_replica_lags(lag_ms: int, told_ms: int) -> None:
+async def test_lookup_reports_replica_staleness(lag_ms: int, told_ms: int) -> None:
     async with running() as rig:
         client = await rig.client()
         now_ms = rig.stand.driver.clock.now_ms()
         rig.role.behind_since_ms = max(now_ms - lag_ms, 1) if lag_ms else 0
-        told = await rig.call(staleness_ms, client)
+        reported = await rig.call(staleness_ms, client)
         if told_ms < 0:
-            assert told == 2**32 - 1
+            assert reported == 2**32 - 1
         else:
-            assert told >= told_ms
-            assert bool(told) is bool(told_ms)
+            assert reported >= told_ms
+            assert bool(reported) is bool(told_ms)

@@ -1,4 +1,4 @@
-"""The bulk server as a client sees it: blocks go in and come out, over both kinds of sockets."""
+"""The bulk server as a client sees it: stores and reads over TCP and Unix sockets."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ both_kinds = pytest.mark.parametrize("kind", ["tcp", "unix"])
 @pytest.mark.parametrize(
     ("count", "size"), [(1, 1), (1, 9 * MIB), (300, 30_000), (5, 3 * MIB // 2), (1_024, 7)]
 )
-async def test_what_was_stored_comes_back(kind: str, count: int, size: int) -> None:
-    """Goal: all sizes, from one byte to more than one frame of an answer."""
+async def test_stored_blocks_are_read_back(kind: str, count: int, size: int) -> None:
+    """Goal: all sizes, from one byte to more than one response frame."""
     async with running(memory=64 * MIB) as rig:
         client = await rig.client(kind)
         items = [item(DATA[i * size : (i + 1) * size]) for i in range(count)]
@@ -37,21 +37,21 @@ async def test_what_was_stored_comes_back(kind: str, count: int, size: int) -> N
 
 
 @both_kinds
-async def test_a_range_of_frames_comes_alone(kind: str) -> None:
+async def test_get_returns_only_the_requested_frame_range(kind: str) -> None:
     async with running() as rig:
         client = await rig.client(kind)
         one = item(DATA[:600], 100, 200, 300, codec=1)
         await rig.call(client.put, one, payload=DATA[:600])
         for begin, end, first, last in [(0, 1, 0, 100), (1, 0, 100, 600), (1, 2, 100, 300)]:
-            asked = wanted(one, frame_begin=begin, frame_end=end)
-            ((part, data),) = await rig.call(client.get, asked)
+            requested = wanted(one, frame_begin=begin, frame_end=end)
+            ((part, data),) = await rig.call(client.get, requested)
             assert data == DATA[first:last]
             assert part.codec == 1
             assert part.frame_crc32c == one.frame_crc32c[4 * begin : 4 * (end or 3)]
 
 
 @both_kinds
-async def test_misses_say_why_among_what_is_there(kind: str) -> None:
+async def test_get_returns_hits_and_a_reason_for_each_miss(kind: str) -> None:
     async with running() as rig:
         client = await rig.client(kind)
         here, never, elsewhere = item(DATA[:10]), item(DATA[:10]), item(DATA[:10])
@@ -66,7 +66,7 @@ async def test_misses_say_why_among_what_is_there(kind: str) -> None:
 
 
 @both_kinds
-async def test_under_a_broken_lease_what_is_absent_is_stale(kind: str) -> None:
+async def test_miss_under_a_lease_of_another_incarnation_is_stale_epoch(kind: str) -> None:
     async with running() as rig:
         client = await rig.client(kind)
         here, never = item(DATA[:10]), item(DATA[:10])
@@ -76,7 +76,7 @@ async def test_under_a_broken_lease_what_is_absent_is_stale(kind: str) -> None:
 
 
 @both_kinds
-async def test_a_lookup_describes_and_leases(kind: str) -> None:
+async def test_lookup_returns_block_states_and_a_lease(kind: str) -> None:
     async with running() as rig:
         client = await rig.client(kind)
         items = [item(DATA[:100], index=index) for index in range(3)]
@@ -101,13 +101,13 @@ async def test_requests_may_overlap_on_one_connection(kind: str) -> None:
         def overlap() -> list[int]:
             body = bulk.pack_read([wanted(one) for one in items] * 4)
             reading = client.send(bulk.Opcode.GET, body, count=36)
-            asking = client.send(bulk.Opcode.PING, b"hello")
+            ping = client.send(bulk.Opcode.PING, b"hello")
             order: list[int] = []
             while True:
                 header = client.receive().header
                 order.append(header.request_id)
                 if header.request_id == reading and header.flags & bulk.LAST:
-                    assert asking in order
+                    assert ping in order
                     return order
 
         order = await rig.call(overlap)
@@ -122,14 +122,14 @@ async def test_requests_may_overlap_on_one_connection(kind: str) -> None:
         ({"unix_dir": "/nowhere/" + "x" * 100}, "bulk.unix_dir"),
     ],
 )
-async def test_where_it_cannot_listen_it_says_so(changes: dict[str, Any], field: str) -> None:
+async def test_listen_failure_names_the_setting(changes: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         async with running(**changes):
             pass
     assert caught.value.field == field
 
 
-async def test_the_socket_is_its_owners_alone_and_goes_with_the_server() -> None:
+async def test_unix_socket_is_owner_only_and_removed_on_close() -> None:
     async with running() as rig:
         path = Path(rig.endpoints.unix_path)
         assert path.parent.stat().st_mode & 0o777 == 0o700

@@ -1,4 +1,4 @@
-"""Folders: what a killed node of the same name left goes, and nothing else does."""
+"""Socket directories: only those left by a killed node of the same name are removed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def bound(folder: Path, name: str) -> socket.socket:
     return one
 
 
-def test_only_folders_that_nobody_serves_any_more_are_removed(
+def test_only_stale_socket_directories_of_the_same_node_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

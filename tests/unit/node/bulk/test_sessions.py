@@ -1,4 +1,4 @@
-"""Sessions: a token is good for its tenant, until its time is over or it is closed."""
+"""Sessions: a token is valid for its tenant until it expires or is closed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def digest(token: bytes) -> bytes:
     return hashlib.sha256(token).digest()
 
 
-def test_a_session_is_found_by_its_token_until_its_time_is_over() -> None:
+def test_session_is_found_by_its_token_until_it_expires() -> None:
     now = Now()
     sessions = Sessions(now)
     sessions.open(digest(b"a"), "tenant", 2_000)
@@ -36,7 +36,7 @@ def test_a_session_is_found_by_its_token_until_its_time_is_over() -> None:
         found.check(now.ms)
 
 
-def test_renewing_moves_the_end_for_who_has_it_already() -> None:
+def test_renewal_extends_a_session_that_is_in_use() -> None:
     now = Now()
     sessions = Sessions(now)
     sessions.open(digest(b"a"), "tenant", 2_000)
@@ -51,14 +51,14 @@ def test_renewing_moves_the_end_for_who_has_it_already() -> None:
     assert len(sessions) == 0
 
 
-def test_another_tenant_does_not_renew_it() -> None:
+def test_another_tenant_cannot_renew_a_session() -> None:
     sessions = Sessions(Now())
     sessions.open(digest(b"a"), "tenant", 2_000)
     with pytest.raises(UnauthenticatedError):
         sessions.open(digest(b"a"), "other", 3_000)
 
 
-def test_sessions_are_bounded_and_old_ones_make_room() -> None:
+def test_sessions_are_bounded_and_expired_ones_make_room() -> None:
     now = Now()
     sessions = Sessions(now, sessions_max=4)
     sessions.open(digest(b"a"), "tenant", 1_500)
@@ -70,7 +70,7 @@ def test_sessions_are_bounded_and_old_ones_make_room() -> None:
     assert [sessions.find(token) is not None for token in (b"a", b"b", b"c")] == [False, True, True]
 
 
-def test_no_tenant_keeps_others_out() -> None:
+def test_one_tenant_cannot_use_up_all_sessions() -> None:
     now = Now()
     sessions = Sessions(now, sessions_max=4)
     for token in (b"a", b"b"):

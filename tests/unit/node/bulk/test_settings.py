@@ -1,4 +1,4 @@
-"""BulkSettings refuses what cannot work, by name."""
+"""BulkSettings refuses invalid values and names the field."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from kvorum.node.bulk.settings import BulkSettings
         ({"tls_ca": "a", "tls_key": "b"}, "bulk.tls_cert"),
     ],
 )
-def test_a_setting_that_cannot_work_is_refused(changes: dict[str, Any], field: str) -> None:
+def test_invalid_bulk_setting_is_refused(changes: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         BulkSettings(**changes)
     assert caught.value.field == field
 
 
-def test_the_defaults_work() -> None:
+def test_tls_is_enabled_only_when_certificates_are_set() -> None:
     assert not BulkSettings().tls
     assert BulkSettings(tls_cert="a", tls_key="b", tls_ca="c").tls

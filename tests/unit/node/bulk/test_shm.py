@@ -11,7 +11,7 @@ import pytest
 from kvorum.node.bulk.shm import LeaseBoard
 
 
-def test_a_slot_changes_when_its_view_ends_for_whoever_has_mapped_it() -> None:
+def test_release_changes_the_generation_in_shared_mappings() -> None:
     board = LeaseBoard(4)
     fd = board.descriptor()
     shared = mmap.mmap(fd, 16, prot=mmap.PROT_READ)
@@ -37,7 +37,7 @@ def test_slots_are_bounded() -> None:
     board.close()
 
 
-def test_a_generation_is_never_0_even_after_the_last() -> None:
+def test_generation_skips_zero_when_it_wraps() -> None:
     board = LeaseBoard(1)
     board.counters[0] = 2**32 - 1
     assert board.acquire() == (0, 2**32 - 1)

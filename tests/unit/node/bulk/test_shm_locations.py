@@ -1,4 +1,4 @@
-"""Places: a block lies where a lookup found it for as long as its entry of the board stays."""
+"""Block locations: a location from a lookup is valid while its board entry is unchanged."""
 
 from __future__ import annotations
 
@@ -30,27 +30,27 @@ class Board:
         self._board = map_file(board, 4 * slots)
 
     def holds(self, known: Known) -> bool:
-        """Return whether the entry is as it was."""
+        """Return whether the board entry is unchanged."""
         found: tuple[int] = struct.unpack_from("<I", self._board, 4 * known.slot)
         return found[0] == known.generation
 
     def is_right(self, known: Known) -> bool:
-        """Return whether the block's bytes lie there."""
+        """Return whether the block's bytes are at its location."""
         return self._arena[known.offset : known.offset + len(known.data)] == known.data
 
 
 def located(client: Client, *keys: bytes) -> bulk.LookupResult:
-    """Look blocks up, and ask where they lie."""
+    """Look blocks up and request their locations."""
     flags = bulk.DESCRIBE | bulk.LOCATE
     reply = client.ask(bulk.Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=flags)
     return bulk.parse_found(reply.header, reply.body)
 
 
-async def test_a_place_never_shows_other_bytes_than_it_was_given_for() -> None:
-    """Goal: whatever a full arena does with its memory, the entry changes before the bytes do.
+async def test_location_holds_its_bytes_while_its_board_entry_is_unchanged() -> None:
+    """Goal: when a full arena reuses memory, the board entry changes before the bytes do.
 
-    Method: store, overwrite and delete blocks of all sizes, many times the arena; look at all that
-    was ever found.
+    Method: store and delete blocks of many sizes, several times the arena's capacity, and check
+    every location that was returned.
     """
     draw = random.Random(5)
     async with running(memory=8 * MIB) as rig:
@@ -78,7 +78,7 @@ async def test_a_place_never_shows_other_bytes_than_it_was_given_for() -> None:
         assert known
 
 
-async def test_only_a_unix_socket_is_told_of_places() -> None:
+async def test_locations_are_not_returned_over_tcp() -> None:
     async with running() as rig:
         client, one = await rig.client(), item(b"x" * 1_000)
         await rig.call(client.put, one, payload=b"x" * 1_000)
@@ -86,7 +86,7 @@ async def test_only_a_unix_socket_is_told_of_places() -> None:
         assert (found.present, found.places) == (1, b"")
 
 
-async def test_blocks_that_differ_in_layout_or_are_absent_have_no_places() -> None:
+async def test_no_locations_are_returned_for_mixed_layouts_or_absent_blocks() -> None:
     async with running() as rig:
         client = await rig.client("unix")
         items = [item(b"x" * 1_000), item(b"x" * 1_000), item(b"x" * 500), item(b"x" * 9)]

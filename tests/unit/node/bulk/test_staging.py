@@ -1,4 +1,4 @@
-"""Staging: a client fills memory, the node copies it, what happens to it then reaches nobody."""
+"""Staging: the node copies from a client's buffer; later changes to the buffer have no effect."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ DATA = random.Random(9).randbytes(6 * MIB)
 
 
 def staged(client: Client, size: int) -> memoryview:
-    """Ask for a staging area and map it."""
+    """Request a staging area and map it."""
     reply = client.ask(bulk.Opcode.STAGE, bulk.pack_stage(size))
     assert bulk.parse_stage(reply.body) == size
     (fd,) = reply.files
     area = map_file(fd, size, writable=True)
     with pytest.raises(PermissionError):
-        os.ftruncate(fd, 0)  # the node would stumble over it
+        os.ftruncate(fd, 0)  # truncation would crash the node
     os.close(fd)
     return area
 
@@ -42,7 +42,7 @@ def committed(client: Client, *items: bulk.PutItem, **fields: Any) -> list[bulk.
 
 
 @pytest.mark.parametrize(("count", "size"), [(3, 1_000), (100, 20_000), (3, 2 * MIB)])
-async def test_what_was_staged_is_stored(count: int, size: int) -> None:
+async def test_staged_items_are_stored(count: int, size: int) -> None:
     async with running() as rig:
         client = await rig.client("unix")
         area = await rig.call(staged, client, count * size)
@@ -50,14 +50,14 @@ async def test_what_was_staged_is_stored(count: int, size: int) -> None:
         items = [item(DATA[i * size :][:size], offset=i * size) for i in range(count)]
         results = await rig.call(committed, client, *items)
         assert {result.outcome for result in results} == {1}
-        area[:] = bytes(len(area))  # scribbled on afterwards
+        area[:] = bytes(len(area))  # overwritten after the commit
         got = await rig.call(client.get, *map(wanted, items))
         assert b"".join(data for _, data in got) == DATA[: count * size]
         client.close()
 
 
 @pytest.mark.parametrize("size", [1_000, 2 * MIB])
-async def test_what_is_not_as_announced_is_refused_alone(size: int) -> None:
+async def test_corrupt_staged_item_is_refused_without_affecting_the_others(size: int) -> None:
     async with running() as rig:
         client = await rig.client("unix")
         area = await rig.call(staged, client, 2 * size)
@@ -69,10 +69,10 @@ async def test_what_is_not_as_announced_is_refused_alone(size: int) -> None:
         client.close()
 
 
-async def test_scribbling_during_the_copy_never_stores_a_wrong_byte(
+async def test_overwriting_the_area_during_the_copy_fails_the_checksum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: scribble on the staging area in the middle of the copy."""
+    """Method: overwrite the staging area in the middle of the copy."""
     async with running() as rig:
         client = await rig.client("unix")
         area = await rig.call(staged, client, 4 * MIB)
@@ -89,12 +89,12 @@ async def test_scribbling_during_the_copy_never_stores_a_wrong_byte(
 
         monkeypatch.setattr(FrameSums, "copy", scribble)
         results = await rig.call(committed, client, one)
-        assert refused(results) == [ChecksumError]  # the first MiB was right, the others were not
+        assert refused(results) == [ChecksumError]  # only the first MiB was intact
         client.close()
 
 
 @pytest.mark.parametrize("offset", [1, 100, 2**63])
-async def test_what_lies_outside_the_area_is_refused(offset: int) -> None:
+async def test_item_outside_the_staging_area_is_refused(offset: int) -> None:
     async with running() as rig:
         client = await rig.client("unix")
         await rig.call(staged, client, 100)
@@ -104,7 +104,7 @@ async def test_what_lies_outside_the_area_is_refused(offset: int) -> None:
         client.close()
 
 
-async def test_nothing_can_be_committed_that_was_not_staged() -> None:
+async def test_commit_without_a_staging_area_is_refused() -> None:
     async with running() as rig:
         client = await rig.client("unix")
         with pytest.raises(InvalidArgumentError):
@@ -126,10 +126,10 @@ async def test_staging_is_bounded_over_all_connections() -> None:
         second.close()
 
 
-async def test_a_client_that_dies_during_the_copy_leaves_nothing(
+async def test_disconnect_during_the_copy_releases_all_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Goal: the memory is given back only when the thread that writes to it has ended."""
+    """Goal: the memory is released only after the thread that writes to it has finished."""
     async with running() as rig:
         client = await rig.client("unix")
         area = await rig.call(staged, client, 2 * MIB)
@@ -171,10 +171,10 @@ async def test_a_copy_that_takes_too_long_ends_at_its_deadline(
         await rig.settled()
 
 
-async def test_memory_counts_as_staged_until_nobody_copies_from_it_any_more(
+async def test_memory_counts_as_staged_until_its_last_copy_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Goal: a client that goes in the middle of a copy, or stages anew, gets no memory for it."""
+    """Goal: a client cannot exceed the staging limit by disconnecting during a copy."""
     async with running(staging_bytes_max=4 * MIB) as rig:
         client, other = await rig.client("unix"), await rig.client("unix")
         await rig.call(staged, client, 3 * MIB)
@@ -197,8 +197,8 @@ async def test_memory_counts_as_staged_until_nobody_copies_from_it_any_more(
         await rig.call(staged, other, 2 * MIB)
 
 
-async def test_an_area_that_a_commit_still_waits_for_when_another_comes_is_counted_once() -> None:
-    """Method: the answer to the first frame is before the commit, so that this has to wait."""
+async def test_area_replaced_while_a_commit_is_queued_is_counted_once() -> None:
+    """Method: the response to the first frame precedes the commit, so the commit has to wait."""
     async with running(staging_bytes_max=4 * MIB) as rig:
         client = await rig.client("unix")
         body = bulk.pack_put([item(DATA[:MIB])], "rig")

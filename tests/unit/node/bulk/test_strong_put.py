@@ -1,4 +1,4 @@
-"""Stores of the strong tier go to the control process, with the memory that they lie in."""
+"""Strong-tier stores are forwarded to the control process, with their staging area."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class Control:
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.areas = StagingMappings()
         self.areas.open(near)
-        self.told: asyncio.Queue[ForwardedPut | int] = asyncio.Queue()
-        self.forwarder = StrongPutForwarder(far, self.told.put_nowait)
+        self.forwarded: asyncio.Queue[ForwardedPut | int] = asyncio.Queue()
+        self.forwarder = StrongPutForwarder(far, self.forwarded.put_nowait)
         self.far = far
 
     async def store(self) -> ForwardedPut:
         """Return the next store."""
-        told = await self.told.get()
-        assert isinstance(told, ForwardedPut)
-        return told
+        forwarded = await self.forwarded.get()
+        assert isinstance(forwarded, ForwardedPut)
+        return forwarded
 
 
 @asynccontextmanager
@@ -56,57 +56,60 @@ async def strong(**settings: Any) -> AsyncIterator[tuple[Rig, Control, Client]]:
     control.far.close()
 
 
-async def test_a_store_is_carried_out_where_its_bytes_can_be_read() -> None:
+async def test_forwarded_put_gives_the_control_process_a_read_only_staging_area() -> None:
     async with strong() as (rig, control, client):
         area = await rig.call(staged, client, 2 * len(DATA))
         area[len(DATA) :] = DATA
         shown = set()
-        for _ in range(2):  # the memory is shown once
-            asking = asyncio.ensure_future(
+        for _ in range(2):  # the area is shared only once
+            committing = asyncio.ensure_future(
                 rig.call(committed, client, item(DATA, offset=len(DATA)))
             )
-            told = await control.store()
-            (one,) = told.items
-            found = control.areas.find(told.area)
+            forwarded = await control.store()
+            (one,) = forwarded.items
+            found = control.areas.find(forwarded.area)
             assert bytes(found[one.offset : one.offset + one.size]) == DATA
             with pytest.raises(TypeError):
                 found[0] = 1
-            assert (told.namespace.name, told.fingerprint_digest) == ("strong", OPAQUE.digest())
-            control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
-            assert await asking == [STORED]
-            shown.add(told.area)
+            assert (forwarded.namespace.name, forwarded.fingerprint_digest) == (
+                "strong",
+                OPAQUE.digest(),
+            )
+            control.forwarder.complete(ForwardedPutResult(forwarded.number, (STORED,)))
+            assert await committing == [STORED]
+            shown.add(forwarded.area)
         client.close()
-        assert {await control.told.get()} == shown
+        assert {await control.forwarded.get()} == shown
 
 
-async def test_a_store_goes_on_without_its_client() -> None:
+async def test_forwarded_put_continues_after_its_client_disconnects() -> None:
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
         client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA)], "rig"), count=1)
-        told = await control.store()
-        found = control.areas.find(told.area)
+        forwarded = await control.store()
+        found = control.areas.find(forwarded.area)
         client.close()
-        assert await control.told.get() == told.area
-        control.areas.forget(told.area)
-        assert len(found) == len(DATA)  # whoever reads keeps it
-        control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
+        assert await control.forwarded.get() == forwarded.area
+        control.areas.forget(forwarded.area)
+        assert len(found) == len(DATA)  # a reader keeps the mapping alive
+        control.forwarder.complete(ForwardedPutResult(forwarded.number, (STORED,)))
 
 
-async def test_stores_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forwarded_puts_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strong_put, "FORWARDED_MAX", 1)
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
         body = bulk.pack_put([item(DATA)], "rig")
         client.send(bulk.Opcode.COMMIT, body, count=1)
-        told = await control.store()
+        forwarded = await control.store()
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
-        control.forwarder.complete(ForwardedPutResult(told.number, (STORED,)))
+        control.forwarder.complete(ForwardedPutResult(forwarded.number, (STORED,)))
         assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
 
 
-async def test_no_more_bytes_are_under_way_than_may_be_staged() -> None:
-    """The control process copies them: whoever names the same bytes again and again pays, too."""
+async def test_forwarded_bytes_in_flight_are_bounded_by_the_staging_limit() -> None:
+    """The control process copies the bytes, so repeated references to them count each time."""
     async with strong(staging_bytes_max=2 * len(DATA)) as (rig, control, client):
         await rig.call(staged, client, len(DATA))
         many = bulk.pack_put([item(DATA), item(DATA)], "rig")
@@ -115,12 +118,12 @@ async def test_no_more_bytes_are_under_way_than_may_be_staged() -> None:
         body = bulk.pack_put([item(DATA)], "rig")
         for _ in range(2):
             client.send(bulk.Opcode.COMMIT, body, count=1)
-        told = [await control.store() for _ in range(2)]
+        forwarded = [await control.store() for _ in range(2)]
         with pytest.raises(OverloadedError):
             await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
-        for one in told:
+        for one in forwarded:
             control.forwarder.complete(ForwardedPutResult(one.number, (STORED,)))
             assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
-        asking = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
+        committing = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
         control.forwarder.complete(ForwardedPutResult((await control.store()).number, (STORED,)))
-        assert await asking == [STORED]
+        assert await committing == [STORED]

@@ -1,4 +1,4 @@
-"""Views: parts read where they lie, and the board that says when that is over."""
+"""Views: direct reads of the arena, and the lease board that shows when they end."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ async def test_a_view_shows_the_bytes_until_it_is_released() -> None:
         shared = Shared(rig, client)
         items = [item(DATA[i * 1_000 : (i + 1) * 1_000]) for i in range(300)]
         await rig.call(client.put, *items, payload=DATA[:300_000])
-        asked = [wanted(one) for one in items[:200]]
-        shown = await rig.call(client.view, *asked)
+        requested = [wanted(one) for one in items[:200]]
+        shown = await rig.call(client.view, *requested)
         assert b"".join(map(shared.bytes_of, shown.parts)) == DATA[:200_000]
         assert shared.valid(shown)
         assert rig.server.status()["granted_bytes"] == 200_000
@@ -72,7 +72,9 @@ async def test_a_view_outlives_its_block_but_not_its_lease() -> None:
         assert rig.server.status()["lease_expiries"] == 1
 
 
-async def test_the_board_changes_before_the_memory_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_board_generation_changes_before_the_grant_is_released(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with running() as rig:
         client = await rig.client("unix")
         shared = Shared(rig, client)
@@ -93,7 +95,7 @@ async def test_the_board_changes_before_the_memory_goes(monkeypatch: pytest.Monk
         assert seen == [("EndRead", False)]
 
 
-async def test_a_client_that_dies_ends_its_views_at_once_and_no_other() -> None:
+async def test_disconnect_ends_only_that_clients_views() -> None:
     async with running() as rig:
         one = item(DATA[:5_000])
         first, second = await rig.client("unix"), await rig.client("unix")
@@ -111,7 +113,7 @@ async def test_a_client_that_dies_ends_its_views_at_once_and_no_other() -> None:
         assert rig.server.status()["views"] == 1
 
 
-async def test_a_late_release_does_not_end_the_view_that_has_the_slot_now() -> None:
+async def test_stale_release_does_not_end_a_newer_view_in_the_same_slot() -> None:
     async with running(board_slots=1) as rig:
         client = await rig.client("unix")
         one = item(DATA[:100])
@@ -146,7 +148,7 @@ async def test_views_are_bounded() -> None:
         assert caught.value.field == "bulk.board_slots"
 
 
-async def test_nobody_can_write_to_what_is_shared() -> None:
+async def test_shared_arena_and_board_cannot_be_mapped_writable() -> None:
     async with running() as rig:
         client = await rig.client("unix")
         for fd, size in zip(client.files, (rig.stand.arena.capacity, 4 * 4_096), strict=True):
@@ -170,7 +172,7 @@ async def test_tcp_shares_no_memory(opcode: str) -> None:
 
 
 async def test_the_views_of_one_connection_hold_no_more_than_its_share() -> None:
-    """Goal: a client that keeps its views leaves room for others, and has more when it lets go."""
+    """Goal: a client that keeps its views leaves room for others; a release restores its share."""
     async with running(granted_bytes_max=MIB) as rig:
         client, other = await rig.client("unix"), await rig.client("unix")
         items = [item(DATA[i * 400_000 : (i + 1) * 400_000]) for i in range(2)]
