@@ -12,7 +12,7 @@ def key(slot: int) -> bytes:
     return bytes((slot >> 6, slot << 2 & 0xFF)) + bytes(62)
 
 
-def test_a_segment_goes_where_its_first_block_goes() -> None:
+def test_segment_is_routed_by_its_first_block() -> None:
     keys = [key(slot) for slot in (7, 1, 2, 13, 4, 6, 5)]
     assert block_shards(keys, 3, SHARDS) == [2, 2, 2, 3, 3, 3, 0]
     assert block_shards(keys, 16, SHARDS) == [2] * 7

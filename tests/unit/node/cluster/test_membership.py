@@ -1,4 +1,4 @@
-"""Membership: who is up, down or draining, and which life of each it is."""
+"""Membership: each member's state (up, down or draining) and incarnation."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 PEER = "kvorum-b-0"
 
 
-def made() -> tuple[Membership, Time]:
+def make_membership() -> tuple[Membership, Time]:
     time = Time()
     return Membership(FILE.map, "kvorum-a-0", Clock(time), 3_000), time
 
 
-def test_numbers_are_those_of_the_wire() -> None:
+def test_member_state_numbers_match_the_proto() -> None:
     wire = {f"MEMBER_STATE_{state.name}": state.value for state in MemberState if state}
     wire["MEMBER_STATE_UNSPECIFIED"] = MemberState.UNKNOWN.value
     assert wire == dict(cluster_pb2.MemberState.items())
 
 
-def test_only_the_others_are_known() -> None:
-    members, _ = made()
+def test_only_other_members_are_peers() -> None:
+    members, _ = make_membership()
     assert members.is_peer(PEER)
     assert not members.is_peer("kvorum-a-0")
     assert not members.is_peer("nobody")
 
 
 def test_a_member_is_unknown_then_up_then_down_then_up_again() -> None:
-    members, time = made()
+    members, time = make_membership()
     assert members.state(PEER) is MemberState.UNKNOWN
     members.record_response(PEER, 7, draining=False)
     assert members.state(PEER) is MemberState.UP
@@ -46,14 +46,14 @@ def test_a_member_is_unknown_then_up_then_down_then_up_again() -> None:
     assert members.state(PEER) is MemberState.DRAINING
 
 
-def test_a_member_that_never_answers_goes_down() -> None:
-    members, time = made()
+def test_member_that_never_responds_is_marked_down() -> None:
+    members, time = make_membership()
     time.pass_ms(3_001)
     assert members.state(PEER) is MemberState.DOWN
 
 
-def test_a_member_that_calls_and_does_not_answer_goes_down() -> None:
-    members, time = made()
+def test_member_that_sends_requests_but_does_not_respond_is_marked_down() -> None:
+    members, time = make_membership()
     members.record_response(PEER, 7, draining=False)
     time.pass_ms(3_001)
     assert not members.record_request(PEER, 7, draining=False)
@@ -64,8 +64,8 @@ def test_a_member_that_calls_and_does_not_answer_goes_down() -> None:
         members.record_request(PEER, 7, draining=False)
 
 
-def test_a_new_life_is_news_and_an_old_one_is_a_ghost() -> None:
-    members, _ = made()
+def test_newer_incarnation_is_reported_and_an_older_one_is_refused() -> None:
+    members, _ = make_membership()
     assert members.record_response(PEER, 7, draining=False)
     assert not members.record_response(PEER, 7, draining=False)
     assert members.record_response(PEER, 9, draining=False)
@@ -77,7 +77,7 @@ def test_a_new_life_is_news_and_an_old_one_is_a_ghost() -> None:
 
 
 def test_an_announced_address_is_passed_on_while_the_member_is_up_and_the_map_lacks_it():
-    members, time = made()
+    members, time = make_membership()
     members.record_response(PEER, 7, draining=False)
     members.record_address(PEER, FILE.map.member(PEER).address)
     assert members.moved_members() == {}

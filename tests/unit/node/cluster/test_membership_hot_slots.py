@@ -1,4 +1,4 @@
-"""Hot slots: what makes one hot, what keeps it so, and whose word counts."""
+"""HotSlots: thresholds for becoming and staying hot, and reports from other nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MANY = 1_000
         (5 * ENOUGH, 20 * ENOUGH, 5, True),  # there are few others
     ],
 )
-def test_a_slot_is_hot_by_its_reads_and_by_those_of_others(
+def test_slot_is_hot_by_its_absolute_and_relative_read_count(
     count: int, total: int, slots: int, *, is_hot: bool
 ) -> None:
     hot = HotSlots()
@@ -31,7 +31,7 @@ def test_a_slot_is_hot_by_its_reads_and_by_those_of_others(
     assert hot.own == hot.slots == ({5} if is_hot else set())
 
 
-def test_a_slot_stays_hot_at_a_quarter_of_what_made_it_so() -> None:
+def test_slot_stays_hot_down_to_a_quarter_of_the_threshold() -> None:
     hot = HotSlots()
     for count, slots in ((ENOUGH, {5}), (ENOUGH // 4, {5}), (ENOUGH // 4 - 1, set())):
         hot.measure([(5, count)], ENOUGH, 1)
@@ -48,7 +48,7 @@ def test_a_slot_cools_once_it_is_read_like_any_other() -> None:
     assert not hot.slots
 
 
-def test_whoever_reads_the_copies_keeps_the_slot_hot_when_its_home_reads_nothing() -> None:
+def test_reads_of_copies_keep_a_slot_hot_without_reads_at_its_owner() -> None:
     """Method: all readers are in one zone, and the only copy was in another."""
     home, reader = HotSlots(), HotSlots()
     home.measure([(5, ENOUGH)], ENOUGH, 1)
@@ -65,13 +65,13 @@ def test_whoever_reads_the_copies_keeps_the_slot_hot_when_its_home_reads_nothing
     assert home.reporters == ()
 
 
-def test_nobody_is_told_of_more_slots_than_a_node_may_name() -> None:
+def test_report_is_limited_to_hot_max_slots_and_invalid_slots_are_ignored() -> None:
     hot = HotSlots()
     hot.record_report("other", [1 << 20, *range(2 * HOT_MAX)])
     assert hot.slots == set(range(HOT_MAX - 1))
 
 
-def test_who_takes_no_part_says_and_hears_nothing() -> None:
+def test_disabled_hot_slots_ignore_measurements_and_reports() -> None:
     hot = HotSlots(enabled=False)
     hot.measure([(5, ENOUGH)], ENOUGH, 1)
     hot.record_report("other", [5])

@@ -8,7 +8,7 @@ from kvorum.node.config import NodeConfig
 
 
 @pytest.mark.parametrize("is_cluster_file", [False, True])
-def test_a_file_that_vanishes(tmp_path, is_cluster_file) -> None:
+def test_deleted_token_file_raises_a_typed_error(tmp_path, is_cluster_file) -> None:
     path = tmp_path / "file"
     path.touch()
     config = NodeConfig(name="n", peer_token_file="" if is_cluster_file else str(path))

@@ -1,4 +1,4 @@
-"""While slots are on their way both shards serve them; whoever left them does not."""
+"""ServedSlots: both shards serve a migrating slot, until the source releases it."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ NUMBER = 7
 
 
 class Shard:
-    """A node of a shard, and what its data process was told."""
+    """A node of a shard, and the slot maps sent to its data process."""
 
     def __init__(self, shard: int) -> None:
-        self.told: list[SlotMap] = []
-        self.deaf = False
-        self.served_slots = ServedSlots(shard, FIRST, self._tell)
+        self.sent: list[SlotMap] = []
+        self.unreachable = False
+        self.served_slots = ServedSlots(shard, FIRST, self._send)
 
-    async def _tell(self, slots: SlotMap) -> None:
-        if self.deaf:
+    async def _send(self, slots: SlotMap) -> None:
+        if self.unreachable:
             raise UnavailableError("nobody there")
-        self.told.append(slots)
+        self.sent.append(slots)
 
-    async def come_to(self, step: MoveStep) -> None:
+    async def advance_to(self, step: MoveStep) -> None:
         await self.served_slots.update_move(NUMBER, MoveEntry(NUMBER, BATCH, step, 0))
 
 
-async def test_both_shards_serve_a_slot_from_the_first_step_until_it_is_over() -> None:
+async def test_both_shards_serve_a_slot_throughout_its_migration() -> None:
     source, target, other = Shard(0), Shard(1), Shard(2)
     for step in list(MoveStep)[:7]:
         for one in (source, target, other):
             if step is MoveStep.SWITCH:
                 await one.served_slots.adopt(AFTER)
-            await one.come_to(step)
+            await one.advance_to(step)
         serving = [one.served_slots.serves(3) for one in (source, target, other)]
         is_under_way = step in COPYING | SWITCHED
         owner = [step < MoveStep.SWITCH, step >= MoveStep.SWITCH]
@@ -52,18 +52,18 @@ async def test_both_shards_serve_a_slot_from_the_first_step_until_it_is_over() -
     assert [one.served_slots.slots for one in (source, target)] == [AFTER.slots] * 2
 
 
-async def test_a_cancelled_slot_is_the_sources_alone() -> None:
+async def test_only_the_source_serves_a_slot_after_a_cancelled_migration() -> None:
     source, target = Shard(0), Shard(1)
     for step in (MoveStep.PREPARE, MoveStep.COPY, MoveStep.CANCEL):
-        await source.come_to(step)
-        await target.come_to(step)
+        await source.advance_to(step)
+        await target.advance_to(step)
     assert (source.served_slots.serves(3), target.served_slots.serves(3)) == (True, False)
 
 
-async def test_who_leaves_slots_serves_them_no_more_and_still_hands_on_what_comes() -> None:
+async def test_released_slot_is_no_longer_served_but_is_still_forwarded() -> None:
     source = Shard(0)
     await source.served_slots.adopt(AFTER)
-    await source.come_to(MoveStep.CLEAN)
+    await source.advance_to(MoveStep.CLEAN)
     await source.served_slots.release(NUMBER)
     assert not source.served_slots.serves(3)
     assert source.served_slots.forward_targets == {3: 1}
@@ -71,13 +71,13 @@ async def test_who_leaves_slots_serves_them_no_more_and_still_hands_on_what_come
     assert source.served_slots.forward_targets == {}
 
 
-async def test_nothing_counts_here_before_the_data_process_knows_it() -> None:
+async def test_slot_is_not_served_before_the_data_process_applies_the_map() -> None:
     target = Shard(1)
-    target.deaf = True
+    target.unreachable = True
     with pytest.raises(UnavailableError):
-        await target.come_to(MoveStep.PREPARE)
+        await target.advance_to(MoveStep.PREPARE)
     assert not target.served_slots.serves(3)
-    target.deaf = False
-    await target.come_to(MoveStep.PREPARE)
+    target.unreachable = False
+    await target.advance_to(MoveStep.PREPARE)
     assert target.served_slots.serves(3)
-    assert [slots.owner(3) for slots in target.told] == [1]
+    assert [slots.owner(3) for slots in target.sent] == [1]

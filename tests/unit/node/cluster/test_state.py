@@ -66,7 +66,7 @@ def test_accepted_files_keep_the_clusters_identity(file):
         (replace(FILE, tenants=(RED, Tenant("new", "5" * 64))), "tenant new is unknown"),
     ],
 )
-def test_a_contradiction_is_named(file, difference):
+def test_contradicting_file_is_refused_with_the_difference(file, difference):
     with pytest.raises(InvalidArgumentError, match=difference):
         STATE.with_file(file)
 
