@@ -1,4 +1,4 @@
-"""What a node remembers of namespaces on disk, so that no deleted block comes back."""
+"""NamespaceFile: namespace records persist, so that deleted blocks are not resurrected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIVE = NamespaceRecord(SPACE, OPAQUE, Policy(2, ttl_ms=5), 3, created=1 << 60)
 DEAD = replace(LIVE, id=NamespaceId("t", "gone"), deleted=True)
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
+def test_written_records_are_read_back(tmp_path: Path) -> None:
     file = NamespaceFile(tmp_path)
     assert file.read() == ()
     file.write([LIVE, DEAD])
@@ -27,7 +27,7 @@ def test_what_was_written_is_read_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 5, 20])
-def test_a_flipped_bit_makes_all_of_it_unknown(tmp_path: Path, at: int) -> None:
+def test_corrupt_or_truncated_file_reads_as_empty(tmp_path: Path, at: int) -> None:
     NamespaceFile(tmp_path).write([LIVE])
     path = tmp_path / "namespaces"
     data = bytearray(path.read_bytes())
@@ -38,7 +38,7 @@ def test_a_flipped_bit_makes_all_of_it_unknown(tmp_path: Path, at: int) -> None:
     assert NamespaceFile(tmp_path).read() == ()
 
 
-def test_what_the_disk_refuses_is_said_and_tried_again(
+def test_failed_write_raises_and_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = NamespaceFile(tmp_path)

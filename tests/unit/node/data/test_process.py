@@ -1,4 +1,4 @@
-"""The data process: deletes are carried out at once and answered when they are durable."""
+"""The data process: deletes apply immediately and are acknowledged once they are durable."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def process_of(
     return DataProcess(settings, Arena(4 * MIB), Clock(Time()))
 
 
-async def test_a_delete_waits_for_its_tombstones(
+async def test_delete_is_acknowledged_after_its_tombstones_are_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     process = process_of(tmp_path)
@@ -66,9 +66,9 @@ async def test_a_delete_waits_for_its_tombstones(
     process._deletes.open(0)
     process._ipc = cast("IpcServer", SimpleNamespace(push=lambda _: None))
     process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
-    asked = Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,))
+    request = Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,))
     assert process._deletes.needs_sync  # a new file is not durable yet
-    assert await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked)) == (0,)
+    assert await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](request)) == (0,)
     assert process._deletes._unsynced == set()
     settled: list[str] = []
 
@@ -77,7 +77,7 @@ async def test_a_delete_waits_for_its_tombstones(
 
     monkeypatch.setattr(type(tiers), "needs_sync", property(lambda _: True))
     monkeypatch.setattr(tiers, "sync", settle)
-    answer = cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked))
+    answer = cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](request))
     assert await answer == (0,)
     assert settled == ["yes"]
 
@@ -86,14 +86,14 @@ async def test_a_delete_waits_for_its_tombstones(
 
     monkeypatch.setattr(tiers, "sync", late)
     with pytest.raises(DeadlineError):
-        await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](asked))
+        await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](request))
     monkeypatch.undo()
     await tiers.close()
     process._deletes.close()
 
 
-class _Port:
-    """As far as a namespace, or an effect, needs one."""
+class _FakeIpcServer:
+    """A minimal IPC server that applies namespaces and records effects."""
 
     def __init__(self, process: DataProcess) -> None:
         self._process = process
@@ -124,22 +124,22 @@ def block_of(key: bytes, clock: int) -> ReplicaBlock:
     )
 
 
-async def test_a_deleted_block_stays_away_from_the_next_process(tmp_path: Path) -> None:
-    """Method: delete here and by a peer's word, begin anew, and let a peer bring both blocks."""
+async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) -> None:
+    """Method: delete locally and by a peer's tombstone, restart, and replicate both blocks."""
     record = NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)
     keys = [bytes([number]) * 64 for number in (2, 3, 4)]
     process = process_of(tmp_path)
     await process._start()
-    process._ipc = cast("IpcServer", _Port(process))
+    process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
-    asked = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
-    await cast("Awaitable[object]", process._handlers()[Delete](asked))
+    request = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
+    await cast("Awaitable[object]", process._handlers()[Delete](request))
     clock = process._driver.clock.now_ms() << 16
     process._driver.tell(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
-    process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed: nothing ended
+    process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed, not closed
     await process._start()
-    process._ipc = cast("IpcServer", _Port(process))
+    process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
     answers = [process._driver.tell(BeginReplica(block_of(key, clock - 9))) for key in keys]
@@ -147,10 +147,12 @@ async def test_a_deleted_block_stays_away_from_the_next_process(tmp_path: Path) 
     assert isinstance(answers[2], ReplicaGrant)
 
 
-async def test_a_namespace_of_the_strong_tier_has_no_deletes_here(tmp_path: Path) -> None:
+async def test_strong_tier_namespace_is_applied_without_restoring_tombstones(
+    tmp_path: Path,
+) -> None:
     process = process_of(tmp_path)
     await process._start()
-    process._ipc = cast("IpcServer", _Port(process))
+    process._ipc = cast("IpcServer", _FakeIpcServer(process))
     record = NamespaceRecord(SPACE, OPAQUE, Policy(3, tier=2), 1)
     apply = process._handlers()[ApplyNamespace]
     assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
@@ -161,17 +163,17 @@ async def ended(process: DataProcess) -> None:
     await process._tiers.close()
 
 
-async def test_a_deleted_namespace_is_remembered_by_the_next_process(
+async def test_namespace_deletion_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: nobody is told that a namespace is gone before that is on disk.
+    """Goal: a namespace deletion is not acknowledged before it is on disk.
 
-    Method: delete while the disk fails, and again; the next process knows nothing else.
+    Method: delete while the disk fails, then retry; the next process has only the deleted record.
     """
     record = NamespaceRecord(SPACE, OPAQUE, Policy(1), 1, created=1 << 50)
     process = process_of(tmp_path)
     await process._start()
-    process._ipc = cast("IpcServer", _Port(process))
+    process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
     gone = replace(record, revision=2, deleted=True)
@@ -193,7 +195,7 @@ def _fail(_: int) -> None:
     raise OSError(5, "no")
 
 
-async def test_a_process_is_informed_once_it_is_told(tmp_path: Path) -> None:
+async def test_set_synced_marks_the_role_as_informed(tmp_path: Path) -> None:
     process = process_of(tmp_path)
     handlers = process._handlers()
     assert not process._role.informed
@@ -202,7 +204,7 @@ async def test_a_process_is_informed_once_it_is_told(tmp_path: Path) -> None:
     assert process._role.informed
 
 
-async def test_the_lag_that_the_control_process_tells_is_in_the_role(tmp_path: Path) -> None:
+async def test_set_behind_updates_the_roles_staleness(tmp_path: Path) -> None:
     process = process_of(tmp_path)
     handlers = process._handlers()
     async with connected({SetBehind: handlers[SetBehind]}) as port:
@@ -213,9 +215,9 @@ async def test_the_lag_that_the_control_process_tells_is_in_the_role(tmp_path: P
 
 
 @pytest.mark.parametrize("has_peers", [True, False])
-def test_a_deletion_is_passed_on_where_there_are_peers(tmp_path: Path, has_peers: bool) -> None:
+def test_delete_is_replicated_only_if_the_node_has_peers(tmp_path: Path, has_peers: bool) -> None:
     process = process_of(tmp_path, has_peers=has_peers)
-    port = _Port(process)
+    port = _FakeIpcServer(process)
     process._ipc = cast("IpcServer", port)
     process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     process._driver.tell(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))

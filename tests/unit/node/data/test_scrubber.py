@@ -1,4 +1,4 @@
-"""Scrubber: a bit that flips where nobody reads is found, and only what is wrong goes."""
+"""Scrubber: finds flipped bits in blocks that are not read, and drops only corrupt data."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ FAST = 1 << 40
 
 
 def flip_in_arena(shelves: Shelves, number: int) -> None:
-    """Flip a bit of a block that lies in the arena."""
+    """Flip a bit of a block in the arena."""
     arena = shelves.driver._arena.view(0, shelves.driver._arena.capacity)
     at = bytes(arena).index(payload(number, SIZE)) + SIZE // 2
     arena[at] ^= 4
 
 
-async def test_a_pass_looks_at_every_block(tmp_path: Path) -> None:
+async def test_scrub_pass_verifies_every_block(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path)
     for number in range(70):  # more than the arena holds
         shelves.put(number)
@@ -38,7 +38,7 @@ async def test_a_pass_looks_at_every_block(tmp_path: Path) -> None:
     await shelves.tiers.close()
 
 
-async def test_what_is_damaged_in_the_arena_is_read_from_its_copy(tmp_path: Path) -> None:
+async def test_block_corrupt_in_the_arena_is_served_from_its_cold_copy(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path)
     for number in range(5):
         shelves.put(number)
@@ -53,7 +53,7 @@ async def test_what_is_damaged_in_the_arena_is_read_from_its_copy(tmp_path: Path
 
 
 @pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
-async def test_an_offload_engine_verifies_but_cannot_condemn_intact_blocks(
+async def test_offload_engine_verifies_blocks_but_its_wrong_checksums_drop_nothing(
     tmp_path: Path, engine: type[engines.Stub]
 ) -> None:
     with engines.offloading(engine()) as offloader:
@@ -72,15 +72,15 @@ async def test_an_offload_engine_verifies_but_cannot_condemn_intact_blocks(
         await shelves.tiers.close()
 
 
-async def test_what_is_damaged_on_disk_goes_and_is_asked_for_again(tmp_path: Path) -> None:
+async def test_block_corrupt_on_disk_is_dropped_and_refetched(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path)
     effects: list[Effect] = []
 
-    def carry_out(effect: Effect) -> None:
+    def record_and_apply(effect: Effect) -> None:
         effects.append(effect)
         shelves.tiers.apply_effect(effect)
 
-    shelves.driver.on_effect = carry_out
+    shelves.driver.on_effect = record_and_apply
     for number in range(60):
         shelves.put(number)
         await shelves.copied()
@@ -99,7 +99,7 @@ async def test_what_is_damaged_on_disk_goes_and_is_asked_for_again(tmp_path: Pat
     await shelves.tiers.close()
 
 
-async def test_it_goes_on_by_itself_until_it_is_closed(tmp_path: Path) -> None:
+async def test_scrubber_repeats_passes_until_it_is_closed(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path)
     shelves.put(0)
     await shelves.copied()

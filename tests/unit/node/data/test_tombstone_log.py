@@ -1,4 +1,4 @@
-"""The log of deletes: whoever was killed or lost power knows what was deleted, or doubts more."""
+"""TombstoneLog: after a crash, each delete is restored or covered by its slot's watermark."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ def opened(directory: Path, records_max: int = 4) -> TombstoneLog:
     return log
 
 
-def noted(directory: Path, *numbers: int) -> TombstoneLog:
+def log_with(directory: Path, *numbers: int) -> TombstoneLog:
     log = opened(directory)
     for number in numbers:
         log.append(RECORD, tombstone(number))
     return log
 
 
-def test_the_next_process_knows_each_delete_once(tmp_path: Path) -> None:
-    noted(tmp_path, 1, 2)  # killed: it neither settles nor closes
-    noted(tmp_path, 3).close()
+def test_each_tombstone_is_restored_once_after_a_restart(tmp_path: Path) -> None:
+    log_with(tmp_path, 1, 2)  # killed: neither synced nor closed
+    log_with(tmp_path, 3).close()
     log = opened(tmp_path)
     assert log.take_restored(replace(RECORD, created=8)) == []  # another namespace of that name
     assert log.take_restored(replace(RECORD, revision=5)) == [tombstone(n) for n in (1, 2, 3)]
@@ -47,8 +47,8 @@ def test_the_next_process_knows_each_delete_once(tmp_path: Path) -> None:
     assert log.forgotten == {}
 
 
-async def test_of_what_goes_the_latest_time_of_each_slot_stays(tmp_path: Path) -> None:
-    log = noted(tmp_path, *range(14))
+async def test_rotation_keeps_the_latest_dropped_timestamp_per_slot(tmp_path: Path) -> None:
+    log = log_with(tmp_path, *range(14))
     assert len(list(tmp_path.iterdir())) == 4
     await log.sync()
     assert len(list(tmp_path.iterdir())) == 2
@@ -58,18 +58,18 @@ async def test_of_what_goes_the_latest_time_of_each_slot_stays(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("left", [1, 50, RECORD_BYTES - 1])
-def test_what_was_cut_off_is_cut_away(tmp_path: Path, left: int) -> None:
-    noted(tmp_path, 1, 2).close()
+def test_torn_record_is_truncated_on_open(tmp_path: Path, left: int) -> None:
+    log_with(tmp_path, 1, 2).close()
     (path,) = tmp_path.iterdir()
     os.truncate(path, RECORD_BYTES + left)
-    noted(tmp_path, 3).close()
+    log_with(tmp_path, 3).close()
     log = opened(tmp_path)
     assert log.take_restored(RECORD) == [tombstone(1), tombstone(3)]
     assert log.forgotten == {}
 
 
-def test_after_damage_every_slot_is_in_doubt(tmp_path: Path) -> None:
-    noted(tmp_path, 1, 2, 3).close()
+def test_corrupt_record_raises_the_watermark_of_every_slot(tmp_path: Path) -> None:
+    log_with(tmp_path, 1, 2, 3).close()
     (path,) = tmp_path.iterdir()
     data = bytearray(path.read_bytes())
     data[RECORD_BYTES + 30] ^= 1
@@ -79,11 +79,11 @@ def test_after_damage_every_slot_is_in_doubt(tmp_path: Path) -> None:
     assert log.take_restored(RECORD) == [tombstone(1), tombstone(3)]
 
 
-async def test_a_sync_that_failed_is_made_good_in_another_file(
+async def test_failed_sync_is_recovered_in_a_new_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: what a failed sync may have dropped is in doubt until it is on disk elsewhere."""
-    log = noted(tmp_path, 1)
+    """Goal: records that a failed sync may have lost are covered by a watermark in a new file."""
+    log = log_with(tmp_path, 1)
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", _fail)
         for _ in range(2):
@@ -97,10 +97,10 @@ async def test_a_sync_that_failed_is_made_good_in_another_file(
     assert opened(tmp_path).forgotten == {1: 1_001}
 
 
-async def test_a_full_disk_is_no_reason_to_forget(
+async def test_delete_lost_to_a_full_disk_is_covered_by_the_watermark(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = noted(tmp_path, 1)
+    log = log_with(tmp_path, 1)
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", lambda _fd, data: len(data) - 1)
         log.append(RECORD, tombstone(2))
@@ -112,14 +112,14 @@ async def test_a_full_disk_is_no_reason_to_forget(
     assert again.forgotten == {2: 1_002}
 
 
-def test_a_folder_that_cannot_be_used_is_an_error_of_the_setting(tmp_path: Path) -> None:
+def test_unusable_directory_is_an_error_that_names_state_dir(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(InvalidArgumentError) as caught:
         opened(tmp_path / "file")
     assert caught.value.field == "state_dir"
 
 
-def test_two_files_hold_all_that_the_engine_remembers() -> None:
+def test_log_holds_as_many_tombstones_as_the_engine() -> None:
     from kvorum.node.engine import EngineSettings  # noqa: PLC0415
 
     assert EngineSettings(capacity_bytes=4096).tombstones_max <= tombstone_log.RECORDS_MAX
