@@ -1,4 +1,4 @@
-"""An edge's engine and mirror against a core engine and its log, with a network that tests hold."""
+"""An edge's engine and mirror against a core engine and its log, over a controllable network."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ async def test_a_fill_that_was_read_before_a_delete_is_not_stored(pair: tuple[Co
 
 
 @pytest.mark.parametrize("cause", ["restart", "overflow", "cut off", "slot move"])
-async def test_the_shards_blocks_go_if_a_delete_may_be_missed(
+async def test_shards_blocks_are_dropped_if_a_delete_may_have_been_missed(
     pair: tuple[Core, Edge], cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     core, edge = pair
