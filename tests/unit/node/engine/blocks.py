@@ -1,4 +1,4 @@
-"""A block as tests look at it: what the engine's columns hold in one row, by name."""
+"""A view of one row of the engine's columnar block table, with named fields."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What must hold in an engine after every event, computed anew from what the engine holds."""
+"""Invariants that must hold after every event, recomputed from the engine's state."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _blocks(engine: Engine) -> list[Block]:
 
 
 def _check_places(engine: Engine, blocks: list[Block]) -> None:
-    """The trees: links go both ways, stay inside the segment, and no orphan has a parent here."""
+    """Tree links are mutual and stay inside a segment; an orphan's parent is absent."""
     rows = engine._state.rows
     for block in blocks:
         assert all(child.live and child.parent_row == block for child in block.children)
@@ -69,7 +69,7 @@ def _check_places(engine: Engine, blocks: list[Block]) -> None:
 
 
 def _check_memory(engine: Engine, blocks: list[Block]) -> None:
-    """Every taken run has one owner; sums agree; bounds hold."""
+    """Every allocated run has one owner, totals agree, and limits hold."""
     state = engine._state
     runs, parts = state.parts.runs, state.parts
     drains = {run: list(parts.runs_of(run)) for run in state.store._drains}
@@ -103,7 +103,7 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
 
 
 def _check_copies(engine: Engine, blocks: list[Block]) -> None:
-    """A cold block has a copy; handles name blocks one to one."""
+    """Every cold block has a copy, and handles map to blocks one to one."""
     copies = engine._state.store.copies
     assert copies.cold_blocks == sum(block.cold for block in blocks)
     for block in blocks:
@@ -146,9 +146,9 @@ def _check_pins(engine: Engine, blocks: list[Block]) -> None:
 
 
 def _check_candidates(engine: Engine, blocks: list[Block]) -> None:
-    """What may go is a candidate, but for leases that ended since anybody looked.
+    """Every evictable block is a candidate, unless its lease ended since the last check.
 
-    A candidate that must stay is one that is leased or read.
+    A candidate that cannot be evicted is leased or being read.
     """
     state = engine._state
     rows, retention, policy = state.rows, state.retention, state.retention.policy
@@ -193,11 +193,11 @@ def _holds(engine: Engine) -> Counter[int]:
 
 
 def _check_counters(engine: Engine, blocks: list[Block]) -> None:
-    """What came less what went is what is here; misses add up; memories stay bounded."""
+    """Blocks added minus blocks removed are present; misses add up; histories are bounded."""
     status, settings = engine.status(), engine.settings
     counters = status.counters
-    came = sum(counters[name] for name in ("stored_blocks", "replica_blocks", "restored_blocks"))
-    went = sum(
+    added = sum(counters[name] for name in ("stored_blocks", "replica_blocks", "restored_blocks"))
+    removed = sum(
         counters[name]
         for name in (
             "evicted_blocks",
@@ -208,7 +208,7 @@ def _check_counters(engine: Engine, blocks: list[Block]) -> None:
             "unnamed_blocks",
         )
     )
-    assert came - went == len(blocks)
+    assert added - removed == len(blocks)
     assert status.blocks <= len(blocks)
     misses = status.lookup_misses + counters["read_misses"]
     assert sum(status.misses.values()) == misses
@@ -222,7 +222,7 @@ def _check_counters(engine: Engine, blocks: list[Block]) -> None:
 
 
 def _check_sums(engine: Engine) -> None:
-    """What other nodes compare is what is here."""
+    """The anti-entropy digests match the blocks that are present."""
     rows = engine._state.rows
     for namespace in engine._state.namespaces.live():
         fresh = BucketSums()

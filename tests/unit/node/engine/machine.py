@@ -1,4 +1,4 @@
-"""The ground of the state machine: the engine, its model, the driver's arena and the invariants."""
+"""The base of the state machine: the engine, its model, the driver's arena and the invariants."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ POLICIES = {
     "two": (Policy(3), Policy(3, ttl_ms=20_000)),
 }
 NAME = st.sampled_from(sorted(PARTS))
-# Few blocks, so that events meet: two segments deep, with branches.
+# Few blocks, so that events collide: two segments deep, with branches.
 WORD = st.sampled_from(["a", "aa", "aab", "aaa", "aaaa", "aaaaa"])
 PROMPT = st.sampled_from(["aa", "aab", "aaaaa"])
 
 
 @dataclass(frozen=True, eq=False)
 class OpenWrite:
-    """A write grant: what for, and the model of the namespace as it was then."""
+    """An open write grant, with the model of the namespace in which it was granted."""
 
     model: Model
     word: str
@@ -83,7 +83,7 @@ class OpenRead:
 
 
 class Machine(RuleBasedStateMachine):
-    """Time, namespaces, and what must hold after every event."""
+    """Rules for time and namespaces, and the invariants that are checked after every event."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class Machine(RuleBasedStateMachine):
         self.writes: dict[int, OpenWrite] = {}
         self.replicas: dict[int, OpenReplica] = {}
         self.reads: dict[int, OpenRead] = {}
-        self.asked = 0
+        self.looked_up = 0
         for name in PARTS:
             self.define(name, 0)
 
@@ -117,7 +117,7 @@ class Machine(RuleBasedStateMachine):
         return reply
 
     def named(self, name: str) -> tuple[NamespaceId, bytes]:
-        """Return what names a namespace in an event."""
+        """Return the namespace's id and fingerprint digest, as events carry them."""
         return NamespaceId("t", name), fingerprint(PARTS[name]).digest()
 
     def namespace(self, name: str) -> Namespace:
@@ -129,7 +129,7 @@ class Machine(RuleBasedStateMachine):
         return any(one is model for one in self.models.values())
 
     def _learn_evictions(self, event: Event[ReplyT]) -> None:
-        """Take from the model what the engine evicted, and check that it could go."""
+        """Remove evicted blocks from the model, and check that they were evictable."""
         for name, model in self.models.items():
             namespace = self.namespace(name)
             for word in sorted(model.blocks, key=len, reverse=True):
@@ -147,13 +147,13 @@ class Machine(RuleBasedStateMachine):
 
     @rule(name=NAME, which=st.integers(0, 2))
     def define(self, name: str, which: int) -> None:
-        """Make a namespace, or give it another policy."""
+        """Create a namespace, or change its policy."""
         policies = POLICIES[name]
         policy = policies[which % len(policies)]
         self.revisions[name] += 1
-        news = record(name, PARTS[name], policy=policy, revision=self.revisions[name])
-        assert self.handle(ApplyNamespace(news)) is True
-        assert self.handle(ApplyNamespace(news)) is False
+        updated = record(name, PARTS[name], policy=policy, revision=self.revisions[name])
+        assert self.handle(ApplyNamespace(updated)) is True
+        assert self.handle(ApplyNamespace(updated)) is False
         history = self.engine._state.history
         fresh = Model(
             policy,
@@ -165,7 +165,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: len(self.models) == len(PARTS))
     @rule(name=NAME, really=st.integers(0, 7))
     def undefine(self, name: str, really: int = 0) -> None:
-        """Delete a namespace; not each time, so that there is something to delete."""
+        """Delete a namespace, but only sometimes, so that blocks can accumulate."""
         if really:
             return
         self.revisions[name] += 1
@@ -178,17 +178,17 @@ class Machine(RuleBasedStateMachine):
 
     @rule(wait_ms=st.sampled_from([0, 1, 4_000, 12_000]))
     def tick(self, wait_ms: int) -> None:
-        """Let time pass."""
+        """Advance the time."""
         self.now_ms += wait_ms
         self.handle(Tick())
         for model in self.models.values():
             for word in sorted(model.blocks, key=len):
                 model.find(word, self.now_ms)
 
-    # ------------------------------------------------------------ what must hold
+    # ------------------------------------------------------------ invariants
 
     @invariant()
-    def agrees_with_itself(self) -> None:
+    def engine_invariants_hold(self) -> None:
         check_invariants(self.engine)
 
     @invariant()
@@ -206,9 +206,9 @@ class Machine(RuleBasedStateMachine):
                     assert self.arena.holds(extent, word)
 
     @invariant()
-    def hits_and_misses_are_what_was_asked(self) -> None:
+    def hits_and_misses_add_up_to_lookups(self) -> None:
         status = self.engine.status()
-        assert status.lookup_hits + status.lookup_misses == self.asked
+        assert status.lookup_hits + status.lookup_misses == self.looked_up
 
     @invariant()
     def open_grants_keep_their_bytes(self) -> None:

@@ -54,7 +54,7 @@ class ReadRules(Machine):
         assert [view.miss for view in reply.blocks] == expected
         gaps = [index for index, miss in enumerate(expected) if miss is not None]
         assert reply.present == (gaps[0] if gaps else len(prompt))
-        self.asked += sum(flags)
+        self.looked_up += sum(flags)
         found = [word for word, miss in zip(words(prompt), expected, strict=True) if miss is None]
         for word in found:
             assert reply.blocks[len(word) - 1].group == model.blocks[word].group
@@ -71,7 +71,7 @@ class ReadRules(Machine):
         self.use(model, [word] if seen else [], lease_ms, until_ms)
 
     def use(self, model: Model, found: list[str], lease_ms: int, until_ms: int | None) -> None:
-        """Count a use of blocks and lease them, and check what was promised."""
+        """Record a use of the blocks, lease them, and check the lease end in the reply."""
         for word in found:
             model.touch(word, self.now_ms)
         if not found or not lease_ms:
@@ -127,7 +127,7 @@ class ReadRules(Machine):
 
     @rule(pages=st.integers(1, 20))
     def scrub(self, pages: int) -> None:
-        """Look at all blocks, each once."""
+        """Scrub every block once."""
         seen = position = 0
         try:
             while True:
@@ -151,19 +151,19 @@ class ReadRules(Machine):
             seen = read.model.blocks.get(read.word)
             before = self.engine.status().counters["corrupt_blocks"]
             self.handle(read.report)
-            went = self.engine.status().counters["corrupt_blocks"] - before
-            if went:
+            dropped = self.engine.status().counters["corrupt_blocks"] - before
+            if dropped:
                 assert seen is not None
                 assert grant_id in seen.held_with
                 assert seen.group == read.group
-                assert went == 1
+                assert dropped == 1
                 read.model.lose(read.word)
             self.open_grants_keep_their_bytes()
         del self.reads[grant_id]
         self.handle(EndRead(grant_id))
 
 
-class KeepingRules(Machine):
+class AdminRules(Machine):
     """`Pin`, `Delete`, `ApplyTombstone` and `Stat`."""
 
     @rule(name=NAME, word=WORD, pinned=st.sampled_from([True, True, False]))
@@ -195,10 +195,10 @@ class KeepingRules(Machine):
         (count,) = self.handle(Delete(*self.named(name), (key_of(word),), (slot(word),)))
         assert count == len(gone)
         deleted = {word, *gone}
-        buried = [one for one in self.effects if isinstance(one, ReplicateTombstone)]
-        assert len(buried) == len(self.effects) == len(deleted)
-        assert {effect.key for effect in buried} == {key_of(one) for one in deleted}
-        model.tombstones |= dict.fromkeys(deleted, buried[0].clock)
+        replicated = [one for one in self.effects if isinstance(one, ReplicateTombstone)]
+        assert len(replicated) == len(self.effects) == len(deleted)
+        assert {effect.key for effect in replicated} == {key_of(one) for one in deleted}
+        model.tombstones |= dict.fromkeys(deleted, replicated[0].clock)
 
     @rule(name=NAME, word=WORD, age_ms=st.integers(-1_000, 30_000))
     def tombstone(self, name: str, word: str, age_ms: int) -> None:

@@ -129,7 +129,7 @@ class WriteRules(Machine):
             self.handle(AbortWriteBatch(grant_id, (0,)))
 
     def commit(self, grant_id: int) -> None:
-        """Commit a part, and see what the engine makes of it."""
+        """Commit a part, and check the engine's reply against the model."""
         write = self.writes.pop(grant_id)
         model, word, condition = write.model, write.word, write.condition
         self.arena.write(write.extent, word)  # the last bytes of the part
@@ -172,7 +172,7 @@ class WriteRules(Machine):
         model.touch(word, self.now_ms)
 
     def see(self, model: Model, word: str, block: Seen) -> None:
-        """Let a block be visible in the model."""
+        """Make a block visible in the model."""
         old = model.blocks.get(word)
         if old is not None:
             block.pinned, block.leased_until_ms = old.pinned, old.leased_until_ms
@@ -181,7 +181,7 @@ class WriteRules(Machine):
         model.touch(word, self.now_ms)
 
     def check_no_room(self, error: KvorumError, name: str, word: str, pages: int) -> None:
-        """Check that a store was refused for a reason that holds."""
+        """Check that a store was refused for a valid reason."""
         status = self.engine.status()
         if isinstance(error, ArenaFullError):
             stays = status.pinned_bytes + status.staged_bytes + status.draining_bytes
@@ -257,7 +257,7 @@ class ReplicaRules(WriteRules):
         settled = live and self.settled(model, word, block)
         ours = model.blocks.get(word)
         answer = self.handle(CommitReplica(grant_id))
-        # A delete of the block before it, which came meanwhile, is noted for this one, too.
+        # A concurrent delete of the parent block also creates a tombstone for this one.
         assert settled or not self.effects
         assert all(isinstance(one, PersistTombstone) for one in self.effects)
         if not live:
@@ -280,9 +280,9 @@ class ReplicaRules(WriteRules):
         self.handle(AbortReplica(grant_id))
 
     def settled(self, model: Model, word: str, block: ReplicaBlock) -> bool:
-        """Whether the model has no place for a peer's block."""
+        """Whether the model expects a peer's block to be skipped."""
         ttl_ms = model.policy.ttl_ms
-        # In the engine's order: a delete is noted even of a block that is too old.
+        # In the engine's order: a tombstone is recorded even for an expired block.
         deleted = model.deleted(word, block.clock)
         if deleted or (ttl_ms and block.stored_ms + ttl_ms <= self.now_ms):
             return True

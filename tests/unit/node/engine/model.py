@@ -1,7 +1,7 @@
-"""A simple model of the engine: which blocks may be seen, and with which bytes.
+"""A simple model of the engine: which blocks are visible, and with which bytes.
 
-It knows nothing of memory: which blocks go to make room it learns from the engine, and checks
-only that they could go.
+It does not model memory. It takes evictions from the engine, and checks only that the evicted
+blocks were evictable.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class Model:
     reasons: dict[str, Miss] = field(default_factory=dict)
 
     def expires_ms(self, word: str) -> int:
-        """Return when the policy ends a block; 0 for never. No policy here has both times."""
+        """Return when a block expires; 0 for never. No policy in these tests has both TTLs."""
         block, policy = self.blocks[word], self.policy
         if policy.ttl_ms:
             return block.stored_ms + policy.ttl_ms
         return block.used_ms + policy.idle_ttl_ms if policy.idle_ttl_ms else 0
 
     def expired(self, word: str, now_ms: int) -> bool:
-        """Whether the policy ends a block now."""
+        """Whether a block has expired."""
         return 0 < self.expires_ms(word) <= now_ms
 
     def find(self, word: str, now_ms: int) -> Seen | None:
@@ -99,7 +99,7 @@ class Model:
         return [one for one in self.blocks if one[:-1] == word and not first_in_segment(one)]
 
     def drop(self, word: str, reason: Miss) -> list[str]:
-        """Drop a block with all that continue it."""
+        """Drop a block and its descendants."""
         gone = [word]
         for child in self.children(word):
             gone += self.drop(child, reason)
@@ -108,7 +108,7 @@ class Model:
         return gone
 
     def lose(self, word: str) -> None:
-        """Drop a block alone; what continues it is not found any more, and not pinned."""
+        """Drop only this block; its descendants become unreachable and lose their pins."""
         del self.blocks[word]
         self.reasons[word] = Miss.CHECKSUM
         behind = self.children(word)
@@ -131,7 +131,7 @@ class Model:
         return any(self.kept(child, now_ms) for child in self.children(word))
 
     def walk(self, segment: list[str], now_ms: int) -> list[Miss | None]:
-        """Return what a lookup says of a segment's blocks: behind a gap all are missing."""
+        """Return a lookup's result for a segment's blocks; all blocks after a gap are misses."""
         views: list[Miss | None] = []
         gap: Miss | None = None
         for word in segment:
@@ -141,7 +141,7 @@ class Model:
         return views
 
     def deleted(self, word: str, clock: int) -> bool:
-        """Whether a delete of a block or of the one before it is later than a peer's store."""
+        """Whether a delete of the block or of its parent is later than a peer's store."""
         if self.tombstones.get(word, 0) >= clock:
             return True
         before = 0 if first_in_segment(word) else self.tombstones.get(word[:-1], 0)
@@ -150,7 +150,7 @@ class Model:
         return before >= clock
 
     def outranks(self, word: str, group: int, clock: int, overwrite: bool) -> bool:
-        """Whether our block stays when a peer offers one; the times of one group become one."""
+        """Whether the local block wins over a peer's; equal groups merge their timestamps."""
         ours = self.blocks.get(word)
         if ours is None:
             return False

@@ -14,11 +14,11 @@ from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy, Writ
 
 PAGE = 4096
 SEGMENT = 4
-"""Blocks a segment, in every namespace of these tests."""
+"""Blocks per segment, in every namespace of these tests."""
 
 
 def key_of(word: str) -> bytes:
-    """Return the key of the last block of a prompt; of "" the root's."""
+    """Return the key of a prompt's last block, or the root key for the empty prompt."""
     return hashlib.sha3_512(word.encode()).digest()
 
 
@@ -39,7 +39,7 @@ def slot(word: str) -> int:
 
 
 def fingerprint(parts: int = 1, model: str = "m") -> Fingerprint:
-    """Return a fingerprint whose blocks have so many parts of any size, four blocks a segment."""
+    """Return a fingerprint with `parts` parts of any size per block and four blocks per segment."""
     return Fingerprint(
         model=model,
         weights_revision="r",
@@ -68,7 +68,7 @@ def record(
     deleted: bool = False,
     model: str = "m",
 ) -> NamespaceRecord:
-    """Return a namespace's record; without a policy it asks for two replicas and nothing else."""
+    """Return a namespace's record; the default policy sets only two replicas."""
     return NamespaceRecord(
         NamespaceId("t", name),
         fingerprint(parts, model),
@@ -78,7 +78,7 @@ def record(
     )
 
 
-def item(  # reads as the block's name followed by what is odd about it
+def item(  # the block's name, followed by its non-default properties
     word: str,
     part: int = 0,
     parts: int = 1,
@@ -86,7 +86,7 @@ def item(  # reads as the block's name followed by what is odd about it
     frame_crc32c: tuple[int, ...] = (1,),
     if_group: int = 0,
 ) -> WriteItem:
-    """Return the announcement of one part of a prompt's last block."""
+    """Return the `WriteItem` for one part of a prompt's last block."""
     return WriteItem(
         key=key_of(word),
         parent=key_of(word[:-1]),

@@ -1,4 +1,4 @@
-"""Whole steps on an engine for tests that are about something else."""
+"""Multi-event engine operations, for tests in which they are only setup."""
 
 from __future__ import annotations
 
@@ -62,11 +62,11 @@ def extent_of(span: PartSpan) -> Extent:
 
 
 def define(engine: Engine, name: str, policy: Policy | None = None) -> None:
-    """Make a namespace whose blocks have one part."""
+    """Create a namespace whose blocks have one part."""
     engine.handle(ApplyNamespace(record(name, policy=policy)), 0)
 
 
-def put(  # noqa: PLR0917  # reads as the block's name followed by what is odd about it
+def put(  # noqa: PLR0917  # the block's name, followed by its non-default properties
     engine: Engine,
     name: str,
     word: str,
@@ -75,7 +75,7 @@ def put(  # noqa: PLR0917  # reads as the block's name followed by what is odd a
     now_ms: int = 0,
     condition: Condition = Condition.IF_ABSENT,
 ) -> WriteReply | KvorumError:
-    """Store a block of one part; return what came of it."""
+    """Store a block of one part; return the reply or the error."""
     one = item(word, frame_sizes=(PAGE,) * pages, frame_crc32c=(content,) * pages)
     digest = fingerprint().digest()
     event = BeginWriteBatch(NamespaceId("t", name), digest, "w", condition, (one,))

@@ -1,4 +1,4 @@
-"""The hybrid logical clock: later than everything seen, and never led astray."""
+"""The hybrid logical clock: later than every observed timestamp, and refuses invalid ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_a_tick_is_later_than_all_that_was_seen(steps: list[tuple[str, int]]) -> None:
+def test_tick_is_later_than_every_observed_timestamp(steps: list[tuple[str, int]]) -> None:
     clock, latest, now_ms = Clock(1_000), 0, 0
     for step, number in steps:
         if step == "advance":
@@ -35,7 +35,7 @@ def test_a_tick_is_later_than_all_that_was_seen(steps: list[tuple[str, int]]) ->
                 clock.observe(number << 16)
 
 
-def test_a_million_ticks_in_one_millisecond_still_grow() -> None:
+def test_ticks_keep_increasing_past_the_counter_range_of_one_millisecond() -> None:
     clock = Clock(0)
     clock.advance(5)
     ticks = [clock.tick() for _ in range(70_000)]

@@ -1,4 +1,4 @@
-"""The engine's front: bounded ticks, time, refusals, and the numbers that operators see."""
+"""The engine's entry point: bounded ticks, time, invalid events, and status."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def engine_of(pages: int = 16, *, tick_items_max: int = 100, open_reads_max: int
     return Engine(settings)
 
 
-def test_a_tick_expires_a_bounded_number_and_the_next_goes_on() -> None:
+def test_expiry_is_spread_over_ticks_in_bounded_steps() -> None:
     engine = engine_of(tick_items_max=3)
     define(engine, "chat", Policy(2, ttl_ms=1_000))
     for word in TEN:
@@ -73,14 +73,14 @@ def test_a_tick_frees_a_bounded_number_of_a_deleted_namespaces_blocks() -> None:
     assert used == [6, 2, 0, 0]
 
 
-def test_a_shorter_policy_reaches_every_block_a_few_at_a_time() -> None:
+def test_shorter_ttl_hides_blocks_at_once_and_frees_them_over_several_ticks() -> None:
     engine = engine_of(tick_items_max=4)
     define(engine, "chat")
     for word in TEN:
         put(engine, "chat", word)
     shorter = record("chat", revision=2, policy=Policy(2, ttl_ms=10))
     engine.handle(ApplyNamespace(shorter), 50)
-    # Out of sight at once, out of memory tick by tick.
+    # Invisible immediately; the memory is freed tick by tick.
     assert lookup(engine, "chat", "a", now_ms=50).blocks[0].miss is Miss.EXPIRED
     for _ in range(8):
         engine.handle(Tick(), 50)
@@ -88,7 +88,7 @@ def test_a_shorter_policy_reaches_every_block_a_few_at_a_time() -> None:
     assert engine.status().counters["expired_blocks"] == len(TEN)
 
 
-def test_time_that_runs_backwards_stands_still() -> None:
+def test_engine_time_does_not_run_backwards() -> None:
     engine = engine_of()
     define(engine, "chat", Policy(2, ttl_ms=1_000))
     put(engine, "chat", "a", now_ms=5_000)
@@ -96,32 +96,32 @@ def test_time_that_runs_backwards_stands_still() -> None:
     assert (info.miss, info.age_ms) == (None, 0)
 
 
-class Stranger(Event[None]):
+class UnknownEvent(Event[None]):
     """An event that the engine does not know."""
 
 
 @pytest.mark.parametrize(
     "event",
     [
-        Stranger(),
+        UnknownEvent(),
         AbortWriteBatch(99, (0,)),
         AbortReplica(99),
         EndRead(99),
         Corrupt(99),
     ],
 )
-def test_a_defect_of_the_driver_is_loud(event: Event[None]) -> None:
+def test_unknown_event_or_grant_raises_internal_error(event: Event[None]) -> None:
     with pytest.raises(InternalError):
         engine_of().handle(event, 0)
 
 
-def test_a_commit_of_nothing_is_answered_as_a_defect() -> None:
+def test_commit_of_an_unknown_grant_is_an_internal_error() -> None:
     with pytest.raises(InternalError):
         engine_of().handle(CommitWriteBatch(99, (0,)), 0)
     assert isinstance(engine_of().handle(CommitReplica(99), 0)[0], InternalError)
 
 
-def test_what_is_no_request_is_refused_whole_and_counts_nothing() -> None:
+def test_invalid_request_is_refused_and_leaves_the_status_unchanged() -> None:
     engine = engine_of()
     define(engine, "chat")
     key = key_of("a")
@@ -174,7 +174,7 @@ def test_reads_are_bounded() -> None:
     assert isinstance(engine.snapshot(SPACE, key_of("a"), 0), Snapshot)
 
 
-def test_the_status_adds_up() -> None:
+def test_status_reports_memory_blocks_hits_and_misses() -> None:
     engine = engine_of(16)
     define(engine, "chat")
     define(engine, "other")
@@ -196,8 +196,8 @@ def test_the_status_adds_up() -> None:
     )
 
 
-def test_one_list_of_events_has_one_outcome() -> None:
-    """Goal: replaying events gives equal replies, effects and state; nothing random is in it."""
+def test_replaying_events_is_deterministic() -> None:
+    """Goal: replaying the same events gives equal replies and an equal status."""
     outcomes = []
     for _ in range(2):
         engine = engine_of(4)

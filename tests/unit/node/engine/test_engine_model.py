@@ -1,10 +1,11 @@
 """The engine against a simple model, through every event.
 
-Goal: whatever happens in whatever order, a reader gets the bytes of one writer's group or a miss,
-nothing that is kept goes, memory comes back, and the engine's state agrees with itself.
-Method: hypothesis draws events (`machine*.py`); the model of `model.py` says what must be visible;
-the driver's arena is simulated with tags, so that memory handed out twice shows as wrong bytes;
-after every event the invariants of `invariants.py` are computed anew.
+Goal: in any order of events, a reader gets the bytes of one writer's group or a miss, no retained
+block is evicted, all memory is released, and the engine's state is consistent.
+
+Method: hypothesis draws events (`machine*.py`), and `model.py` determines what must be visible. The
+arena is simulated with tags, so that memory allocated twice shows as wrong bytes. The invariants of
+`invariants.py` are checked after every event.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from kvorum.node.engine.events import (
     Tick,
 )
 from tests.unit.node.engine.invariants import check_invariants
-from tests.unit.node.engine.machine_reads import KeepingRules, ReadRules
+from tests.unit.node.engine.machine_reads import AdminRules, ReadRules
 from tests.unit.node.engine.machine_writes import ReplicaRules
 
 
-class EngineAgainstModel(ReplicaRules, ReadRules, KeepingRules):
+class EngineAgainstModel(ReplicaRules, ReadRules, AdminRules):
     def teardown(self) -> None:
         """With every grant ended and every namespace gone, the arena is one free extent."""
         for grant_id in self.writes:

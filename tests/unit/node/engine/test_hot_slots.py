@@ -1,4 +1,4 @@
-"""Reads by slot: what counts as one, that old ones fade, and that only the hottest are told."""
+"""Read counts per slot: what counts as a read, decay, and reporting of the hottest slots."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def test_each_block_that_is_read_counts_once(others: str) -> None:
 
 
 @pytest.mark.parametrize("others", ["", "cdefghijklmnop"], ids=["few", "many"])
-def test_who_hears_where_blocks_lie_reads_them(others: str) -> None:
-    """Method: a lookup that asks for places, and one that doesn't."""
+def test_lookup_counts_as_a_read_only_if_it_returns_locations(others: str) -> None:
+    """Method: one lookup without `locate`, and one with it."""
     one = engine()
     names = "ab" + others
     for name in names:
@@ -61,7 +61,7 @@ def test_who_hears_where_blocks_lie_reads_them(others: str) -> None:
         assert one.status().recent_reads == locate * len(keys)
 
 
-def test_what_a_peer_copies_is_no_read() -> None:
+def test_replication_snapshot_does_not_count_as_a_read() -> None:
     one = engine()
     put(one, "chat", "a")
     copied = one.snapshot(CHAT, key_of("a"), 1)
@@ -88,7 +88,7 @@ def test_counts_are_halved_every_minute() -> None:
     assert one.status().hot_slots == ()
 
 
-def test_only_the_hottest_are_told() -> None:
+def test_only_the_hottest_slots_are_reported() -> None:
     reads = SlotReadCounter()
     for number in range(1, 2 * HOT_MAX + 1):
         reads.add_many(np.full(number, number, np.uint16))

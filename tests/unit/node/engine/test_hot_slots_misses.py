@@ -1,4 +1,4 @@
-"""Demand: which misses make a node ask for a block that it need not hold."""
+"""On-demand replication: which misses make a node refetch a block of a hot slot."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def engine(policy: Policy | None = None) -> Engine:
     return made
 
 
-def asked(one: Engine, prompt: str, *, owned: bool = True) -> list[str]:
-    """Look a prompt up; return the blocks that are asked for."""
+def refetched(one: Engine, prompt: str, *, owned: bool = True) -> list[str]:
+    """Look a prompt up; return the blocks that are refetched."""
     names = {key_of(word): word for word in words(prompt)}
     event = Lookup(CHAT, fingerprint().digest(), tuple(names), (owned,) * len(names), 0)
     _, effects = one.handle(event, 1)
@@ -35,43 +35,43 @@ def _extra(effect: Effect, names: dict[bytes, str]) -> str:
     return names[effect.key]
 
 
-def test_a_block_is_asked_for_when_it_is_missed_again() -> None:
+def test_block_is_refetched_on_its_second_miss() -> None:
     one = engine()
-    assert asked(one, "abc") == []
-    assert asked(one, "abx") == ["a", "ab"]
-    assert asked(one, "abc") == ["abc"]  # the others count anew, as they may have gone again
+    assert refetched(one, "abc") == []
+    assert refetched(one, "abx") == ["a", "ab"]
+    assert refetched(one, "abc") == ["abc"]  # the others' miss counts have restarted
 
 
-def test_what_is_here_is_not_asked_for() -> None:
+def test_present_block_is_not_refetched() -> None:
     one = engine()
     put(one, "chat", "a")
-    assert [asked(one, "ab") for _ in range(2)] == [[], ["ab"]]
+    assert [refetched(one, "ab") for _ in range(2)] == [[], ["ab"]]
 
 
-def test_segments_whose_slot_is_not_hot_or_another_shards_are_none_of_its_business() -> None:
+def test_blocks_of_slots_that_are_not_hot_or_not_owned_are_not_refetched() -> None:
     one = engine()
-    assert [asked(one, "abcde") for _ in range(2)] == [[], ["a", "ab", "abc", "abcd"]]
+    assert [refetched(one, "abcde") for _ in range(2)] == [[], ["a", "ab", "abc", "abcd"]]
     one = engine()
-    assert [asked(one, "abcde", owned=False) for _ in range(2)] == [[], []]
+    assert [refetched(one, "abcde", owned=False) for _ in range(2)] == [[], []]
 
 
-def test_once_nothing_is_hot_nothing_is_asked_for_or_remembered() -> None:
+def test_clearing_hot_slots_stops_refetches_and_forgets_misses() -> None:
     one = engine()
-    asked(one, "a")
+    refetched(one, "a")
     one.handle(SetHotSlots(()), 1)
-    assert asked(one, "a") == []
+    assert refetched(one, "a") == []
     one.handle(SetHotSlots((slot("a"),)), 1)
-    assert asked(one, "a") == []
+    assert refetched(one, "a") == []
 
 
-def test_the_only_copy_stays_with_its_writer_where_the_namespace_wants_that() -> None:
+def test_at_writer_namespace_is_not_replicated_on_demand() -> None:
     one = engine(Policy(1, at_writer=True))
-    assert [asked(one, "a") for _ in range(3)] == [[], [], []]
+    assert [refetched(one, "a") for _ in range(3)] == [[], [], []]
 
 
-def test_only_so_many_misses_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remembered_misses_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hot_slots, "MISSED_MAX", 2)
     one = engine()
-    assert asked(one, "abc") == []
-    assert asked(one, "a") == []
-    assert asked(one, "abc") == ["a", "abc"]
+    assert refetched(one, "abc") == []
+    assert refetched(one, "a") == []
+    assert refetched(one, "abc") == ["a", "abc"]

@@ -1,4 +1,4 @@
-"""The pipe to a peer: order, bounds, windows, acknowledgement, reconnection."""
+"""ReplicationQueue: order, limits, windows, acknowledgement and reconnection."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ STEPS = st.lists(
 )
 
 
-class NaivePipe:
-    """A pipe of 8 entries and 120 bytes with a window of 3 and 60: a list that is scanned."""
+class NaiveQueue:
+    """A list-based model of a queue of 8 entries and 120 bytes, with a window of 3 and 60."""
 
     def __init__(self) -> None:
         self.entries: list[tuple[int, Replicate | ReplicateTombstone]] = []
@@ -95,124 +95,124 @@ class NaivePipe:
 
 @given(STEPS)
 def test_random_use_agrees_with_a_naive_list(steps: list[tuple[str, int, int]]) -> None:
-    """Goal: nothing is lost but what is counted, nothing is out of order, bounds hold."""
-    pipe, naive = ReplicationQueue(8, 120, window_entries=3, window_bytes=60), NaivePipe()
+    """Goal: every dropped entry is counted, order is preserved, and limits hold."""
+    queue, naive = ReplicationQueue(8, 120, window_entries=3, window_bytes=60), NaiveQueue()
     for step, key, number in steps:
         if step in {"push", "bury"}:
             effect = store(key, number) if step == "push" else tombstone(key)
             naive.push(effect)
-            assert pipe.push(effect, 0) == naive.pushed
+            assert queue.push(effect, 0) == naive.pushed
         elif step == "take":
-            assert sequences(pipe.take()) == naive.take()
+            assert sequences(queue.take()) == naive.take()
         elif step == "acknowledge" and naive.last_sent:
-            position = max(pipe.acknowledged, naive.last_sent - number % 4)
-            assert pipe.acknowledge(position) == naive.acknowledge(position)
-            assert pipe.acknowledged == position
+            position = max(queue.acknowledged, naive.last_sent - number % 4)
+            assert queue.acknowledge(position) == naive.acknowledge(position)
+            assert queue.acknowledged == position
         elif step == "reconnect":
-            pipe.reconnect()
+            queue.reconnect()
             naive.reconnect()
-        assert len(pipe) == len(naive.entries)
-        assert pipe.overflowed == naive.overflowed
-        assert pipe.lag(0).bytes == naive.bytes()
+        assert len(queue) == len(naive.entries)
+        assert queue.overflowed == naive.overflowed
+        assert queue.lag(0).bytes == naive.bytes()
 
 
-def test_what_was_not_acknowledged_is_sent_again_in_its_old_place() -> None:
-    pipe = ReplicationQueue(8, 1_000, window_entries=2)
+def test_unacknowledged_entries_are_resent_in_order_after_a_reconnect() -> None:
+    queue = ReplicationQueue(8, 1_000, window_entries=2)
     for key in range(4):
-        pipe.push(store(key), key)
-    assert sequences(pipe.take()) == [1, 2]
-    pipe.acknowledge(1)
-    pipe.reconnect()
-    assert sequences(pipe.take()) == [2, 3]
-    assert sequences(pipe.take()) == []
+        queue.push(store(key), key)
+    assert sequences(queue.take()) == [1, 2]
+    queue.acknowledge(1)
+    queue.reconnect()
+    assert sequences(queue.take()) == [2, 3]
+    assert sequences(queue.take()) == []
 
 
-def test_overflow_drops_the_oldest_that_is_not_under_way_and_counts_it() -> None:
-    pipe = ReplicationQueue(3, 1_000, window_entries=1)
+def test_overflow_drops_and_counts_the_oldest_unsent_entry() -> None:
+    queue = ReplicationQueue(3, 1_000, window_entries=1)
     for key in range(3):
-        pipe.push(store(key), 0)
-    assert sequences(pipe.take()) == [1]
-    pipe.push(store(9), 0)
-    assert pipe.overflowed == 1
-    pipe.acknowledge(1)
-    assert sequences(pipe.take()) == [3]
+        queue.push(store(key), 0)
+    assert sequences(queue.take()) == [1]
+    queue.push(store(9), 0)
+    assert queue.overflowed == 1
+    queue.acknowledge(1)
+    assert sequences(queue.take()) == [3]
 
 
-def test_overflow_drops_no_delete_while_there_is_a_block_to_drop() -> None:
-    """Goal: no peer that was away for long keeps what was deleted meanwhile."""
-    pipe = ReplicationQueue(10, 100)
-    pipe.push(tombstone(1), 0)
+def test_overflow_drops_blocks_before_tombstones() -> None:
+    """Goal: a peer that was unreachable for long still receives the deletes that it missed."""
+    queue = ReplicationQueue(10, 100)
+    queue.push(tombstone(1), 0)
     for key in range(2, 20):
-        pipe.push(store(key, 30), 0)
-    assert sequences(pipe.take()) == [1, 17, 18, 19]
-    assert pipe.overflowed == 15
+        queue.push(store(key, 30), 0)
+    assert sequences(queue.take()) == [1, 17, 18, 19]
+    assert queue.overflowed == 15
 
 
-def test_a_block_that_waits_twice_is_sent_once_but_its_tombstone_stays() -> None:
-    pipe = ReplicationQueue(8, 1_000)
-    pipe.push(store(1), 0)
-    pipe.push(tombstone(1), 0)
-    pipe.push(store(1), 0)
-    entries = pipe.take()
+def test_block_queued_twice_is_sent_once_and_its_tombstone_is_kept() -> None:
+    queue = ReplicationQueue(8, 1_000)
+    queue.push(store(1), 0)
+    queue.push(tombstone(1), 0)
+    queue.push(store(1), 0)
+    entries = queue.take()
     assert sequences(entries) == [2, 3]
     assert isinstance(entries[0].effect, ReplicateTombstone)
 
 
-def test_a_block_larger_than_the_window_goes_alone() -> None:
-    pipe = ReplicationQueue(8, 1_000, window_bytes=50)
-    pipe.push(store(1, 200), 0)
-    pipe.push(store(2, 10), 0)
-    assert sequences(pipe.take()) == [1]
-    assert sequences(pipe.take()) == []
-    pipe.acknowledge(1)
-    assert sequences(pipe.take()) == [2]
+def test_block_larger_than_the_window_is_sent_alone() -> None:
+    queue = ReplicationQueue(8, 1_000, window_bytes=50)
+    queue.push(store(1, 200), 0)
+    queue.push(store(2, 10), 0)
+    assert sequences(queue.take()) == [1]
+    assert sequences(queue.take()) == []
+    queue.acknowledge(1)
+    assert sequences(queue.take()) == [2]
 
 
-def test_lag_is_what_the_peer_lacks_and_how_old_the_oldest_is() -> None:
-    pipe = ReplicationQueue(8, 1_000, window_entries=1)
-    assert pipe.lag(5) == QueueLag(0, 0, 0)
-    pipe.push(store(1, 7), 100)
-    pipe.push(store(2, 8), 200)
-    pipe.take()
-    assert pipe.lag(250) == QueueLag(2, 15, 150)
-    pipe.acknowledge(1)
-    assert pipe.lag(250) == QueueLag(1, 8, 50)
+def test_lag_reports_unacknowledged_entries_bytes_and_oldest_age() -> None:
+    queue = ReplicationQueue(8, 1_000, window_entries=1)
+    assert queue.lag(5) == QueueLag(0, 0, 0)
+    queue.push(store(1, 7), 100)
+    queue.push(store(2, 8), 200)
+    queue.take()
+    assert queue.lag(250) == QueueLag(2, 15, 150)
+    queue.acknowledge(1)
+    assert queue.lag(250) == QueueLag(1, 8, 50)
 
 
 def test_refused_entries_are_counted_once_and_only_if_they_were_sent() -> None:
-    pipe = ReplicationQueue(8, 1_000)
+    queue = ReplicationQueue(8, 1_000)
     for key in range(3):
-        pipe.push(store(key), 0)
-    pipe.take()
-    pipe.acknowledge(2, refused=[2, 77])
-    pipe.acknowledge(2, refused=[2])
-    assert pipe.refused == 1
-    assert list(pipe.refusals) == [store(1)]
+        queue.push(store(key), 0)
+    queue.take()
+    queue.acknowledge(2, refused=[2, 77])
+    queue.acknowledge(2, refused=[2])
+    assert queue.refused == 1
+    assert list(queue.refusals) == [store(1)]
 
 
-def test_a_late_acknowledgement_spares_sending_again() -> None:
-    pipe = ReplicationQueue(8, 1_000)
+def test_late_acknowledgement_avoids_resending() -> None:
+    queue = ReplicationQueue(8, 1_000)
     for key in range(3):
-        pipe.push(store(key), 0)
-    pipe.take()
-    pipe.reconnect()
-    assert pipe.acknowledge(2, refused=[1]) == 2
-    assert pipe.refused == 1
-    assert sequences(pipe.take()) == [3]
+        queue.push(store(key), 0)
+    queue.take()
+    queue.reconnect()
+    assert queue.acknowledge(2, refused=[1]) == 2
+    assert queue.refused == 1
+    assert sequences(queue.take()) == [3]
 
 
-def test_an_acknowledgement_of_what_was_never_sent_is_refused() -> None:
-    pipe = ReplicationQueue(8, 1_000, window_entries=1)
-    pipe.push(store(1), 0)
-    pipe.push(store(2), 0)
-    pipe.take()
+def test_acknowledgement_of_an_unsent_entry_is_refused() -> None:
+    queue = ReplicationQueue(8, 1_000, window_entries=1)
+    queue.push(store(1), 0)
+    queue.push(store(2), 0)
+    queue.take()
     with pytest.raises(InvalidArgumentError):
-        pipe.acknowledge(2)
-    assert len(pipe) == 2
+        queue.acknowledge(2)
+    assert len(queue) == 2
 
 
 @pytest.mark.parametrize(("entries", "size_bytes", "window"), [(4, 0, 1), (4, 100, 0), (0, 100, 1)])
-def test_bounds_that_make_no_sense_are_refused(entries: int, size_bytes: int, window: int) -> None:
+def test_invalid_queue_limits_are_refused(entries: int, size_bytes: int, window: int) -> None:
     with pytest.raises(InvalidArgumentError):
         ReplicationQueue(entries, size_bytes, window_entries=window)
 

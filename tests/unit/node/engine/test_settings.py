@@ -1,4 +1,4 @@
-"""Settings are checked when they are made, with the name and the limit in the error."""
+"""EngineSettings are validated on creation; the error carries the field and the limit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.node.engine.prompts import PAGE
         ("history_blocks_max", -1),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(setting: str, value: object) -> None:
+def test_invalid_engine_setting_is_refused_with_its_field_name(setting: str, value: object) -> None:
     values: dict[str, object] = {"capacity_bytes": 16 * PAGE} | {setting: value}
     with pytest.raises(InvalidArgumentError) as caught:
         EngineSettings(**values)  # type: ignore[arg-type]
@@ -35,7 +35,7 @@ def test_what_cannot_be_is_refused_by_name(setting: str, value: object) -> None:
     assert caught.value.limit
 
 
-def test_what_is_not_set_follows_from_the_capacity() -> None:
+def test_default_limits_are_derived_from_the_capacity() -> None:
     settings = EngineSettings(capacity_bytes=1 << 30)
     assert settings.staged_bytes_max + settings.pinned_bytes_max == settings.capacity_bytes
     assert settings.index_bytes_max == 64 << 20

@@ -1,4 +1,4 @@
-"""Afterwards: what the policy hears late changes no outcome, and is never left behind."""
+"""The access buffer: deferred policy updates change no outcome and are always applied."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def store(made: Engine, key: bytes, now_ms: int) -> None:
     one = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (SIZE,), b"crc!")
     event = BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (one,))
     (grant_id, (_,)), _ = made.handle(event, now_ms)
-    if grant_id:  # else it is here already
+    if grant_id:  # otherwise it is already stored
         made.handle(CommitWriteBatch(grant_id, (0,)), now_ms)
 
 
-def test_it_makes_no_difference_whether_anybody_catches_up() -> None:
-    """Goal: the same random uses, with and without catching up, end with the same blocks."""
+def test_deferred_access_updates_do_not_change_evictions() -> None:
+    """Goal: the same random accesses, with and without `catch_up`, leave the same blocks."""
     draw, keys = random.Random(3), [bytes([number]) * 64 for number in range(BLOCKS)]
     prompt, late = engine(), engine()
     for step in range(600):
@@ -62,7 +62,7 @@ def test_it_makes_no_difference_whether_anybody_catches_up() -> None:
     assert prompt.status().counters["evicted_blocks"] > 50
 
 
-def test_the_policy_hears_of_an_event_at_its_own_time() -> None:
+def test_buffered_access_is_applied_with_its_original_time() -> None:
     made, key = engine(), b"k" * 64
     store(made, key, 1_000)
     made.handle(Lookup(SPACE, OPAQUE.digest(), (key,), (True,), 0), 2_000)
@@ -73,7 +73,7 @@ def test_the_policy_hears_of_an_event_at_its_own_time() -> None:
     assert made._state.rows.used_ms[row] == 2_000
 
 
-def test_a_status_counts_what_has_just_been_stored() -> None:
+def test_status_includes_a_block_that_was_just_stored() -> None:
     made = engine()
     store(made, b"k" * 64, 1_000)
     assert made.status().candidates == 1

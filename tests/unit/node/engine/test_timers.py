@@ -1,4 +1,4 @@
-"""The queue behind ages, leases and expiry, against a dictionary that is sorted each time."""
+"""TimerHeap, compared with a dictionary that is sorted each time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_the_least_due_member_comes_first(steps: list[tuple[str, int, int]]) -> None:
+def test_member_with_the_earliest_deadline_is_popped_first(
+    steps: list[tuple[str, int, int]],
+) -> None:
     schedule: TimerHeap[int] = TimerHeap()
     model: dict[int, int] = {}
     for step, member, due in steps:
@@ -39,17 +41,17 @@ def test_the_least_due_member_comes_first(steps: list[tuple[str, int, int]]) -> 
             assert head[1] == model[head[0]] == min(model.values())
 
 
-def test_equals_come_in_the_order_in_which_they_came() -> None:
+def test_equal_deadlines_are_popped_in_insertion_order() -> None:
     schedule: TimerHeap[str] = TimerHeap()
     for member in "cab":
         schedule.set(member, 5)
     assert [schedule.pop_due(5) for _ in range(3)] == ["c", "a", "b"]
 
 
-def test_putting_off_and_taking_out_leaves_no_garbage() -> None:
-    """Goal: memory follows the members, whatever was done with them before."""
+def test_rescheduling_and_discarding_keep_the_heap_bounded() -> None:
+    """Goal: memory is proportional to the current members, regardless of their history."""
     schedule: TimerHeap[int] = TimerHeap()
     for step in range(10_000):
-        schedule.set(step % 10, 100_000 - step)  # ever earlier: each needs a new place
+        schedule.set(step % 10, 100_000 - step)  # always earlier, so each needs a new entry
         schedule.discard((step + 5) % 10)
     assert len(schedule._heap) <= 2 * len(schedule) + 64

@@ -1,4 +1,4 @@
-"""The queue behind leases and expiry, against a dictionary that is sorted each time."""
+"""RowTimerHeap, compared with a dictionary that is sorted each time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_a_row_comes_up_at_the_earliest_time_that_it_was_put_in_for(
+def test_row_is_due_at_its_earliest_deadline(
     steps: list[tuple[str, int, int]],
 ) -> None:
     deadlines = RowTimerHeap()
@@ -37,9 +37,9 @@ def test_a_row_comes_up_at_the_earliest_time_that_it_was_put_in_for(
         assert all((one in deadlines) == (one in model) for one in range(9))
 
 
-def test_what_is_put_in_and_taken_out_leaves_no_garbage() -> None:
+def test_setting_and_discarding_rows_keep_the_heap_bounded() -> None:
     deadlines = RowTimerHeap()
     for step in range(10_000):
-        deadlines.set(step % 10, 100_000 - step)  # ever earlier: each needs a new place
+        deadlines.set(step % 10, 100_000 - step)  # always earlier, so each needs a new entry
         deadlines.discard((step + 5) % 10)
     assert len(deadlines._heap) <= 2 * len(deadlines) + 64

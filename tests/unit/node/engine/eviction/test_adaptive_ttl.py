@@ -1,4 +1,4 @@
-"""Lifespans stay within a policy's two times, and nothing is inherited from a row's last block."""
+"""AdaptiveTtl: lifetimes stay between a policy's two TTLs, and a reused row starts fresh."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ POLICY = Policy(1, ttl_ms=TTL_MS, idle_ttl_ms=IDLE_MS, adaptive_ttl=True)
 RECORD = NamespaceRecord(NamespaceId("t", "n"), fingerprint(), POLICY, 1)
 
 
-def stand() -> tuple[BlockTable, AdaptiveTtl, Namespace, int]:
+def make_table() -> tuple[BlockTable, AdaptiveTtl, Namespace, int]:
     """Return a table with one block, stored at 0 ms."""
     rows = BlockTable()
     namespace = Namespace(RECORD, 1)
@@ -29,8 +29,8 @@ def use(rows: BlockTable, spans: AdaptiveTtl, row: int, now_ms: int) -> None:
     rows.used_ms[row] = now_ms
 
 
-def test_a_span_lies_between_the_clocks_and_stands_until_the_next_use() -> None:
-    rows, spans, namespace, row = stand()
+def test_lifetime_lies_between_the_ttls_and_is_fixed_until_the_next_use() -> None:
+    rows, spans, namespace, row = make_table()
     first = spans.ends_ms(namespace, row)
     assert IDLE_MS < first < TTL_MS
     other = rows.open(1, key_of("b"), key_of(""), 0, 0)
@@ -40,11 +40,11 @@ def test_a_span_lies_between_the_clocks_and_stands_until_the_next_use() -> None:
         use(rows, spans, other, pause_ms)
     assert spans.ends_ms(namespace, row) == first
     use(rows, spans, row, first - 1)
-    assert spans.ends_ms(namespace, row) == TTL_MS  # what it has left is less than its span
+    assert spans.ends_ms(namespace, row) == TTL_MS  # capped by the absolute TTL
 
 
-def test_what_a_policy_says_now_bounds_what_was_chosen_before() -> None:
-    _, spans, namespace, row = stand()
+def test_policy_change_clamps_previously_predicted_lifetimes() -> None:
+    _, spans, namespace, row = make_table()
     spans.ends_ms(namespace, row)
     namespace.define(replace(RECORD, policy=replace(POLICY, ttl_ms=12_000)))
     assert spans.ends_ms(namespace, row) == 12_000
@@ -52,8 +52,8 @@ def test_what_a_policy_says_now_bounds_what_was_chosen_before() -> None:
     assert spans.ends_ms(namespace, row) == TTL_MS
 
 
-def test_blocks_that_end_unused_shorten_the_spans_of_others() -> None:
-    rows, spans, namespace, row = stand()
+def test_blocks_that_expire_unused_shorten_other_lifetimes() -> None:
+    rows, spans, namespace, row = make_table()
     first = spans.ends_ms(namespace, row)
     for _ in range(50):
         spans.end(row, spans.ends_ms(namespace, row), is_over=True)
@@ -66,13 +66,13 @@ def test_blocks_that_end_unused_shorten_the_spans_of_others() -> None:
     assert rows.used_ms[row] == 0
 
 
-def test_a_row_that_is_taken_again_starts_anew() -> None:
-    rows, spans, namespace, row = stand()
+def test_reused_row_starts_with_a_fresh_state() -> None:
+    rows, spans, namespace, row = make_table()
     fresh = spans.ends_ms(namespace, row)
     for now_ms in (1_000, 2_000, 3_000):
         use(rows, spans, row, now_ms)
     spans.end(row, 3_000, is_over=False)
     rows.used_ms[row] = 0
-    # Learning from the uses was for their states; the new block is in the first one.
+    # The uses trained their own states; the new block is in the initial state.
     assert abs(spans.ends_ms(namespace, row) - fresh) < TTL_MS // 4
     assert spans.namespaces.keys() == {1}

@@ -1,4 +1,4 @@
-"""Lifetimes stay between the clocks, and grow with everything that speaks for another use."""
+"""TtlPredictor: idle TTLs stay within their bounds, and grow with evidence of reuse."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ BOUNDS = TtlBounds(idle_ms=600_000, absolute_ms=HOUR)
 
 
 @given(st.integers(0, STATES - 1), st.integers(0, 10**6), st.floats(0, 1))
-def test_no_life_outlasts_either_clock(state: int, uses: int, related: float) -> None:
+def test_predicted_ttl_lies_between_the_idle_and_absolute_ttls(
+    state: int, uses: int, related: float
+) -> None:
     pattern = AccessPattern(state, uses, related)
     predictor = TtlPredictor()
     assert BOUNDS.idle_ms <= predictor.idle_ms(pattern, BOUNDS) <= HOUR
 
 
-def test_what_comes_back_is_kept_longer_than_what_does_not() -> None:
+def test_reused_state_gets_a_longer_ttl_than_an_unused_one() -> None:
     predictor = TtlPredictor()
     for _ in range(100):
         predictor.ended(AccessPattern())
@@ -27,14 +29,14 @@ def test_what_comes_back_is_kept_longer_than_what_does_not() -> None:
     assert predictor.idle_ms(AccessPattern(state=3), BOUNDS) > HOUR * 9 // 10
 
 
-def test_frequency_and_used_neighbours_speak_for_a_block() -> None:
+def test_frequency_and_used_neighbours_extend_the_ttl() -> None:
     predictor = TtlPredictor()
     plain = predictor.idle_ms(AccessPattern(), BOUNDS)
     assert predictor.idle_ms(AccessPattern(uses=8), BOUNDS) > plain
     assert predictor.idle_ms(AccessPattern(related=0.5), BOUNDS) > plain
 
 
-def test_a_use_moves_the_chain_by_how_long_the_pause_was() -> None:
+def test_next_state_depends_on_the_time_since_the_last_use() -> None:
     predictor = TtlPredictor()
     pauses = (10_000, 500_000, 900_000)
     assert [predictor.used(AccessPattern(), pause, BOUNDS).state for pause in pauses] == [3, 2, 1]
@@ -49,7 +51,7 @@ def test_a_lookup_and_its_read_are_one_use() -> None:
     assert predictor.idle_ms(AccessPattern(state=2), BOUNDS) == before
 
 
-def test_a_clock_that_does_not_run_ends_nothing() -> None:
+def test_predicted_ttl_is_zero_without_an_idle_ttl() -> None:
     predictor = TtlPredictor()
     assert predictor.idle_ms(AccessPattern(), TtlBounds(0, 0)) == 0
     assert predictor.idle_ms(AccessPattern(), TtlBounds(0, HOUR)) == 0

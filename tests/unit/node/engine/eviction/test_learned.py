@@ -1,4 +1,4 @@
-"""The default policy in an engine: what a lease held goes when the lease is over."""
+"""The default policy in an engine: leased blocks become evictable when the lease ends."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ PROMPTS = ARENA_BLOCKS // SEGMENT
 STEP_MS = 100
 
 
-class Pressed:
-    """A full arena, into which a prompt after another is stored that nobody asks for again."""
+class FullArena:
+    """A full arena that receives a stream of prompts that are never reused."""
 
     def __init__(self) -> None:
         settings = EngineSettings(capacity_bytes=ARENA_BLOCKS * PAGE, eviction="learned")
         self.engine = Engine(settings)
         self.now_ms, self._count = 1_000, 0
         define(self.engine, "n")
-        self.press(5 * PROMPTS)
+        self.store_unused(5 * PROMPTS)
 
     def store(self, prompt: str) -> None:
         for word in words(prompt):
             put(self.engine, "n", word, now_ms=self.now_ms)
 
-    def press(self, prompts: int) -> None:
+    def store_unused(self, prompts: int) -> None:
         for _ in range(prompts):
             first = chr(0x1000 + self._count)
             self.store(first + "bcd")
@@ -38,26 +38,27 @@ class Pressed:
         found = lookup(self.engine, "n", prompt, self.now_ms, lease_ms)
         assert found.present == len(prompt)
 
-    def here(self, prompt: str) -> int:
+    def count_present(self, prompt: str) -> int:
         blocks = blocks_of(self.engine, NamespaceId("t", "n"))
         return sum(key_of(word) in blocks for word in words(prompt))
 
 
-def test_a_lease_holds_to_its_end_and_what_it_held_goes_then() -> None:
-    """Goal: no lease becomes a pin, whatever the policy has learned.
+def test_leased_blocks_are_kept_until_the_lease_ends_and_then_evicted() -> None:
+    """Goal: a lease never acts as a pin, whatever the policy has learned.
 
-    Method: teach it that what is used returns; lease a prompt, press; end the lease, press on.
+    Method: train the policy that used blocks are reused. Lease a prompt, and apply memory pressure
+    during and after the lease.
     """
-    pressed = Pressed()
+    arena = FullArena()
     for turn in range(40):
         prompt = chr(0x8000 + turn) + "bcd"
-        pressed.store(prompt)
+        arena.store(prompt)
         for _ in range(3):
-            pressed.now_ms += STEP_MS
-            pressed.use(prompt)
-    pressed.store("abcd")
-    pressed.use("abcd", lease_ms=3 * PROMPTS * STEP_MS)
-    pressed.press(3 * PROMPTS)
-    assert pressed.here("abcd") == SEGMENT
-    pressed.press(20 * PROMPTS)
-    assert pressed.here("abcd") == 0
+            arena.now_ms += STEP_MS
+            arena.use(prompt)
+    arena.store("abcd")
+    arena.use("abcd", lease_ms=3 * PROMPTS * STEP_MS)
+    arena.store_unused(3 * PROMPTS)
+    assert arena.count_present("abcd") == SEGMENT
+    arena.store_unused(20 * PROMPTS)
+    assert arena.count_present("abcd") == 0

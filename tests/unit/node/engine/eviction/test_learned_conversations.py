@@ -1,4 +1,4 @@
-"""Who is passed over: the end that a conversation leaves, and nobody else's."""
+"""Conversations: only the end of a branch that its conversation leaves is passed over."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from kvorum.node.engine.eviction.learned import Conversations
 from kvorum.node.engine.eviction.policy import NO_ROW
 
 
-def test_going_on_at_the_end_passes_nobody_over() -> None:
+def test_continuing_at_the_end_passes_over_no_row() -> None:
     conversations = Conversations()
     assert conversations.store(NO_ROW, [0, 1]) == NO_ROW
     assert conversations.use(1) == NO_ROW
     assert conversations.store(1, [2]) == NO_ROW
 
 
-def test_going_another_way_passes_the_old_end_over_and_coming_back_the_new_one() -> None:
+def test_switching_branches_passes_over_the_end_of_the_previous_branch() -> None:
     conversations = Conversations()
     conversations.store(NO_ROW, [0, 1])
     conversations.store(1, [2])
@@ -24,7 +24,7 @@ def test_going_another_way_passes_the_old_end_over_and_coming_back_the_new_one()
     assert conversations.use(2) == NO_ROW
 
 
-def test_others_that_begin_alike_pass_nobody_over() -> None:
+def test_conversations_that_share_a_prefix_do_not_pass_each_other_over() -> None:
     conversations = Conversations()
     conversations.store(NO_ROW, [0, 1])
     assert conversations.store(0, [2]) == NO_ROW
@@ -34,7 +34,7 @@ def test_others_that_begin_alike_pass_nobody_over() -> None:
     assert conversations.use(1) == NO_ROW
 
 
-def test_where_a_first_chain_forked_eight_times_others_begin() -> None:
+def test_eighth_fork_of_a_first_chain_starts_a_separate_conversation() -> None:
     conversations = Conversations()
     conversations.store(NO_ROW, [0, 1, 2])
     for row in range(3, 10):
@@ -43,7 +43,7 @@ def test_where_a_first_chain_forked_eight_times_others_begin() -> None:
     assert conversations.use(10) == NO_ROW
 
 
-def test_the_end_moves_back_when_blocks_go_and_numbers_of_rows_may_come_again() -> None:
+def test_dropping_rows_moves_the_end_back_and_row_numbers_can_be_reused() -> None:
     conversations = Conversations()
     conversations.store(NO_ROW, [0, 1, 2])
     assert conversations.drop(2, 1)
@@ -55,7 +55,7 @@ def test_the_end_moves_back_when_blocks_go_and_numbers_of_rows_may_come_again() 
 
 
 def test_a_conversation_of_one_row_costs_a_few_bytes() -> None:
-    """A node's bound on its index counts on what a key costs."""
+    """A node's index limit relies on the memory cost per key."""
     conversations, rows = Conversations(), 20_000
     tracemalloc.start()
     try:

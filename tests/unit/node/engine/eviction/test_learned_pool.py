@@ -1,4 +1,4 @@
-"""Pool: whoever is worth least goes, of one namespace or of all, and nothing is kept for nobody."""
+"""CandidatePool: selects the row of lowest value, per namespace or overall, in bounded memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.node.engine.eviction.learned import CandidatePool
 from kvorum.node.engine.eviction.policy import NO_ROW, UsageTree
 from kvorum.node.engine.eviction.reuse_model import AGES
 
-ROWS = 200  # more than are looked at one by one
+ROWS = 200  # too many for the row-by-row path
 
 
 def filled(
@@ -29,21 +29,21 @@ def filled(
 
 
 def drain(rows: CandidatePool, ns_id: int | None = None) -> list[int]:
-    went = []
+    victims = []
     while (victim := rows.lowest(ns_id, 0)) is not None:
-        went.append(victim)
+        victims.append(victim)
         rows.remove(victim)
-    return went
+    return victims
 
 
-def test_the_row_used_first_goes_of_those_worth_the_same() -> None:
+def test_least_recently_used_row_is_evicted_among_equal_values() -> None:
     rows = filled()
     rows._used_ms[7] = -1
     assert rows.lowest(None, 0) == 7
     assert rows.lowest(1, 0) == 7
 
 
-def test_a_number_that_another_namespace_has_by_now_is_not_this_ones_victim() -> None:
+def test_row_reused_by_another_namespace_is_not_a_victim_for_the_old_one() -> None:
     rows = filled()
     first = rows.lowest(1, 0)
     assert first is not None
@@ -56,7 +56,7 @@ def test_a_number_that_another_namespace_has_by_now_is_not_this_ones_victim() ->
     assert rows.lowest(2, 0) == first
 
 
-def test_nothing_is_kept_for_a_namespace_without_candidates() -> None:
+def test_no_queue_is_kept_for_a_namespace_without_candidates() -> None:
     rows = filled()
     for ns_id in range(2, 100):
         assert rows.lowest(ns_id, 0) is None
@@ -73,19 +73,21 @@ def test_the_queue_is_bounded_even_if_every_row_is_worth_less_than_the_one_befor
     assert len(rows._all.entries) <= learned._WINDOW_MAX
 
 
-def test_the_same_rows_go_whether_few_or_many_are_equal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: to sort all equals decides as to choose among them does."""
-    went = []
+def test_victim_order_does_not_depend_on_how_ties_are_resolved(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Goal: sorting all ties gives the same order as selecting among them."""
+    victims = []
     for shift in (0, 20):
         monkeypatch.setattr(learned, "_EQUALS_SHIFT", shift)
         worths = [float(cell % 11) for cell in range(2 * AGES)]
-        went.append(drain(filled(worths, [-30_000 * (row % 7) for row in range(ROWS)])))
-    assert went[0] == went[1]
-    assert len(went[0]) == ROWS
+        victims.append(drain(filled(worths, [-30_000 * (row % 7) for row in range(ROWS)])))
+    assert victims[0] == victims[1]
+    assert len(victims[0]) == ROWS
 
 
 @pytest.mark.parametrize("ns_id", [None, 1])
-def test_rows_that_come_while_others_queue_go_in_their_turn(ns_id: int | None) -> None:
+def test_rows_added_after_the_queue_was_built_are_evicted_in_order(ns_id: int | None) -> None:
     rows = filled(used_ms=range(-ROWS, 0))
     late = (0, 5, ROWS - 1)
     for row in late:
@@ -96,7 +98,7 @@ def test_rows_that_come_while_others_queue_go_in_their_turn(ns_id: int | None) -
     assert drain(rows, ns_id) == list(range(ROWS))
 
 
-def test_a_queue_is_out_of_date_when_requests_and_time_have_passed() -> None:
+def test_queue_is_rebuilt_after_requests_and_time_have_passed() -> None:
     """Method: row 1 is worth more than row 0 in its first seconds only."""
     rows = filled([2.0] * AGES + [3.0] + [1.0] * (AGES - 1), [0, 0])
     assert rows.lowest(None, 0) == 0

@@ -1,4 +1,4 @@
-"""Which block goes first, and what a policy of one's own may and may not do."""
+"""Eviction order in the engine, and the limits on what a custom policy can do."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_the_oldest_goes_first_over_all_namespaces_and_in_each(
+def test_least_recently_used_row_is_the_victim_overall_and_per_namespace(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Method: six rows in two namespaces; the least last use of those that are inside."""
+    """Method: six rows in two namespaces; expect the candidate with the oldest last use."""
     policy = RadixLru()
     used = {}
     for row in range(6):
@@ -55,7 +55,7 @@ def test_the_oldest_goes_first_over_all_namespaces_and_in_each(
             assert head == min(want, key=used.__getitem__, default=None)
 
 
-def test_what_was_used_by_way_of_a_row_is_known_when_that_row_is_gone() -> None:
+def test_parent_inherits_the_last_use_of_a_dropped_child() -> None:
     policy = RadixLru()
     policy.store(0, 1, NO_ROW, [0, 1], [0, 1])
     policy.store(0, 1, NO_ROW, [2], [2])
@@ -71,8 +71,8 @@ def test_what_was_used_by_way_of_a_row_is_known_when_that_row_is_gone() -> None:
     assert next(policy.victims(0)) == 2
 
 
-def test_rows_that_come_and_go_leave_no_garbage() -> None:
-    """Goal: memory follows the candidates, also of those that come in out of order."""
+def test_inserting_and_removing_rows_keeps_the_heap_bounded() -> None:
+    """Goal: memory is proportional to the candidates, even if they are inserted out of order."""
     policy = RadixLru()
     policy.store(0, 1, NO_ROW, [0], [0])
     for row in range(1, 9):
@@ -86,14 +86,14 @@ def test_rows_that_come_and_go_leave_no_garbage() -> None:
     assert len(policy._queues[1].heap) <= 70
 
 
-def test_an_orphan_goes_before_all_and_is_as_young_as_its_use_once_it_joined() -> None:
+def test_orphans_are_evicted_first_and_rank_by_last_use_once_linked() -> None:
     engine = Engine(EngineSettings(capacity_bytes=3 * PAGE, staged_bytes_max=PAGE))
     define(engine, "chat")
     put(engine, "chat", "a", now_ms=1)
     put(engine, "chat", "bb", now_ms=2)
     put(engine, "chat", "cc", now_ms=3)
     assert engine.status().candidates == 3
-    put(engine, "chat", "b", now_ms=4)  # "cc" goes, or "bb": the first orphan
+    put(engine, "chat", "b", now_ms=4)  # evicts "bb", the first orphan
     found = blocks_of(engine, NamespaceId("t", "chat"))
     assert key_of("a") in found
     assert key_of("bb") not in found
@@ -117,7 +117,7 @@ def test_a_lookup_never_finds_a_gap_that_eviction_made(uses: list[tuple[str, int
 
 
 class NewestFirst:
-    """A policy as a stranger might write it: the most recently inserted candidate goes first."""
+    """A custom policy that evicts the most recently inserted candidate first."""
 
     def __init__(self) -> None:
         self._order: list[int] = []
@@ -163,8 +163,8 @@ class NewestFirst:
             yield wanted[-1]
 
 
-class KeepsNothing(NewestFirst):
-    """A policy that is wrong: it names rows that it was told to let go."""
+class FaultyPolicy(NewestFirst):
+    """A faulty policy that returns rows that were removed from it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -195,8 +195,10 @@ def test_a_policy_is_chosen_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     assert lookup(engine, "chat", "a").present == 1
 
 
-def test_a_wrong_policy_cannot_take_what_must_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = engine_with(KeepsNothing, monkeypatch)
+def test_faulty_policy_cannot_evict_a_block_that_is_not_a_candidate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    engine = engine_with(FaultyPolicy, monkeypatch)
     for word in ("a", "aa", "b"):
         put(engine, "chat", word)
     answer = put(engine, "chat", "c")  # the policy names "a", which "aa" continues

@@ -1,4 +1,4 @@
-"""What every eviction policy must do, whatever order it prefers."""
+"""The contract of every eviction policy, and the behaviour of the default one."""
 
 from __future__ import annotations
 
@@ -59,33 +59,33 @@ class Tree:
 
 def play(policy: EvictionPolicy, seed: int, steps: int = 400) -> list[int]:
     """Random requests over two namespaces; return the victims in their order."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     tree = Tree(policy)
-    went = []
+    evicted = []
     for _ in range(steps):
-        tree.now_ms += dice.randrange(60_000)
-        kind = dice.randrange(4)
+        tree.now_ms += rng.randrange(60_000)
+        kind = rng.randrange(4)
         if kind < 2 and len(tree.free) > 3:
-            parent_row = dice.choice([NO_ROW, *tree.parent_row])
+            parent_row = rng.choice([NO_ROW, *tree.parent_row])
             if parent_row != NO_ROW:
                 tree.use(parent_row, is_end=False)
-            ns_id = dice.randrange(2) if parent_row == NO_ROW else tree.ns_id[parent_row]
-            rows = [tree.free.pop() for _ in range(dice.randrange(1, 4))]
-            tree.store(parent_row, ns_id, rows, [dice.randrange(60) for _ in rows])
+            ns_id = rng.randrange(2) if parent_row == NO_ROW else tree.ns_id[parent_row]
+            rows = [tree.free.pop() for _ in range(rng.randrange(1, 4))]
+            tree.store(parent_row, ns_id, rows, [rng.randrange(60) for _ in rows])
         elif kind == 2 and tree.parent_row:
-            tree.use(dice.choice(list(tree.parent_row)), is_end=dice.random() < 0.5)
+            tree.use(rng.choice(list(tree.parent_row)), is_end=rng.random() < 0.5)
         else:
-            scope = dice.choice([None, 0, 1])
+            scope = rng.choice([None, 0, 1])
             victim = next(policy.victims(tree.now_ms, scope), None)
             mine = [row for row in tree.candidates if scope in (None, tree.ns_id[row])]
             assert (victim is None) == (not mine)
             if victim is not None:
                 assert victim in mine
-                went.append(victim)
+                evicted.append(victim)
                 tree.evict(victim)
         assert len(policy) == len(tree.candidates)
         assert all((row in policy) == (row in tree.candidates) for row in range(40))
-    return went
+    return evicted
 
 
 def test_settings_know_every_policy_without_loading_one() -> None:
@@ -94,7 +94,7 @@ def test_settings_know_every_policy_without_loading_one() -> None:
 
 
 @pytest.mark.parametrize("name", POLICIES)
-def test_a_policy_names_every_candidate_and_nothing_else(name: str) -> None:
+def test_policy_returns_a_victim_exactly_when_there_is_a_candidate(name: str) -> None:
     for seed in range(8):
         play(POLICIES[name](), seed)
 
@@ -105,7 +105,7 @@ def test_the_same_events_give_the_same_victims(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", POLICIES)
-def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(name: str) -> None:
+def test_all_candidates_are_eventually_evicted_deepest_first(name: str) -> None:
     tree = Tree(POLICIES[name]())
     tree.store(NO_ROW, 0, [1, 2, 3], [11, 12, 13])
     order = []
@@ -116,7 +116,7 @@ def test_all_candidates_go_when_asked_for_long_enough_deepest_of_a_chain_first(n
     assert len(tree.policy) == 0
 
 
-def test_the_default_goes_on_to_what_the_rows_used_last_continued() -> None:
+def test_default_policy_continues_with_the_parents_of_recently_used_rows() -> None:
     """Method: a deep candidate of another namespace lets row 2 count among those used last."""
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     tree.policy.store(0, 1, NO_ROW, [0], [10])
@@ -128,13 +128,13 @@ def test_the_default_goes_on_to_what_the_rows_used_last_continued() -> None:
     assert tree.candidates == {3}
 
 
-def test_the_default_keeps_no_block_that_is_not_full() -> None:
+def test_default_policy_does_not_admit_partial_blocks() -> None:
     policy = POLICIES[DEFAULT_EVICTION]()
     assert policy.admits(3, is_partial=False)
     assert not policy.admits(1, is_partial=True)
 
 
-def test_the_default_is_lru_until_it_learned_something() -> None:
+def test_default_policy_is_lru_before_it_has_learned() -> None:
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     for row in range(5):
         tree.now_ms = 100_000 * row
@@ -147,7 +147,7 @@ def test_the_default_is_lru_until_it_learned_something() -> None:
     assert order == [0, 1, 2, 3, 4]
 
 
-def test_the_default_lets_go_first_what_was_always_passed_over_before() -> None:
+def test_default_policy_learns_to_evict_abandoned_branches_first() -> None:
     """Method: two hundred conversations fork once and go on along the new branch only."""
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     for turn in range(200):
@@ -165,8 +165,8 @@ def test_the_default_lets_go_first_what_was_always_passed_over_before() -> None:
     assert next(tree.policy.victims(tree.now_ms)) == 3 * (199 % 8) + 1
 
 
-def test_the_default_keeps_what_was_just_stored_though_all_else_returned_before() -> None:
-    """Method: a hundred rows return again and again, others come once and never return."""
+def test_default_policy_keeps_a_new_block_even_if_all_others_were_reused() -> None:
+    """Method: a hundred rows are reused repeatedly; others are stored once and never reused."""
     tree = Tree(POLICIES[DEFAULT_EVICTION]())
     tree.free = list(range(200))
     for row in range(100):

@@ -13,7 +13,7 @@ from kvorum.node.engine.index.table import BlockTable
 NOW_MS = 1_764_000_000_000
 
 
-def made(now_ms: int = NOW_MS) -> tuple[Leases, BlockTable, Clock]:
+def make_leases(now_ms: int = NOW_MS) -> tuple[Leases, BlockTable, Clock]:
     rows, clock = BlockTable(), Clock(0)
     clock.advance(now_ms)
     for _ in range(4):
@@ -23,7 +23,7 @@ def made(now_ms: int = NOW_MS) -> tuple[Leases, BlockTable, Clock]:
 
 @pytest.mark.parametrize("now_ms", [0, NOW_MS])
 def test_a_lease_ends_at_its_millisecond(now_ms: int) -> None:
-    leases, _, clock = made(now_ms)
+    leases, _, clock = make_leases(now_ms)
     assert leases.is_over(1)
     leases.extend(1, now_ms + 10)
     leases.extend(1, now_ms + 5)
@@ -35,9 +35,9 @@ def test_a_lease_ends_at_its_millisecond(now_ms: int) -> None:
     assert leases.are_over(np.arange(4)).tolist() == [True, True, False, False]
 
 
-def test_leases_outlive_what_four_bytes_hold() -> None:
-    """Goal: no end wraps. Method: a lease again and again, for longer than 2**32 ms."""
-    leases, rows, clock = made()
+def test_lease_ends_do_not_wrap_after_32_bits_of_milliseconds() -> None:
+    """Goal: no lease end wraps. Method: lease repeatedly, for longer than 2**32 ms."""
+    leases, rows, clock = make_leases()
     step_ms = LEASE_MS_END - 1
     for turn in range(9):
         now_ms = NOW_MS + turn * step_ms
@@ -54,8 +54,8 @@ def test_leases_outlive_what_four_bytes_hold() -> None:
     assert rows.all_leased.dtype == np.uint32
 
 
-def test_a_lease_that_four_bytes_cannot_hold_is_refused() -> None:
-    leases, rows, _ = made()
+def test_lease_too_long_for_32_bits_is_refused() -> None:
+    leases, rows, _ = make_leases()
     with pytest.raises(InvalidArgumentError) as refused:
         leases.extend_many(np.array([0]), NOW_MS + LEASE_MS_END)
     assert refused.value.field == "lease_ms"

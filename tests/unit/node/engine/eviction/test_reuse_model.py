@@ -1,4 +1,4 @@
-"""Worths are learned in steps, each of a bounded amount of work however many states there are."""
+"""GittinsTable learns in steps of bounded work, however many states there are."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ STATES = [StateLevels(*levels) for levels in product(range(2), range(6), range(9
 
 
 @pytest.mark.slow
-def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: no request waits long. Method: all states that can be, some of them seen to return."""
+def test_each_learning_step_computes_a_bounded_number_of_cells(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Goal: no request waits long. Method: all possible states, some with observed reuse."""
     cells = [0]
 
     def counted(ahead: Floats, start: int) -> Floats:
@@ -41,7 +43,7 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
         returns.use(key, 1_000 * key)
     before = np.array(made.values)
     for _ in made.learn(100_000):
-        assert made.values.tolist() == before.tolist()  # all at once, in the end
+        assert made.values.tolist() == before.tolist()  # published together at the end
         cells.append(0)
     assert max(cells) <= CELLS_MAX
     assert sum(cells) == len(STATES) * BINS * (BINS + 1) // 2
@@ -49,8 +51,8 @@ def test_no_step_works_out_more_than_a_bound(monkeypatch: pytest.MonkeyPatch) ->
     assert (np.array(made.values) != before).mean() > 0.9
 
 
-def test_a_new_state_is_worth_what_the_nearest_of_its_kind_is() -> None:
-    """Goal: what was passed over does not pass for common until the next learning."""
+def test_new_state_starts_with_the_values_of_the_nearest_state_of_its_kind() -> None:
+    """Goal: a passed-over state is not valued like an ordinary one before the next update."""
     made = GittinsTable(ReuseSampler(0, 64))
     common, passed = made.add(StateLevels(0, 5, 8, 9)), made.add(StateLevels(1, 0, 0, 0))
     list(made.learn(0))

@@ -24,7 +24,7 @@ from kvorum.node.engine.eviction.reuse_model import (
 )
 
 
-def test_every_age_lies_in_the_class_that_begins_before_it() -> None:
+def test_every_age_maps_to_the_bin_that_contains_it() -> None:
     ages = np.array([edge + by for edge in STARTS_MS[:BINS] for by in (0, 1)], np.int64)
     want = [number for number in range(BINS) for _ in (0, 1)]
     assert [age_bin(int(age)) for age in ages] == want
@@ -32,14 +32,14 @@ def test_every_age_lies_in_the_class_that_begins_before_it() -> None:
     assert age_bin(1 << 60) == BINS - 1
 
 
-def test_without_observations_the_young_are_worth_more_than_the_old() -> None:
+def test_index_decreases_with_age_without_observations() -> None:
     nothing = np.zeros((2, BINS))
     index = gittins(hazards(nothing, nothing, np.zeros(2, np.int64), (Feature(np.arange(2)),)))
     assert (np.diff(index[:, 1:], axis=1) < 0).all()
     assert index[0].tolist() == index[1].tolist()
 
 
-def test_the_index_looks_ahead_to_a_return_that_is_worth_waiting_for() -> None:
+def test_index_accounts_for_likely_reuse_at_a_later_age() -> None:
     hazard = np.full((1, BINS), 1e-6)
     hazard[0, 6] = 0.9
     index = gittins(hazard)[0]
@@ -48,8 +48,8 @@ def test_the_index_looks_ahead_to_a_return_that_is_worth_waiting_for() -> None:
     assert index[7] < index[4] < index[6]
 
 
-def test_a_feature_that_decides_raises_every_state_that_has_it() -> None:
-    """States 0 and 1 return ten times as often as 2 and 3; state 1 was hardly seen at all."""
+def test_predictive_feature_raises_the_hazard_of_every_state_that_has_it() -> None:
+    """States 0 and 1 are reused ten times as often as 2 and 3; state 1 has few observations."""
     features = (Feature(np.array([0, 0, 1, 1])), Feature(np.array([0, 1, 0, 1])))
     exposed = np.full((4, BINS), 1_000.0)
     exposed[1] = 1.0
@@ -59,8 +59,8 @@ def test_a_feature_that_decides_raises_every_state_that_has_it() -> None:
     assert share[0, 3] == pytest.approx(0.2, rel=0.25)
 
 
-def test_what_hardly_ever_returns_has_rates_of_its_own() -> None:
-    """Kind 1 returns within seconds or never; kind 0 does at all ages."""
+def test_rarely_reused_kind_has_its_own_hazard_rates() -> None:
+    """Kind 1 is reused within seconds or never; kind 0 is reused at all ages."""
     exposed = np.full((2, BINS), 1_000.0)
     used = np.full((2, BINS), 200.0)
     used[1, 2:] = 0.0
@@ -69,7 +69,7 @@ def test_what_hardly_ever_returns_has_rates_of_its_own() -> None:
     assert share[0, 4] > 10 * share[1, 4]
 
 
-def test_an_effect_fades_beyond_its_memory_unless_more_was_seen_there() -> None:
+def test_feature_effect_fades_at_old_ages_without_observations() -> None:
     level = np.array([0, 1])
     exposed = np.full((2, BINS), 500.0)
     exposed[:, 8:] = 0.0
@@ -80,7 +80,7 @@ def test_an_effect_fades_beyond_its_memory_unless_more_was_seen_there() -> None:
     assert share[0, 20] < 1.1 * share[1, 20]
 
 
-def test_fine_ages_of_many_are_those_of_each() -> None:
+def test_vectorised_fine_ages_match_the_scalar_result() -> None:
     ages = np.array([edge + by for edge in FINE_AFTER for by in (-1, 0, 40_000)], np.int64)
     assert fine_ages(ages).tolist() == [bisect_right(FINE_AFTER, age) for age in ages]
     young = ages[ages < STARTS_MS[OLD]]
@@ -88,7 +88,7 @@ def test_fine_ages_of_many_are_those_of_each() -> None:
     assert fine_ages(np.array([1 << 60])).tolist() == [AGES - 1]
 
 
-def test_what_was_dropped_still_counts_when_it_comes_back_and_what_waits_counts_in_part() -> None:
+def test_sampler_counts_a_reuse_fully_and_a_pending_wait_in_part() -> None:
     returns = ReuseSampler(2, 64)
     returns.enter(7, 1, since_ms=0, now_ms=0)
     returns.enter(8, 1, since_ms=0, now_ms=0)
@@ -111,7 +111,7 @@ def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
     assert used.sum() == used[1, 2] == 1
 
 
-def test_every_wait_counts_once_though_its_slot_serves_many() -> None:
+def test_every_wait_counts_once_although_sampler_slots_are_reused() -> None:
     returns = ReuseSampler(1, 64)
     for key in range(1_000):
         returns.enter(key, 0, 0, 0)
@@ -120,13 +120,13 @@ def test_every_wait_counts_once_though_its_slot_serves_many() -> None:
     assert exposed.sum() == used.sum() == 1_000
 
 
-def test_a_high_hazard_comes_out_as_it_was_seen() -> None:
+def test_high_hazard_is_estimated_as_observed() -> None:
     exposed = np.full((1, BINS), 500.0)
     share = hazards(exposed, 0.6 * exposed, np.zeros(1, np.int64), ())
     assert share[0, 3] == pytest.approx(0.6, rel=0.02)
 
 
-def test_what_a_level_did_at_one_age_says_something_of_the_next() -> None:
+def test_feature_effect_at_one_age_carries_over_to_the_next() -> None:
     exposed, used = np.zeros((2, 2, BINS))
     exposed[:, 8], used[:, 8] = 500, (200, 20)
     share = hazards(exposed, used, np.zeros(2, np.int64), (Feature(np.arange(2), 1, by_age=True),))

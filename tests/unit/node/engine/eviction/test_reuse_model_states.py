@@ -1,4 +1,4 @@
-"""States: every row has one, and pace remembers more than the last pause."""
+"""Row states: every row has one, and the pace depends on more than the last pause."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from kvorum.node.engine.eviction.policy import USES_MAX
 from kvorum.node.engine.eviction.reuse_model import NO_PACE, StateLevels, StateRegistry, update_pace
 
 
-def test_a_slow_conversation_is_not_a_quick_one_after_one_short_pause() -> None:
+def test_one_short_pause_does_not_reset_a_slow_pace() -> None:
     quick, slow = update_pace(NO_PACE, 0), update_pace(NO_PACE, 300_000)
     assert NO_PACE < update_pace(quick, 0) == quick < update_pace(slow, 0) < slow
 

@@ -118,7 +118,7 @@ def test_adjacent_segments_are_linked_without_an_announcement():
     assert node.lookup(LookupMode.USE, segments=(0, 1, 2)).present == 8
 
 
-def test_peek_changes_nothing_and_retain_only_what_it_names():
+def test_peek_changes_nothing_and_retain_touches_only_the_given_blocks():
     node = Node(12)
     node.announce_and_store()
     node.now_ms += 1_000

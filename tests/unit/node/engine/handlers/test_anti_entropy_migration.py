@@ -1,4 +1,4 @@
-"""Slots leave a node with all that it remembers of their deletes, and without a trace of blocks."""
+"""Slot migration in the engine: blocks are dropped without a trace, and tombstones are copied."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def misses(one: Engine, *names: str) -> list[Miss | None]:
     return [info.miss for info in one.handle(Stat(CHAT, fingerprint().digest(), keys), 0)[0]]
 
 
-def test_blocks_go_with_their_slots_and_nobody_is_told() -> None:
+def test_drop_slots_removes_blocks_without_effects_or_miss_history() -> None:
     one = engine("abc", "xy")
     slots = (slot_of("abc"),)
     every = tuple(range(limits.SLOTS))
@@ -62,7 +62,9 @@ def test_blocks_go_with_their_slots_and_nobody_is_told() -> None:
     check_invariants(one)
 
 
-def test_a_node_lets_a_bounded_number_go_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_slots_removes_a_bounded_number_of_blocks_per_event(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(anti_entropy, "DROPPED_MAX", 2)
     one = engine("a", "b", "c", "d", "e")
     slots = tuple(range(limits.SLOTS))
@@ -70,7 +72,7 @@ def test_a_node_lets_a_bounded_number_go_at_once(monkeypatch: pytest.MonkeyPatch
     check_invariants(one)
 
 
-def test_a_copy_that_has_served_stays_as_long_as_it_is_promised() -> None:
+def test_drop_blocks_keeps_leased_blocks_until_the_lease_ends() -> None:
     """Goal: readers of a slot that cools keep what their lookup leased."""
     one = engine()
     copies = list[Replicate]()
@@ -84,13 +86,13 @@ def test_a_copy_that_has_served_stays_as_long_as_it_is_promised() -> None:
 
 
 def stored(one: Engine, word: str) -> tuple[Replicate, ...]:
-    """Store a block; return what peers are told of it."""
+    """Store a block; return its `Replicate` effect."""
     event = FindMissing(CHAT, (slot_of(word),), bytes(8 * 36), aged=True)
     put(one, "chat", word)
     return tuple(block for block in one.handle(event, 0)[0] or () if block.key == key_of(word))
 
 
-def test_whoever_gets_a_slot_learns_of_its_deletes() -> None:
+def test_tombstones_of_a_slot_can_be_listed_and_applied_on_another_node() -> None:
     one, other = engine("ab", "x"), engine()
     event = Delete(CHAT, fingerprint().digest(), (key_of("a"),), (slot_of("a"),))
     one.handle(event, 5)
@@ -102,6 +104,6 @@ def test_whoever_gets_a_slot_learns_of_its_deletes() -> None:
     assert again == found
 
 
-def test_slots_that_are_none_are_refused() -> None:
+def test_drop_slots_refuses_an_invalid_slot() -> None:
     with pytest.raises(InvalidArgumentError):
         engine().handle(DropSlots((limits.SLOTS,)), 1)

@@ -1,4 +1,4 @@
-"""Batches of many parts against the same parts one by one: nothing but the speed may differ."""
+"""Batched operations give the same results as the same parts one by one."""
 
 from __future__ import annotations
 
@@ -66,9 +66,9 @@ def items_of(prompts: Sequence[str], content: int, *, is_reversed: bool) -> list
 
 
 def store(engine: Engine, items: Sequence[WriteItem], condition: Condition, at_once: int) -> object:
-    """Store items in batches of `at_once`; return what came of each, and what is replicated."""
+    """Store items in batches of `at_once`; return each outcome and the replicated blocks."""
     outcomes = []
-    told = []
+    replicated = []
     for start in range(0, len(items), at_once):
         event = BeginWriteBatch(SPACE, DIGEST, "w", condition, items[start : start + at_once])
         batch, _ = engine.handle(event, 0)
@@ -76,11 +76,11 @@ def store(engine: Engine, items: Sequence[WriteItem], condition: Condition, at_o
         replies: list[WriteReply | KvorumError] = []
         if spans:
             replies, effects = engine.handle(CommitWriteBatch(batch.grant_id, spans), 0)
-            told += [one for one in effects if isinstance(one, Replicate)]
+            replicated += [one for one in effects if isinstance(one, Replicate)]
         ends = dict(zip(spans, replies, strict=True))
         outcomes += [_plain(ends.get(at, answer)) for at, answer in enumerate(batch.answers)]
         check_invariants(engine)
-    return outcomes, [(one.key, one.slot, one.size_bytes, one.overwrite) for one in told]
+    return outcomes, [(one.key, one.slot, one.size_bytes, one.overwrite) for one in replicated]
 
 
 def _plain(answer: object) -> object:
@@ -89,7 +89,7 @@ def _plain(answer: object) -> object:
 
 @pytest.mark.slow
 @given(BATCHES)
-def test_many_at_once_end_as_one_by_one(
+def test_batched_stores_match_single_stores(
     batches: list[tuple[list[str], Condition, int, bool]],
 ) -> None:
     many, single = engine_of(1_000), engine_of(1_000)
@@ -103,10 +103,10 @@ def test_many_at_once_end_as_one_by_one(
 
 
 @given(BATCHES, st.integers(3, 12))
-def test_many_at_once_in_a_small_arena_keep_every_bound(
+def test_batched_stores_in_a_small_arena_keep_the_invariants(
     batches: list[tuple[list[str], Condition, int, bool]], pages: int
 ) -> None:
-    """Goal: eviction in the midst of a batch leaves the state whole, and stored blocks readable."""
+    """Goal: eviction during a batch leaves the state consistent, and stored blocks readable."""
     engine = engine_of(pages)
     for prompts, condition, content, is_reversed in batches:
         store(engine, items_of(prompts, content, is_reversed=is_reversed), condition, 1_000)
@@ -118,7 +118,7 @@ def test_many_at_once_in_a_small_arena_keep_every_bound(
         check_invariants(engine)
 
 
-def test_memory_of_many_that_break_off_comes_back() -> None:
+def test_aborted_batch_releases_all_memory() -> None:
     engine = engine_of(64)
     items = items_of(["abcabc", "bcabca"], 1, is_reversed=False)
     assert len(items) > 8
@@ -152,7 +152,7 @@ def test_a_full_arena_refuses_the_rest_of_a_batch_with_the_reason() -> None:
 
 
 @pytest.mark.parametrize("lease_ms", [0, 1_000])
-def test_many_reads_and_lookups_see_what_single_ones_see(lease_ms: int) -> None:
+def test_batched_reads_and_lookups_match_snapshots(lease_ms: int) -> None:
     engine = engine_of(64)
     prompt = "abcabcabcabcabca"
     store(engine, items_of([prompt], 3, is_reversed=False), Condition.IF_ABSENT, 1_000)
@@ -190,7 +190,7 @@ def test_spans_of_a_batch_never_overlap() -> None:
         taken |= place
 
 
-def test_no_batch_takes_blocks_of_the_strong_tier() -> None:
+def test_batch_write_to_a_strong_tier_namespace_is_refused() -> None:
     engine = engine_of(8, policy=Policy(2, tier=2))
     for count in (1, 3, 12):  # one by one, a few, column by column
         items = items_of(["abcdefghijkl"[:count]], 1, is_reversed=False)
@@ -201,7 +201,7 @@ def test_no_batch_takes_blocks_of_the_strong_tier() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3, 20])
-def test_at_the_end_nothing_is_kept_that_was_under_way(count: int) -> None:
+def test_end_writes_refuses_open_commits_and_releases_their_memory(count: int) -> None:
     engine = engine_of(200)
     items = items_of(["a" * count], 1, is_reversed=False)
     batch, _ = engine.handle(BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, items), 0)
@@ -210,9 +210,9 @@ def test_at_the_end_nothing_is_kept_that_was_under_way(count: int) -> None:
     assert isinstance(grant, WriteGrant)
     engine.end_writes()
     replies, effects = engine.handle(CommitWriteBatch(batch.grant_id, range(count)), 0)
-    (single,), told = engine.handle(grant.commit(), 0)
+    (single,), replicated = engine.handle(grant.commit(), 0)
     assert [type(reply) for reply in (*replies, single)] == [DrainingError] * (count + 1)
-    assert (*effects, *told) == ()
+    assert (*effects, *replicated) == ()
     assert (engine.status().used_bytes, engine.status().open_writes) == (0, 0)
     check_invariants(engine)
 

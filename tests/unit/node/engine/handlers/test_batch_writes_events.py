@@ -1,4 +1,4 @@
-"""Batches: one event and one grant for many parts, each with its own end."""
+"""Batches: one event and one grant for many parts, each of which ends separately."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_batch_is_written_read_and_ended_under_one_grant_each() -> None:
     check_invariants(engine)
 
 
-def test_what_cannot_be_granted_is_answered_and_needs_no_end() -> None:
+def test_batch_without_grantable_items_gets_replies_and_no_grant() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
     batch = write(engine, item("a"), item("b", part=3))
@@ -91,7 +91,7 @@ def test_what_cannot_be_granted_is_answered_and_needs_no_end() -> None:
     assert read(engine, "x") == ReadBatch(0, [Miss.NEVER_STORED])
 
 
-def test_a_batch_ends_item_by_item() -> None:
+def test_batch_items_are_committed_and_aborted_individually() -> None:
     engine = engine_of()
     batch = write(engine, item("a"), item("b"), item("c"), item("d"))
     replies, _ = engine.handle(CommitWriteBatch(batch.grant_id, (2, 9)), 0)
@@ -101,7 +101,7 @@ def test_a_batch_ends_item_by_item() -> None:
     with pytest.raises(InternalError):
         engine.handle(AbortWriteBatch(batch.grant_id, (0,)), 0)
     engine.handle(AbortWriteBatch(batch.grant_id), 0)
-    engine.handle(AbortWriteBatch(batch.grant_id), 0)  # all that is left: nothing
+    engine.handle(AbortWriteBatch(batch.grant_id), 0)  # no items are left
     with pytest.raises(InternalError):
         engine.handle(CommitWriteBatch(batch.grant_id, (1,)), 0)
     status = engine.status()
@@ -109,7 +109,7 @@ def test_a_batch_ends_item_by_item() -> None:
     assert status.used_bytes == PAGE
 
 
-def test_a_part_found_corrupt_takes_its_block_along_unless_it_was_replaced() -> None:
+def test_corrupt_part_drops_its_block_unless_it_was_replaced() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
     (span,) = read(engine, "a").answers
@@ -128,7 +128,7 @@ def test_a_part_found_corrupt_takes_its_block_along_unless_it_was_replaced() -> 
     assert read(engine, "a").answers == [Miss.CHECKSUM]
 
 
-def test_packed_checksums_and_codecs_come_back_as_they_went_in() -> None:
+def test_packed_checksums_and_codecs_round_trip() -> None:
     engine = engine_of()
     packed = struct.pack("<I", 7)
     batch = write(engine, item("a")._replace(frame_crc32c=packed, codec=1))

@@ -1,4 +1,4 @@
-"""Room that is made ahead of a store, in steps, and runs that change hands."""
+"""Eviction in steps ahead of a store, and reuse of the evicted blocks' runs."""
 
 from __future__ import annotations
 
@@ -42,9 +42,8 @@ def store(engine: Engine, items: list[WriteItem]) -> list[object]:
 
 
 @pytest.mark.parametrize("count", [1, 3, 12])
-def test_an_evicted_block_leaves_its_place_to_one_of_its_size(count: int) -> None:
-    """Goal: as many go as come, with the reason why; a block of two frames leaves nothing behind
-    that a block of one frame would show."""
+def test_store_evicts_one_block_per_new_block_of_the_same_size(count: int) -> None:
+    """Goal: as many blocks are evicted as are stored, and each has the miss reason EVICTED."""
     engine, names = full(32)
     answers = store(
         engine, [item(f"{name}", frame_sizes=(PAGE,)) for name in "abcdefghijkl"[:count]]
@@ -57,14 +56,14 @@ def test_an_evicted_block_leaves_its_place_to_one_of_its_size(count: int) -> Non
 
 
 @pytest.mark.parametrize("parts", [1, 4])
-def test_room_for_a_store_over_many_small_blocks_is_made_in_steps(parts: int) -> None:
+def test_evict_ahead_frees_many_small_blocks_in_bounded_steps(parts: int) -> None:
     engine, _ = full(1_024)
     sizes = 512 // parts * PAGE
-    asked = [(key_of(f"{part}"), sizes) for part in range(parts)]
+    requested = [(key_of(f"{part}"), sizes) for part in range(parts)]
     freed: int | None = 0
     steps, before = 0, 0
     while freed is not None:
-        freed, _ = engine.handle(EvictAhead(SPACE, asked, freed), 1)
+        freed, _ = engine.handle(EvictAhead(SPACE, requested, freed), 1)
         gone = engine.status().counters["evicted_blocks"]
         assert gone - before <= 64
         steps, before = steps + 1, gone
@@ -75,10 +74,10 @@ def test_room_for_a_store_over_many_small_blocks_is_made_in_steps(parts: int) ->
     assert engine.status().counters["evicted_blocks"] <= 576
 
 
-def test_nothing_goes_for_blocks_that_are_here_or_fit_easily() -> None:
+def test_evict_ahead_evicts_nothing_for_present_small_or_oversized_blocks() -> None:
     engine, names = full(256)
     here = [(key_of(name), 8 * PAGE) for name in names]
-    for asked in (here, [(key_of("a"), 32 * PAGE)], [(key_of("a"), 257 * PAGE)]):
-        assert engine.handle(EvictAhead(SPACE, asked, 0), 1)[0] is None
+    for requested in (here, [(key_of("a"), 32 * PAGE)], [(key_of("a"), 257 * PAGE)]):
+        assert engine.handle(EvictAhead(SPACE, requested, 0), 1)[0] is None
     assert engine.handle(EvictAhead(NamespaceId("t", "none"), here, 0), 1)[0] is None
     assert engine.status().counters["evicted_blocks"] == 0

@@ -1,4 +1,4 @@
-"""Find and read: of one block that is here they are the events, of any other they are nothing."""
+"""The `find` and `read` fast paths match the events for a present block, or else return None."""
 
 from __future__ import annotations
 
@@ -40,25 +40,29 @@ def store(made: Engine, key: bytes, now_ms: int) -> None:
     one = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (SIZE,), key[:4])
     event = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, (one,))
     (grant_id, _), _ = made.handle(event, now_ms)
-    if grant_id:  # else it is here already
+    if grant_id:  # otherwise it is already stored
         made.handle(CommitWriteBatch(grant_id, (0,)), now_ms)
 
 
-def told(made: Engine, key: bytes, lease_ms: int, now_ms: int) -> tuple[PartSpan, int] | None:
-    """Look up as `find` does, by the event."""
+def find_by_event(
+    made: Engine, key: bytes, lease_ms: int, now_ms: int
+) -> tuple[PartSpan, int] | None:
+    """Do the equivalent of `find` with an event."""
     event = Lookup(SPACE, DIGEST, (key,), (True,), lease_ms, locate=True)
     reply: LookupReply = made.handle(event, now_ms)[0]
     return (reply.spans[0], reply.lease_until_ms or 0) if reply.spans else None
 
 
-def granted(made: Engine, item: tuple[bytes, int, int], now_ms: int) -> tuple[int, PartSpan] | None:
-    """Read as `read` does, by the event."""
+def read_by_event(
+    made: Engine, item: tuple[bytes, int, int], now_ms: int
+) -> tuple[int, PartSpan] | None:
+    """Do the equivalent of `read` with an event."""
     (grant_id, (answer,)), _ = made.handle(BeginReadBatch(SPACE, DIGEST, (item,)), now_ms)
     return (grant_id, answer) if isinstance(answer, PartSpan) else None
 
 
-def test_a_read_does_and_says_what_the_event_does() -> None:
-    """Goal: random stores and reads, some of them open for long, end with equal engines."""
+def test_read_fast_path_matches_the_read_event() -> None:
+    """Goal: random stores and reads, some of them open for long, leave equal engines."""
     draw, keys = random.Random(6), [bytes([number]) * 64 for number in range(BLOCKS)]
     short, long = engine(), engine()
     open_reads: list[int] = []
@@ -74,9 +78,9 @@ def test_a_read_does_and_says_what_the_event_does() -> None:
                 store(made, key, now_ms)
         if not is_store:
             answer = short.read(SPACE, DIGEST, (key, 0, group), now_ms)
-            assert answer == granted(long, (key, 0, group), now_ms)
+            assert answer == read_by_event(long, (key, 0, group), now_ms)
             if answer is None:
-                granted(short, (key, 0, group), now_ms)  # the event has to be told
+                read_by_event(short, (key, 0, group), now_ms)  # fall back to the event
             else:
                 found += 1
                 open_reads.append(answer[0])
@@ -85,8 +89,8 @@ def test_a_read_does_and_says_what_the_event_does() -> None:
     assert found > 500
 
 
-def test_a_lookup_does_and_says_what_the_event_does() -> None:
-    """Goal: the same random stores, deletes and lookups end with equal engines, whichever way."""
+def test_find_fast_path_matches_the_lookup_event() -> None:
+    """Goal: the same random stores, deletes and lookups leave equal engines on both paths."""
     draw, keys = random.Random(5), [bytes([number]) * 64 for number in range(BLOCKS)]
     short, long = engine(), engine()
     found = 0
@@ -101,14 +105,14 @@ def test_a_lookup_does_and_says_what_the_event_does() -> None:
         if what > 15:
             answer, wanted = (
                 short.find(SPACE, DIGEST, key, lease_ms, now_ms),
-                told(long, key, lease_ms, now_ms),
+                find_by_event(long, key, lease_ms, now_ms),
             )
             assert answer == wanted
             found += answer is not None
             if answer is None:
-                told(short, key, lease_ms, now_ms)  # the event has to be told
+                find_by_event(short, key, lease_ms, now_ms)  # fall back to the event
             else:
-                short.count_read(slot_of(key))  # as the event does where places are told
+                short.count_read(slot_of(key))  # as the event does when it returns locations
         here = [dict(made._state.namespaces.live()[0].rows) for made in (short, long)]
         assert here[0] == here[1]
     assert short.status() == long.status()
@@ -116,8 +120,8 @@ def test_a_lookup_does_and_says_what_the_event_does() -> None:
     assert found > 500
 
 
-def test_anything_unusual_is_left_to_the_event() -> None:
-    """Goal: of what isn't as usual nothing is said, and nothing is counted."""
+def test_fast_paths_return_none_for_misses_and_special_cases() -> None:
+    """Goal: a fast path that does not apply returns None and changes no counter."""
     key = b"k" * 64
     plain, has_ttl = engine(), engine(Policy(1, ttl_ms=60_000))
     for made in (plain, has_ttl):
@@ -133,7 +137,7 @@ def test_anything_unusual_is_left_to_the_event() -> None:
     assert plain.find(SPACE, DIGEST, key, 0, 1_000) is not None
 
 
-def test_a_namespace_that_gets_an_end_of_time_is_usual_no_more() -> None:
+def test_adding_a_ttl_disables_the_find_fast_path() -> None:
     made, key = engine(), b"k" * 64
     store(made, key, 1_000)
     record = NamespaceRecord(SPACE, OPAQUE, Policy(1, ttl_ms=60_000), 2)

@@ -1,4 +1,4 @@
-"""Filters of present blocks: what they hold, when they are rebuilt, and in what steps."""
+"""Bloom filters of present blocks: their contents, and incremental rebuilding."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def engine(tick_items_max: int = 1_024) -> Engine:
     return made
 
 
-def ask(one: Engine, now_ms: int, version: int = 0) -> FilterView:
+def get_filter(one: Engine, now_ms: int, version: int = 0) -> FilterView:
     return one.handle(GetFilter(CHAT, version), now_ms)[0]
 
 
@@ -35,43 +35,43 @@ def test_a_filter_holds_every_block_that_was_there_when_it_was_built() -> None:
     one = engine()
     for word in words("abc"):
         put(one, "chat", word)
-    assert ask(one, 1).version == 0
+    assert get_filter(one, 1).version == 0
     ticks(one, 2, 4)
-    view = ask(one, 6)
+    view = get_filter(one, 6)
     bloom = Bloom(bytearray(view.bits), view.hashes)
     assert view.version == 1
     assert all(key_of(word) in bloom for word in words("abc"))
     assert key_of("zz") not in bloom
 
 
-def test_whoever_has_the_version_is_sent_no_bits() -> None:
+def test_filter_bits_are_omitted_if_the_caller_has_the_current_version() -> None:
     one = engine()
-    ask(one, 1)
+    get_filter(one, 1)
     ticks(one, 2, 4)
-    assert ask(one, 6, version=1).bits == b""
-    assert ask(one, 6, version=7).bits
+    assert get_filter(one, 6, version=1).bits == b""
+    assert get_filter(one, 6, version=7).bits
 
 
-def test_a_tick_looks_at_no_more_rows_than_it_may_and_new_blocks_come_with_the_next_round() -> None:
+def test_filter_is_built_in_bounded_steps_and_a_rebuild_adds_new_blocks() -> None:
     one = engine(tick_items_max=64)  # the table has more rows than that
     put(one, "chat", "a")
-    ask(one, 1)
+    get_filter(one, 1)
     ticks(one, 2, 2)
-    assert ask(one, 4).version == 0
+    assert get_filter(one, 4).version == 0
     ticks(one, 5, 20)
-    assert ask(one, 30).version == 1
+    assert get_filter(one, 30).version == 1
     put(one, "chat", "b", now_ms=31)
     ticks(one, 32 + REBUILD_PAUSE_MS, 20)
-    view = ask(one, 60 + REBUILD_PAUSE_MS)
+    view = get_filter(one, 60 + REBUILD_PAUSE_MS)
     assert view.version == 2
     assert key_of("b") in Bloom(bytearray(view.bits), view.hashes)
 
 
-def test_nobody_asked_for_long_so_nothing_is_built() -> None:
+def test_filter_is_not_built_without_recent_requests() -> None:
     one = engine()
-    ask(one, 1)
+    get_filter(one, 1)
     ticks(one, 2 + FILTER_IDLE_MS, 20)
-    assert ask(one, 100 + FILTER_IDLE_MS).version == 0
+    assert get_filter(one, 100 + FILTER_IDLE_MS).version == 0
 
 
 def test_an_unknown_namespace_has_no_filter() -> None:

@@ -1,4 +1,4 @@
-"""Replicas that took different groups end with the same one, whatever the order of arrival."""
+"""Replicas that stored different groups converge on one, in any order of arrival."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ NODES = 3
 
 
 class Shard:
-    """Three engines and the pipes between them; a block is read when it is sent."""
+    """Three engines and their replication queues; a block is read when it is sent."""
 
     def __init__(self) -> None:
         self.engines = [Engine(EngineSettings(capacity_bytes=32 * PAGE)) for _ in range(NODES)]
         for engine in self.engines:
             engine.handle(ApplyNamespace(record("chat")), 0)
-        self.pipes: dict[tuple[int, int], deque[Replicate]] = {
+        self.queues: dict[tuple[int, int], deque[Replicate]] = {
             (source, target): deque() for source, target in permutations(range(NODES), 2)
         }
 
     def store(self, node: int, content: int, condition: Condition, now_ms: int) -> None:
-        # Writers of odd contents agree to the bit, so that nodes store one group at two times.
+        # Odd contents use the same writer, so that nodes store one group at two times.
         writer = "w" if content % 2 else f"w{node}"
         one = item("a", frame_crc32c=(content,))
         event = BeginWriteBatch(SPACE, fingerprint().digest(), writer, condition, (one,))
@@ -58,10 +58,10 @@ class Shard:
                 assert isinstance(effect, Replicate)
                 for target in range(NODES):
                     if target != node:
-                        self.pipes[node, target].append(effect)
+                        self.queues[node, target].append(effect)
 
     def deliver(self, source: int, target: int, now_ms: int) -> None:
-        effect = self.pipes[source, target].popleft()
+        effect = self.queues[source, target].popleft()
         snapshot = self.engines[source].snapshot(effect.namespace, effect.key, now_ms)
         assert isinstance(snapshot, Snapshot)
         answer, _ = self.engines[target].handle(BeginReplica(snapshot.block), now_ms)
@@ -99,16 +99,19 @@ def test_replicas_converge(
     draws: Random,
     skew_ms: int,
 ) -> None:
-    """Method: stores on any of three nodes whose clocks differ, interleaved with deliveries; then
-    everything that is still under way, in any order that keeps each pipe's own."""
+    """Goal: all replicas end with one version.
+
+    Method: stores on three nodes with skewed clocks, interleaved with deliveries; then deliver the
+    rest, in any order that preserves each queue's order.
+    """
     shard = Shard()
     for now_ms, (first, second, condition) in enumerate(steps):
         if condition is not None:
             shard.store(first, second, condition, now_ms + first * skew_ms)
-        elif shard.pipes[first, second]:
+        elif shard.queues[first, second]:
             shard.deliver(first, second, now_ms)
-    while open_pipes := [ends for ends, pipe in shard.pipes.items() if pipe]:
-        source, target = draws.choice(open_pipes)
+    while pending := [ends for ends, queue in shard.queues.items() if queue]:
+        source, target = draws.choice(pending)
         shard.deliver(source, target, len(steps))
     for engine in shard.engines:
         check_invariants(engine)
@@ -122,7 +125,7 @@ def test_replicas_converge(
     )
 )
 def test_the_order_of_versions_is_total(versions: list[tuple[bool, int, int]]) -> None:
-    """Goal: one winner among any set, or three replicas could chase each other for ever."""
+    """Goal: any set of versions has one winner; otherwise replicas might never converge."""
     ranks = [rank(group, clock, overwrite=overwrite) for overwrite, clock, group in versions]
     assert len(set(ranks)) == len(ranks)
     winner = versions[ranks.index(max(ranks))]
@@ -150,7 +153,7 @@ def block(**changes: object) -> ReplicaBlock:
     return ReplicaBlock(**(values | changes))  # type: ignore[arg-type]
 
 
-def test_what_is_no_block_of_the_namespace_is_refused_and_takes_no_memory() -> None:
+def test_replica_that_does_not_match_the_namespace_is_refused_and_takes_no_memory() -> None:
     engine = Engine(EngineSettings(capacity_bytes=4 * PAGE))
     engine.handle(ApplyNamespace(record("chat")), 0)
     refused = {
@@ -179,7 +182,7 @@ def test_a_block_of_parts_that_do_not_all_fit_takes_no_memory() -> None:
     check_invariants(engine)
 
 
-def test_a_block_older_than_the_namespace_keeps_is_not_stored() -> None:
+def test_expired_replica_is_not_stored() -> None:
     engine = Engine(EngineSettings(capacity_bytes=4 * PAGE))
     engine.handle(ApplyNamespace(record("chat", policy=Policy(2, ttl_ms=1_000))), 0)
     answer, _ = engine.handle(BeginReplica(block(stored_ms=1)), 1_001)

@@ -1,4 +1,4 @@
-"""A node whose clock was ahead: refused by its peers then, and believed again afterwards."""
+"""A node whose clock was ahead: peers refuse its timestamps until it has corrected them."""
 
 from __future__ import annotations
 
@@ -42,8 +42,10 @@ def delete(engine: Engine, word: str, now_ms: int) -> tuple[Effect, ...]:
     return engine.handle(Delete(SPACE, DIGEST, (key_of(word),), (slot(word),)), now_ms)[1]
 
 
-def carry(source: Engine, target: Engine, effects: tuple[Effect, ...], now_ms: int) -> list[object]:
-    """Do what the pipe does; return what the target says to each."""
+def deliver(
+    source: Engine, target: Engine, effects: tuple[Effect, ...], now_ms: int
+) -> list[object]:
+    """Deliver effects as replication does; return the target's reply to each."""
     answers: list[object] = []
     for effect in effects:
         if isinstance(effect, ReplicateTombstone):
@@ -62,35 +64,35 @@ def carry(source: Engine, target: Engine, effects: tuple[Effect, ...], now_ms: i
     return answers
 
 
-def test_what_was_stored_and_deleted_with_a_wrong_clock_arrives_once_it_is_right() -> None:
+def test_stores_and_deletes_with_future_timestamps_replicate_after_correction() -> None:
     source, target = engine_of(ticks=2), engine_of()
     for word in ("a", "b"):
         put(source, "chat", word, now_ms=NOW_MS)
         put(target, "chat", word, now_ms=NOW_MS)
-    source.handle(SetSkew(HOUR_MS, is_sure=False), NOW_MS)  # its clock is set wrongly
+    source.handle(SetSkew(HOUR_MS, is_sure=False), NOW_MS)  # its clock is wrong
     deletes = delete(source, "a", NOW_MS)
     with pytest.raises(InvalidArgumentError, match="ahead"):
-        carry(source, target, deletes, NOW_MS)
+        deliver(source, target, deletes, NOW_MS)
     for word in ("c", "cc", "ccc"):
         put(source, "chat", word, now_ms=NOW_MS)
     put(source, "chat", "b", content=2, condition=Condition.OVERWRITE, now_ms=NOW_MS)
 
-    source.handle(SetSkew(5, is_sure=True), NOW_MS + 1)  # and put right
+    source.handle(SetSkew(5, is_sure=True), NOW_MS + 1)  # the clock is corrected
     offered: list[Effect] = []
     for _ in range(5):
         offered += source.handle(Tick(), NOW_MS + 2)[1]
         check_invariants(source)
-    assert carry(source, target, tuple(offered), NOW_MS + 2) == [None, *[Outcome.STORED] * 4]
+    assert deliver(source, target, tuple(offered), NOW_MS + 2) == [None, *[Outcome.STORED] * 4]
     assert lookup(target, "chat", "a", NOW_MS + 3).blocks[0].miss is Miss.INVALIDATED
     assert lookup(target, "chat", "ccc", NOW_MS + 3).present == 3
     views = [lookup(one, "chat", "b", NOW_MS + 3).blocks for one in (source, target)]
     assert views[0] == views[1]
     assert source.status().counters["restamped"] == 5
-    assert carry(source, target, delete(source, "b", NOW_MS + 4), NOW_MS + 4) == [None]
+    assert deliver(source, target, delete(source, "b", NOW_MS + 4), NOW_MS + 4) == [None]
     assert lookup(target, "chat", "b", NOW_MS + 5).present == 0
 
 
-def test_nothing_is_put_right_while_nobody_knows_the_time() -> None:
+def test_timestamps_are_not_corrected_while_the_skew_is_uncertain() -> None:
     engine = engine_of()
     put(engine, "chat", "a", now_ms=NOW_MS)
     engine.handle(SetSkew(-HOUR_MS, is_sure=False), NOW_MS)
@@ -100,7 +102,7 @@ def test_nothing_is_put_right_while_nobody_knows_the_time() -> None:
     assert effect.clock > NOW_MS << 16, "a delete is later than what it deletes"
 
 
-def test_a_clock_that_is_a_little_ahead_is_waited_for() -> None:
+def test_timestamps_slightly_in_the_future_are_not_corrected() -> None:
     engine = engine_of()
     engine.handle(SetSkew(50_000, is_sure=False), NOW_MS)
     put(engine, "chat", "a", now_ms=NOW_MS)

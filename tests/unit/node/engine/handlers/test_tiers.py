@@ -1,4 +1,4 @@
-"""Blocks between arena and cold tier: what stays visible, what goes, and which copies end."""
+"""Demotion and promotion: which blocks stay visible, and when their cold copies are dropped."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def engine_of(pages: int = 4, *, policy: Policy | None = None, index_bytes_max: 
 
 
 def demote(engine: Engine, bytes_max: int = 1 << 30, first: int = 1) -> dict[str, int]:
-    """Let the tier copy what it should; return the handles by the last letter of the block."""
+    """Demote the next victims; return their handles by the first hex digits of the key."""
     batch, _ = engine.handle(BeginDemote(bytes_max), 0)
     handles = {}
     for handle, one in enumerate(batch.blocks, start=first):
@@ -69,8 +69,8 @@ def demote(engine: Engine, bytes_max: int = 1 << 30, first: int = 1) -> dict[str
     return handles
 
 
-def chilled(engine: Engine, word: str = "a") -> int:
-    """Store a block, copy it, and let another store take its memory; return its handle."""
+def make_cold(engine: Engine, word: str = "a") -> int:
+    """Store a block, demote it, and evict it from the arena; return its handle."""
     put(engine, "chat", word)
     (handle,) = demote(engine).values()
     pages = engine.settings.capacity_bytes // PAGE
@@ -92,7 +92,7 @@ def promote(engine: Engine, word: str) -> PromoteGrant | None:
     return engine.handle(BeginPromote(SPACE, key_of(word)), 0)[0]
 
 
-def test_what_goes_first_is_copied_first_and_after_what_it_continues() -> None:
+def test_demotion_follows_eviction_order_with_parents_first() -> None:
     engine = engine_of(8)
     for now_ms, word in enumerate(("b", "a", "aa"), start=1):
         put(engine, "chat", word, now_ms=now_ms)
@@ -105,9 +105,9 @@ def test_what_goes_first_is_copied_first_and_after_what_it_continues() -> None:
     check_invariants(engine)
 
 
-def test_a_cold_block_is_present_and_says_so_to_who_reads_it() -> None:
+def test_cold_block_is_present_in_lookups_and_cold_in_reads() -> None:
     engine = engine_of()
-    chilled(engine)
+    make_cold(engine)
     assert engine.status().used_bytes == 0
     assert engine.status().cold_blocks == 1
     assert engine.status().counters["chilled_blocks"] == 1
@@ -118,7 +118,7 @@ def test_a_cold_block_is_present_and_says_so_to_who_reads_it() -> None:
 
 def test_a_promoted_block_is_hot_and_keeps_its_copy() -> None:
     engine = engine_of()
-    handle = chilled(engine)
+    handle = make_cold(engine)
     grant = promote(engine, "a")
     assert grant is not None
     assert (grant.handle, grant.block.key) == (handle, key_of("a"))
@@ -136,7 +136,7 @@ def test_a_promoted_block_is_hot_and_keeps_its_copy() -> None:
 
 def test_a_promotion_that_fails_leaves_the_block_cold() -> None:
     engine = engine_of()
-    chilled(engine)
+    make_cold(engine)
     grant = promote(engine, "a")
     assert grant is not None
     engine.handle(AbortPromote(grant.id), 0)
@@ -150,9 +150,9 @@ def test_a_promotion_that_fails_leaves_the_block_cold() -> None:
     check_invariants(engine)
 
 
-def test_a_block_that_went_while_it_was_promoted_stays_gone() -> None:
+def test_block_deleted_during_promotion_stays_deleted() -> None:
     engine = engine_of()
-    handle = chilled(engine)
+    handle = make_cold(engine)
     grant = promote(engine, "a")
     assert grant is not None
     _, effects = engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 0)
@@ -164,22 +164,22 @@ def test_a_block_that_went_while_it_was_promoted_stays_gone() -> None:
     check_invariants(engine)
 
 
-def test_an_overwrite_ends_the_copy() -> None:
+def test_overwrite_drops_the_cold_copy() -> None:
     engine = engine_of()
-    handle = chilled(engine)
+    handle = make_cold(engine)
     put(engine, "chat", "a", content=7, condition=Condition.OVERWRITE)
     assert isinstance(read(engine, "a"), PartSpan)
-    assert engine.handle(ForgetCold((handle,)), 0)[0] == 0  # it is known no more
+    assert engine.handle(ForgetCold((handle,)), 0)[0] == 0  # the handle is no longer known
     assert engine.status().cold_blocks == 0
     check_invariants(engine)
 
 
-def test_expiry_and_the_end_of_a_namespace_end_copies() -> None:
+def test_expiry_and_namespace_deletion_drop_cold_copies() -> None:
     engine = engine_of(policy=Policy(2, ttl_ms=1_000))
-    handle = chilled(engine)
+    handle = make_cold(engine)
     _, effects = engine.handle(Tick(), 1_000)
     assert effects == (DropCold(handle),)
-    handle = chilled(engine, "b")
+    handle = make_cold(engine, "b")
     engine.handle(ApplyNamespace(record("chat", revision=9, deleted=True)), 1_000)
     _, effects = engine.handle(Tick(), 1_000)
     assert effects == (DropCold(handle),)
@@ -187,22 +187,22 @@ def test_expiry_and_the_end_of_a_namespace_end_copies() -> None:
 
 
 @pytest.mark.parametrize(("is_corrupt", "reason"), [(False, Miss.EVICTED), (True, Miss.CHECKSUM)])
-def test_a_cold_block_goes_with_its_copy_and_a_hot_one_does_not(
+def test_losing_a_cold_copy_drops_a_cold_block_but_not_a_hot_one(
     is_corrupt: bool, reason: Miss
 ) -> None:
     engine = engine_of()
-    handle = chilled(engine)
+    handle = make_cold(engine)
     put(engine, "chat", "b")
     (other,) = demote(engine, first=50).values()
     event = ForgetCold((handle, other, 999), is_corrupt=is_corrupt)
     gone, effects = engine.handle(event, 0)
-    assert (gone, len(effects)) == (1, is_corrupt)  # what is damaged is asked for again
+    assert (gone, len(effects)) == (1, is_corrupt)  # a corrupt block is refetched
     assert read(engine, "a") is reason
     assert isinstance(read(engine, "b"), PartSpan)
     check_invariants(engine)
 
 
-def test_what_continues_a_lost_copy_ends_with_it() -> None:
+def test_losing_a_cold_copy_drops_the_blocks_descendants() -> None:
     engine = engine_of()
     for word in ("a", "aa"):
         put(engine, "chat", word)
@@ -215,7 +215,7 @@ def test_what_continues_a_lost_copy_ends_with_it() -> None:
     check_invariants(engine)
 
 
-def test_a_copy_is_taken_for_what_it_is_of_and_once() -> None:
+def test_set_cold_is_accepted_once_and_only_for_the_matching_block() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
     group = lookup(engine, "chat", "a").blocks[0].group
@@ -231,7 +231,7 @@ def test_a_copy_is_taken_for_what_it_is_of_and_once() -> None:
     check_invariants(engine)
 
 
-def test_blocks_that_the_tier_found_come_back_in_any_order() -> None:
+def test_cold_blocks_are_restored_in_any_order() -> None:
     source = engine_of()
     blocks = []
     for word in ("a", "aa"):
@@ -257,14 +257,14 @@ def test_blocks_that_the_tier_found_come_back_in_any_order() -> None:
     check_invariants(engine)
 
 
-def test_descriptions_of_cold_blocks_are_bounded_too() -> None:
-    """Goal: a cold tier larger than the index costs no more memory; the coldest is forgotten."""
+def test_index_limit_also_bounds_cold_blocks() -> None:
+    """Goal: a cold tier larger than the index takes no more memory; the coldest are dropped."""
     engine = engine_of(2, index_bytes_max=4 * index_bytes(1))
     dropped = []
     for number in range(12):
         word = chr(0x100 + number)
         key = key_of(word)
-        effects = _put_told(engine, word)
+        effects = _put_effects(engine, word)
         dropped += [one.handle for one in effects if isinstance(one, DropCold)]
         group = lookup(engine, "chat", word).blocks[0].group
         assert engine.handle(SetCold(SPACE, key, group, number + 1), 0)[0] is True
@@ -279,7 +279,7 @@ def test_descriptions_of_cold_blocks_are_bounded_too() -> None:
         restore_one(engine, snapshot.block, 99, 0)
 
 
-def _put_told(engine: Engine, word: str) -> list[Effect]:
+def _put_effects(engine: Engine, word: str) -> list[Effect]:
     """Store a block; return the effects."""
     event = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, [item(word)])
     batch, effects = engine.handle(event, 0)

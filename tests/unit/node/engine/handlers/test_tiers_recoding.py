@@ -1,4 +1,4 @@
-"""Blocks that are encoded in the arena stay what they were to everybody."""
+"""Recoding a block in the arena preserves its identity."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def digest_of(engine: Engine, word: str) -> int:
     return info.digest
 
 
-def test_an_encoded_block_takes_less_and_is_the_same_block() -> None:
-    """Goal: fewer bytes; group and digest, by which replicas compare, are as they were."""
+def test_recoded_block_is_smaller_and_keeps_its_group_and_digest() -> None:
+    """Goal: fewer bytes; the group and digest, which replicas compare, are unchanged."""
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     group, digest = lookup(engine, "chat", "a").blocks[0].group, digest_of(engine, "a")
@@ -85,10 +85,10 @@ def test_an_encoded_block_takes_less_and_is_the_same_block() -> None:
     assert (snapshot.block.group, snapshot.block.codecs) == (group, (1,))
     assert snapshot.extents[0].frame_sizes == (PAGE, PAGE)
     engine.handle(EndRead(snapshot.grant_id), 0)
-    assert begin(engine) == ()  # once is enough
+    assert begin(engine) == ()  # not recoded twice
 
 
-def test_the_digest_outlives_the_cold_tier() -> None:
+def test_digest_of_a_recoded_block_survives_demotion_and_promotion() -> None:
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     digest = digest_of(engine, "a")
@@ -112,7 +112,7 @@ def test_the_digest_outlives_the_cold_tier() -> None:
     check_invariants(engine)
 
 
-def test_who_reads_a_block_keeps_it_as_it_is() -> None:
+def test_block_that_is_being_read_is_not_recoded() -> None:
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     [one] = begin(engine)
@@ -130,7 +130,7 @@ def test_who_reads_a_block_keeps_it_as_it_is() -> None:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("how", ["delete", "overwrite", "copy"])
-def test_a_block_that_changed_meanwhile_stays_as_it_is_now(when: str, how: str) -> None:
+def test_block_changed_during_recoding_is_not_replaced(when: str, how: str) -> None:
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     group = lookup(engine, "chat", "a").blocks[0].group
@@ -154,7 +154,7 @@ def test_a_block_that_changed_meanwhile_stays_as_it_is_now(when: str, how: str) 
     assert engine.status().used_bytes == used[how]
 
 
-def test_what_gains_nothing_is_not_tried_again() -> None:
+def test_futile_recode_is_not_retried() -> None:
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     [one] = begin(engine)
@@ -164,7 +164,7 @@ def test_what_gains_nothing_is_not_tried_again() -> None:
         engine.handle(AbortRecode(one.id), 0)
 
 
-def test_only_so_much_is_held_at_once_and_only_of_namespaces_that_want_it() -> None:
+def test_recode_batch_is_bounded_and_limited_to_the_given_namespaces() -> None:
     engine = engine_of()
     define(engine, "other")
     for word in "abcd":

@@ -1,4 +1,4 @@
-"""Blocks that come back many at once: as if they had come one by one."""
+"""Restoring cold blocks in a batch gives the same result as restoring them one by one."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def restore(engine: Engine, rows: ColdRows, now_ms: int = 0) -> list[bool]:
 
 
 def shape(engine: Engine) -> list[tuple[object, ...]]:
-    """What can be told of each block of the engine."""
+    """Return the observable state of each block of the engine."""
     return sorted(
         (
             one.key,
@@ -96,8 +96,10 @@ def shape(engine: Engine) -> list[tuple[object, ...]]:
 
 
 @given(st.permutations(WORDS), st.integers(0, len(WORDS)), st.data())
-def test_many_at_once_are_as_one_by_one(words: list[str], cut: int, data: st.DataObject) -> None:
-    """Goal: whatever the order, and whatever is hot already, the same tree comes about."""
+def test_batched_restore_matches_single_restores(
+    words: list[str], cut: int, data: st.DataObject
+) -> None:
+    """Goal: the same tree results for any order and any set of blocks that are already hot."""
     hot = data.draw(st.lists(st.sampled_from(WORDS), max_size=3, unique=True))
     single, many = engine_of(), engine_of()
     for engine in (single, many):
@@ -120,21 +122,21 @@ def test_many_at_once_are_as_one_by_one(words: list[str], cut: int, data: st.Dat
     check_invariants(many)
 
 
-def test_of_two_with_one_key_the_later_one_comes_back() -> None:
+def test_later_of_two_records_with_one_key_is_restored() -> None:
     engine = engine_of()
     younger = replace(BLOCKS["a"], group=77)
     assert restore(engine, rows_of([BLOCKS["a"], younger])) == [False, True]
     assert lookup(engine, "chat", "a").blocks[0].group == 77
 
 
-def test_a_wrong_block_costs_the_others_nothing() -> None:
+def test_invalid_block_does_not_affect_the_rest_of_a_restore() -> None:
     engine = engine_of()
     wrong = replace(BLOCKS["ab"], slot=1 << 20)
     assert restore(engine, rows_of([BLOCKS["a"], wrong, BLOCKS["b"]])) == [True, False, True]
 
 
-def test_what_another_namespace_of_the_name_had_stays_away() -> None:
-    """Goal: deleted and made again while the node was down; its blocks are nobody's any more."""
+def test_blocks_of_an_earlier_namespace_with_the_same_name_are_not_restored() -> None:
+    """Goal: a namespace recreated while the node was down does not get its old blocks back."""
     engine = engine_of()
     old = [replace(block, created=7) for block in BLOCKS.values()]
     assert restore(engine, rows_of(old)) == [False] * len(old)
@@ -143,7 +145,7 @@ def test_what_another_namespace_of_the_name_had_stays_away() -> None:
     assert restore(engine, rows_of(unknown)) == [True] * len(old)
 
 
-def test_the_index_takes_as_many_as_it_has_room_for() -> None:
+def test_restore_stops_at_the_index_limit() -> None:
     engine = engine_of(index_bytes_max=4 * index_bytes(1))
     answers = restore(engine, rows_of([BLOCKS[word] for word in WORDS]))
     assert sum(answers) == 4
@@ -151,7 +153,7 @@ def test_the_index_takes_as_many_as_it_has_room_for() -> None:
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_what_is_too_old_stays_away(at_once: bool) -> None:
+def test_expired_block_is_not_restored(at_once: bool) -> None:
     engine = engine_of(policy=Policy(1, ttl_ms=1_000))
     blocks = [replace(BLOCKS["a"], stored_ms=9_500), replace(BLOCKS["b"], stored_ms=1)]
     if at_once:

@@ -1,4 +1,4 @@
-"""What a writer announces is checked against the namespace before anything is allocated."""
+"""Write items are validated against the namespace before anything is allocated."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("wrong", "error", "field"), WRONG)
-def test_a_wrong_item_is_refused_by_field_and_limit(
+def test_invalid_item_is_refused_with_its_error_type_and_field(
     wrong: WriteItem, error: type[InvalidArgumentError], field: str
 ) -> None:
     namespace = Namespace(record("chat", 2), 1)
@@ -67,7 +67,7 @@ def test_a_wrong_item_is_refused_by_field_and_limit(
     assert caught.value.field == field
 
 
-def test_one_wrong_item_of_a_batch_leaves_the_others_alone() -> None:
+def test_invalid_item_does_not_affect_the_rest_of_a_batch() -> None:
     engine = Engine(EngineSettings(capacity_bytes=16 * PAGE))
     engine.handle(ApplyNamespace(record("chat", 2)), 0)
     items = (GOOD, *(wrong for wrong, _, _ in WRONG), GOOD._replace(part=1))
@@ -84,7 +84,7 @@ def test_one_wrong_item_of_a_batch_leaves_the_others_alone() -> None:
     assert engine.status().used_bytes == 2 * PAGE
 
 
-def test_parts_of_one_block_must_agree_on_its_place() -> None:
+def test_parts_of_one_block_must_agree_on_its_index() -> None:
     engine = Engine(EngineSettings(capacity_bytes=16 * PAGE))
     engine.handle(ApplyNamespace(record("chat", 2)), 0)
     first, other = item("ab", 0, 2), item("ab", 1, 2)._replace(index=2)
@@ -97,7 +97,7 @@ def test_parts_of_one_block_must_agree_on_its_place() -> None:
     assert refused.field == "items.index"
 
 
-def test_a_fixed_layout_knows_the_size_of_every_frame() -> None:
+def test_fixed_layout_requires_exact_frame_count_and_sizes() -> None:
     shaped = replace(
         fingerprint(), layout="LKHTD", kv_dtype="float16", layers=4, kv_heads=2, head_size=8
     )
@@ -112,7 +112,7 @@ def test_a_fixed_layout_knows_the_size_of_every_frame() -> None:
             check_item(namespace, wrong)
 
 
-def test_a_layout_of_more_layers_than_frames_may_be_costs_nothing_and_matches_nothing() -> None:
+def test_layout_with_more_layers_than_the_frame_limit_refuses_items() -> None:
     deep = replace(fingerprint(), layout="LKHTD", kv_dtype="int8", layers=2**32 - 1)
     namespace = Namespace(NamespaceRecord(NamespaceId("t", "n"), deep, Policy(1), 1), 1)
     frames = limits.PART_FRAMES_MAX
@@ -122,7 +122,7 @@ def test_a_layout_of_more_layers_than_frames_may_be_costs_nothing_and_matches_no
         check_item(namespace, one)
 
 
-def test_keys_are_counted_and_measured() -> None:
+def test_key_count_and_key_length_are_checked() -> None:
     check_keys([key_of("a")] * 3, 3)
     with pytest.raises(TooLargeError):
         check_keys([key_of("a")] * 4, 3)

@@ -1,6 +1,6 @@
-"""A part of a lossy codec is taken only where the fingerprint names that codec.
+"""A part with a lossy codec is accepted only if the fingerprint names that codec.
 
-Goal: nobody reads numbers that are not the model's own without having asked for them.
+Goal: a reader never gets lossy data without opting in.
 Method: items of every codec under fingerprints of every class, one by one and as a plain batch.
 """
 

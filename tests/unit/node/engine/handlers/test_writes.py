@@ -1,4 +1,4 @@
-"""Corners of storing and dropping that the model meets too rarely."""
+"""Edge cases of storing and dropping that the model test reaches too rarely."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def commit(engine: Engine, grant: WriteGrant) -> Outcome:
     return answer.outcome
 
 
-def test_a_store_where_none_may_be_is_refused_item_by_item() -> None:
+def test_store_with_unknown_namespace_or_wrong_fingerprint_is_refused_per_item() -> None:
     engine = engine_of()
     items = (item("a"), item("b"))
     for ns_id, digest, error in (
@@ -74,9 +74,9 @@ def test_a_part_that_arrives_twice_at_once_is_kept_once() -> None:
 
 
 def test_a_block_is_linked_only_to_the_block_right_before_it() -> None:
-    """Goal: a wrong announcement makes an orphan, not a loop or a false prefix."""
+    """Goal: a wrong index creates an orphan, not a loop or a false prefix."""
     engine = engine_of()
-    wrong = item("aa")._replace(key=key_of("x"), index=2)  # says that it comes two after "a"
+    wrong = item("aa")._replace(key=key_of("x"), index=2)  # claims to be two after "a"
     (grant,) = begin(engine, wrong)
     commit(engine, grant)
     put(engine, "chat", "a")
@@ -87,7 +87,7 @@ def test_a_block_is_linked_only_to_the_block_right_before_it() -> None:
     assert lookup(engine, "chat", "aa").present == 2
 
 
-def test_a_deleted_namespaces_block_that_goes_early_is_not_dropped_twice() -> None:
+def test_corrupt_block_of_a_deleted_namespace_is_not_dropped_twice() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
     snapshot = engine.snapshot(SPACE, key_of("a"), 0)
@@ -101,7 +101,7 @@ def test_a_deleted_namespaces_block_that_goes_early_is_not_dropped_twice() -> No
     check_invariants(engine)
 
 
-def test_members_exchange_every_namespace_and_tombstone() -> None:
+def test_engine_lists_live_and_deleted_namespace_records() -> None:
     engine = engine_of()
     define(engine, "other")
     gone = record("other", revision=2, deleted=True)

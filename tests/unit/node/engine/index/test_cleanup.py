@@ -1,4 +1,4 @@
-"""Damaged bytes: only they go, a good copy takes their place, and the rest waits for the block."""
+"""Corrupt blocks: only they are dropped, a good copy replaces them, and descendants are kept."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of, slot
 from tests.unit.node.engine.steps import lookup, put
 
-ASKED = Refetch(SPACE, key_of("aa"), slot("aa"), 2, PAGE)
+REFETCH = Refetch(SPACE, key_of("aa"), slot("aa"), 2, PAGE)
 
 
 def stored(*words: str, policy: Policy | None = None) -> Engine:
@@ -46,7 +46,7 @@ def stored(*words: str, policy: Policy | None = None) -> Engine:
 
 
 def discard_arena_bytes(engine: Engine, word: str) -> tuple[Effect, ...]:
-    """Let a reader find a block's bytes wrong, and end its read behind that."""
+    """Report a block as corrupt during a read, then end the read."""
     batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
     (span,) = batch.answers
     assert isinstance(span, PartSpan)
@@ -60,15 +60,15 @@ def discard_arena_bytes(engine: Engine, word: str) -> tuple[Effect, ...]:
     return effects
 
 
-def test_a_block_that_nobody_else_has_here_goes_alone_and_is_asked_for() -> None:
+def test_corrupt_block_without_a_cold_copy_is_dropped_alone_and_refetched() -> None:
     engine = stored("a", "aa", "aaa", "aaaa", "aab")
-    assert discard_arena_bytes(engine, "aa") == (ASKED,)
+    assert discard_arena_bytes(engine, "aa") == (REFETCH,)
     assert lookup(engine, "chat", "aaaa").present == 1
     assert [one.miss for one in lookup(engine, "chat", "aaa").blocks][1:] == [Miss.CHECKSUM] * 2
     assert engine.status().blocks == 4
 
 
-def test_what_waited_is_found_again_when_a_replica_brings_the_block() -> None:
+def test_descendants_are_reachable_again_after_a_replica_restores_the_block() -> None:
     engine, other = stored("a", "aa", "aaa", "aab"), stored("a", "aa")
     discard_arena_bytes(engine, "aa")
     snapshot = other.snapshot(SPACE, key_of("aa"), 0)
@@ -81,7 +81,7 @@ def test_what_waited_is_found_again_when_a_replica_brings_the_block() -> None:
     assert lookup(engine, "chat", "aab").present == 3
 
 
-def test_the_cold_copy_takes_the_place_of_wrong_bytes_in_the_arena() -> None:
+def test_cold_copy_replaces_corrupt_arena_bytes() -> None:
     engine = stored("a", "aa", "aaa")
     demote(engine)
     assert discard_arena_bytes(engine, "aa") == ()
@@ -95,12 +95,12 @@ def test_the_cold_copy_takes_the_place_of_wrong_bytes_in_the_arena() -> None:
     assert engine.status().counters["corrupt_blocks"] == 0
 
 
-def test_a_copy_that_is_damaged_costs_its_block_alone() -> None:
+def test_corrupt_cold_copy_drops_only_its_block() -> None:
     engine = stored("a", "aa", "aaa")
     handles = demote(engine)
     discard_arena_bytes(engine, "aa")
     event = ForgetCold((handles[key_of("aa").hex()[:4]],), is_corrupt=True)
-    assert engine.handle(event, 0) == (1, (ASKED,))
+    assert engine.handle(event, 0) == (1, (REFETCH,))
     check_invariants(engine)
     assert engine.status().blocks == 2
     assert read(engine, "aa") is Miss.CHECKSUM
@@ -108,7 +108,7 @@ def test_a_copy_that_is_damaged_costs_its_block_alone() -> None:
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_pins_weigh_what_they_keep(is_copied: bool) -> None:
+def test_pinned_bytes_are_updated_when_a_corrupt_block_leaves_the_arena(is_copied: bool) -> None:
     engine = stored("a", "aa", "aaa")
     if is_copied:
         demote(engine)
@@ -117,5 +117,5 @@ def test_pins_weigh_what_they_keep(is_copied: bool) -> None:
     assert engine.status().pinned_bytes == (2 * PAGE if is_copied else 0)
 
 
-def test_nobody_is_asked_for_what_has_no_replica() -> None:
+def test_corrupt_block_is_not_refetched_with_a_single_replica() -> None:
     assert discard_arena_bytes(stored("a", "aa", policy=Policy(1)), "aa") == ()

@@ -1,4 +1,4 @@
-"""Namespaces: members end equal whatever the order in which they hear of changes."""
+"""Namespaces: members converge, in whatever order they receive the records."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RECORDS = st.builds(
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.data())
-def test_the_order_of_arrival_does_not_matter(
+def test_namespace_records_converge_in_any_order(
     records: list[NamespaceRecord], data: st.DataObject
 ) -> None:
     results = set()
@@ -48,14 +48,14 @@ def test_the_order_of_arrival_does_not_matter(
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6))
-def test_a_record_is_news_once(records: list[NamespaceRecord]) -> None:
+def test_reapplying_a_record_changes_nothing(records: list[NamespaceRecord]) -> None:
     namespaces = Namespaces()
     for one in records:
         namespaces.apply(one)
     assert all(namespaces.apply(one) == (False, None) for one in records)
 
 
-def test_a_policy_keeps_the_blocks_and_another_fingerprint_ends_them() -> None:
+def test_policy_change_keeps_blocks_and_fingerprint_change_drops_them() -> None:
     namespaces = Namespaces()
     name = NamespaceId("t", "chat")
     namespaces.apply(record("chat"))
@@ -67,7 +67,7 @@ def test_a_policy_keeps_the_blocks_and_another_fingerprint_ends_them() -> None:
     assert first.deleted
 
 
-def test_one_that_was_deleted_and_made_again_unheard_ends_the_blocks() -> None:
+def test_recreated_namespace_drops_old_blocks_even_if_the_delete_was_missed() -> None:
     """Goal: a member that missed the delete keeps no block from before it."""
     namespaces = Namespaces()
     namespaces.apply(record("chat"))
@@ -81,8 +81,8 @@ def test_one_that_was_deleted_and_made_again_unheard_ends_the_blocks() -> None:
     assert namespaces.get(name).tag != first.tag
 
 
-def test_the_later_creation_wins_whatever_was_changed_before_it() -> None:
-    """Goal: a member that was away cannot bring back what it alone remembers."""
+def test_later_creation_wins_over_any_revision_of_an_earlier_one() -> None:
+    """Goal: a member that was unreachable cannot resurrect an earlier namespace."""
     namespaces = Namespaces()
     old = replace(record("chat", revision=5), created=10)
     namespaces.apply(old)
@@ -93,7 +93,7 @@ def test_the_later_creation_wins_whatever_was_changed_before_it() -> None:
     assert namespaces.record(NamespaceId("t", "chat")) == later
 
 
-def test_a_deleted_namespace_is_remembered_and_can_come_back() -> None:
+def test_deleted_namespace_keeps_a_tombstone_and_can_be_recreated() -> None:
     namespaces = Namespaces()
     name = NamespaceId("t", "chat")
     namespaces.apply(record("chat"))
@@ -105,7 +105,7 @@ def test_a_deleted_namespace_is_remembered_and_can_come_back() -> None:
     assert namespaces.records() == (record("chat", revision=3),)
 
 
-def test_there_is_a_limit_and_room_again_after_a_delete() -> None:
+def test_namespace_count_is_limited_and_a_delete_makes_room() -> None:
     namespaces = Namespaces()
     for number in range(limits.NAMESPACES_MAX):
         namespaces.apply(record(f"n{number}"))
@@ -124,7 +124,7 @@ def test_tombstones_of_namespaces_are_bounded() -> None:
     assert namespaces.record(NamespaceId("t", "n0")) is None
 
 
-def test_who_changes_blocks_must_name_the_fingerprint() -> None:
+def test_writing_requires_an_existing_namespace_and_its_fingerprint() -> None:
     namespaces = Namespaces()
     namespaces.apply(record("chat"))
     name = NamespaceId("t", "chat")
@@ -135,7 +135,7 @@ def test_who_changes_blocks_must_name_the_fingerprint() -> None:
         namespaces.for_writing(NamespaceId("other", "chat"), fingerprint().digest())
 
 
-def test_no_engine_answers_for_blocks_of_the_strong_tier() -> None:
+def test_engine_refuses_block_access_in_a_strong_tier_namespace() -> None:
     namespaces = Namespaces()
     strong = record("chat", policy=Policy(2, tier=2))
     namespaces.apply(strong)

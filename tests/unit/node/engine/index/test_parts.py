@@ -1,4 +1,4 @@
-"""Groups of parts: their names, and what it costs to describe them."""
+"""Part groups: their identifiers, their metadata, and its memory cost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ENGINE_AND_KEYS = [
 @pytest.mark.slow
 @pytest.mark.parametrize("eviction", TABLES_BYTES)
 @pytest.mark.parametrize("frames", [1, 64])
-def test_the_index_is_counted_honestly(frames: int, eviction: str) -> None:
+def test_index_bytes_matches_the_allocated_memory(frames: int, eviction: str) -> None:
     """Goal: `index_bytes_max` bounds real memory. Method: trace what 2,000 blocks allocate.
 
     Only what the engine and its keys allocate counts: threads of other tests may be at work.
@@ -68,7 +68,7 @@ def part(frames: tuple[int, ...], checksums: tuple[int, ...]) -> tuple[tuple[int
     return frames, packed(checksums)
 
 
-def test_a_group_is_named_by_block_writer_and_every_checksum() -> None:
+def test_group_id_depends_on_key_writer_sizes_and_checksums() -> None:
     """Goal: equal on all nodes for one group, different for any other."""
     parts = (part((4, 4), (1, 2)), part((4,), (3,)))
     name = group_of(key_of("a"), "w", parts)
@@ -106,8 +106,8 @@ def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
     assert parts.allocator.used_bytes == 0
 
 
-def test_more_shapes_than_are_shared_come_back_as_they_went_in() -> None:
-    """Goal: a flood of shapes costs bounded memory and no part its sizes."""
+def test_frame_sizes_round_trip_beyond_the_shared_shape_limit() -> None:
+    """Goal: with very many shapes, the shared table stays bounded and no part loses its sizes."""
     parts = PartTable(Allocator(1 << 31))
     runs = {size: made(parts, (size, 1), (size, 2)) for size in range(1, 40_000)}
     for size, run in runs.items():
@@ -116,7 +116,7 @@ def test_more_shapes_than_are_shared_come_back_as_they_went_in() -> None:
     assert len(parts.shapes) < len(runs)
 
 
-def test_parts_that_left_the_arena_keep_their_description() -> None:
+def test_offloaded_parts_keep_their_metadata() -> None:
     parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,))], owner=5)
     away = parts.offload(first)
@@ -129,7 +129,7 @@ def test_parts_that_left_the_arena_keep_their_description() -> None:
     assert len(parts.runs) == taken - 2
 
 
-def test_a_run_keeps_nothing_of_the_part_before() -> None:
+def test_reused_run_keeps_no_metadata_of_the_previous_part() -> None:
     """Goal: no part is ever described by what lay in its run before it.
 
     Method: parts with and without shared shapes, of one frame and of many, follow one another.

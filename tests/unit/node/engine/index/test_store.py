@@ -1,4 +1,4 @@
-"""What is remembered of blocks that are gone, and for how long."""
+"""MissHistory: the miss reasons of removed blocks, and how long they are kept."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SPACE = Namespace(record("chat"), 1)
 OTHER = Namespace(record("other"), 2)
 
 
-def test_the_latest_reason_counts_and_the_oldest_blocks_are_forgotten() -> None:
+def test_miss_history_keeps_the_latest_reason_and_forgets_the_oldest_blocks() -> None:
     history = MissHistory(2)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     history.record(SPACE, key_of("b"), Miss.EXPIRED)
@@ -22,7 +22,7 @@ def test_the_latest_reason_counts_and_the_oldest_blocks_are_forgotten() -> None:
     assert len(history) == 2
 
 
-def test_a_reason_belongs_to_one_namespace_and_ends_when_the_block_is_back() -> None:
+def test_miss_reason_is_per_namespace_and_can_be_forgotten() -> None:
     history = MissHistory(10)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     assert history.reason(OTHER, key_of("a")) is Miss.NEVER_STORED
@@ -30,7 +30,7 @@ def test_a_reason_belongs_to_one_namespace_and_ends_when_the_block_is_back() -> 
     assert history.reason(SPACE, key_of("a")) is Miss.NEVER_STORED
 
 
-def test_no_history_is_kept_when_none_is_asked_for() -> None:
+def test_miss_history_of_size_zero_records_nothing() -> None:
     history = MissHistory(0)
     history.record(SPACE, key_of("a"), Miss.EVICTED)
     assert len(history) == 0

@@ -1,4 +1,4 @@
-"""What is remembered of deletes, for how long, and what follows when one is forgotten."""
+"""Tombstones: their limits in number and age, and what happens after one is dropped."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def tombstones(count_max: int, ttl_ms: int) -> tuple[Tombstones, Clock]:
     return Tombstones(count_max, ttl_ms, clock, []), clock
 
 
-def test_the_latest_delete_counts() -> None:
+def test_tombstone_keeps_the_latest_delete_timestamp() -> None:
     deleted, _ = tombstones(10, 1_000)
     deleted.record(SPACE, key_of("a"), 5, 7)
     deleted.record(SPACE, key_of("a"), 5, 5)
@@ -48,12 +48,12 @@ def test_tombstones_are_bounded_in_number() -> None:
     ]
 
 
-def test_tombstones_are_bounded_in_age_and_go_a_few_at_a_time() -> None:
+def test_tombstones_expire_by_age_in_bounded_steps() -> None:
     deleted, clock = tombstones(10, 1_000)
     for word in "abc":
         deleted.record(SPACE, key_of(word), 5, 1)
     clock.advance(500)
-    deleted.record(SPACE, key_of("a"), 5, 2)  # deleted again: it is young again
+    deleted.record(SPACE, key_of("a"), 5, 2)  # a second delete resets its age
     clock.advance(1_000)
     assert deleted.expire(1) == 1
     assert deleted.expire(10) == 1
@@ -61,8 +61,8 @@ def test_tombstones_are_bounded_in_age_and_go_a_few_at_a_time() -> None:
     assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [2, 0, 0]
 
 
-def test_a_block_from_before_a_forgotten_delete_does_not_come_back() -> None:
-    """Method: delete more than is remembered; what a peer stored before does not return."""
+def test_replica_older_than_a_dropped_tombstone_is_not_stored() -> None:
+    """Method: overflow the tombstones, then offer a block that a peer stored before the deletes."""
     engine = Engine(EngineSettings(capacity_bytes=16 * PAGE, tombstones_max=1))
     peer = Engine(EngineSettings(capacity_bytes=16 * PAGE))
     for one in (engine, peer):
@@ -80,7 +80,7 @@ def test_a_block_from_before_a_forgotten_delete_does_not_come_back() -> None:
 
 
 def offered(engine: Engine, peer: Engine, word: str) -> object:
-    """Return what an engine says to a peer's block."""
+    """Return an engine's reply to a peer's block."""
     snapshot = peer.snapshot(NamespaceId("t", "chat"), key_of(word), 3_000)
     assert isinstance(snapshot, Snapshot)
     return engine.handle(BeginReplica(snapshot.block), 3_000)[0]

@@ -112,7 +112,7 @@ def test_neighbours_skip_free_space() -> None:
     assert allocator.neighbours(third) == (first, NO_ROW)
 
 
-def test_what_was_not_handed_out_cannot_come_back() -> None:
+def test_double_free_and_zero_size_allocation_raise() -> None:
     allocator = Allocator(4 * GRANULE_BYTES)
     run = allocator.allocate(1)
     assert run is not None
@@ -124,7 +124,7 @@ def test_what_was_not_handed_out_cannot_come_back() -> None:
 
 
 @pytest.mark.parametrize("capacity_bytes", [0, -GRANULE_BYTES, GRANULE_BYTES + 1])
-def test_a_capacity_that_is_no_multiple_is_refused(capacity_bytes: int) -> None:
+def test_capacity_must_be_a_positive_multiple_of_the_granule(capacity_bytes: int) -> None:
     with pytest.raises(InvalidArgumentError):
         Allocator(capacity_bytes)
 
@@ -156,7 +156,7 @@ def test_a_batch_gets_as_many_runs_as_there_is_room_for(
         check(allocator, live)
 
 
-def test_a_batch_lies_in_a_row_where_there_is_room_for_all() -> None:
+def test_batch_is_contiguous_if_there_is_room_for_all() -> None:
     allocator = Allocator(16 * GRANULE_BYTES)
     got = allocator.allocate_many([1, 3, 2])
     assert [allocator.offset(run) // GRANULE_BYTES for run in got] == [0, 1, 4]

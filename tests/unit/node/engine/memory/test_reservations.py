@@ -1,4 +1,4 @@
-"""Room for a part: what goes for it, what stays, and that nothing goes in vain."""
+"""Reserving memory for a part: which blocks are evicted, and that none is evicted needlessly."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def stored(answer: object) -> bool:
     return isinstance(answer, WriteReply) and answer.outcome is Outcome.STORED
 
 
-def test_a_large_part_among_small_ones_evicts_a_run_and_not_the_arena() -> None:
+def test_large_store_among_small_blocks_evicts_about_its_own_size() -> None:
     """Goal: one large store costs about its own size in evictions, even when ages lie scattered.
 
     Method: 64 blocks of one page whose ages alternate between the two halves of the arena; the
@@ -50,11 +50,12 @@ def test_a_large_part_among_small_ones_evicts_a_run_and_not_the_arena() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1024, 16 * 1024])
 @pytest.mark.parametrize("policy", ["learned", "prefix-lru"])
-def test_an_arena_that_is_nearly_all_pinned_goes_on_within_its_bounds(
-    size: int, policy: str
-) -> None:
-    """Goal: with 90 % under pins, twenty times the capacity passes through the rest: what finds no
-    room is refused by its type, and neither memory nor its description passes a bound."""
+def test_mostly_pinned_arena_keeps_storing_within_its_limits(size: int, policy: str) -> None:
+    """Goal: with 90 % pinned, twenty times the capacity passes through the rest.
+
+    A store that does not fit gets a typed error, and neither the arena nor the index exceeds its
+    limit.
+    """
     capacity = 1 << 18
     settings = EngineSettings(
         capacity_bytes=capacity, pinned_bytes_max=capacity, eviction=policy, history_blocks_max=64
@@ -76,7 +77,7 @@ def test_an_arena_that_is_nearly_all_pinned_goes_on_within_its_bounds(
     assert status.index_bytes <= status.blocks * index_bytes(1) + pinned // size * _PIN_INDEX_BYTES
     assert status.counters["evicted_blocks"] > 15 * (capacity - pinned) // size
     tables = engine._state.rows._rows, engine._state.parts.runs._rows
-    assert max(tables) < 3 * capacity // 1024  # rows come back
+    assert max(tables) < 3 * capacity // 1024  # rows are reused
     check_invariants(engine)
 
 
@@ -103,8 +104,8 @@ def test_a_store_that_cannot_succeed_evicts_nothing() -> None:
     assert stored(put(engine, "chat", "x", pages=4))
 
 
-def test_small_blocks_are_bounded_by_what_describes_them() -> None:
-    """Goal: a flood of tiny blocks costs bounded memory, not one description for each granule."""
+def test_small_blocks_are_bounded_by_the_index_limit() -> None:
+    """Goal: many tiny blocks take bounded index memory, not one entry per granule."""
     limit = 50 * index_bytes(1)
     engine = Engine(EngineSettings(capacity_bytes=1_000 * PAGE, index_bytes_max=limit))
     define(engine, "chat")
@@ -115,7 +116,7 @@ def test_small_blocks_are_bounded_by_what_describes_them() -> None:
     assert status.index_bytes <= limit
 
 
-def test_a_full_index_of_blocks_that_must_stay_refuses() -> None:
+def test_store_is_refused_when_the_index_is_full_of_pinned_blocks() -> None:
     engine = Engine(EngineSettings(capacity_bytes=100 * PAGE, index_bytes_max=3 * index_bytes(1)))
     define(engine, "chat")
     for word in "abc":
@@ -127,7 +128,7 @@ def test_a_full_index_of_blocks_that_must_stay_refuses() -> None:
     assert answer.field == "engine.index_bytes_max"
 
 
-def test_a_part_of_many_frames_counts_for_more() -> None:
+def test_part_with_many_frames_costs_more_index_bytes() -> None:
     engine = Engine(EngineSettings(capacity_bytes=100 * PAGE))
     define(engine, "chat")
     one = item("a", frame_sizes=(4,) * 1_024, frame_crc32c=(1,) * 1_024)
@@ -138,7 +139,7 @@ def test_a_part_of_many_frames_counts_for_more() -> None:
     assert engine.status().index_bytes == index_bytes(1_024) > 10 * index_bytes(1)
 
 
-def test_the_memory_of_a_deleted_namespace_is_there_before_the_next_tick() -> None:
+def test_memory_of_a_deleted_namespace_is_reusable_before_the_next_tick() -> None:
     engine = Engine(EngineSettings(capacity_bytes=4 * PAGE, staged_bytes_max=4 * PAGE))
     define(engine, "old")
     define(engine, "chat")
@@ -149,7 +150,7 @@ def test_the_memory_of_a_deleted_namespace_is_there_before_the_next_tick() -> No
     assert engine.status().counters["evicted_blocks"] == 0
 
 
-def test_leases_end_when_room_is_needed_and_not_before() -> None:
+def test_leased_block_is_evictable_only_after_its_lease_ends() -> None:
     engine = Engine(EngineSettings(capacity_bytes=2 * PAGE))
     define(engine, "chat")
     for word in "ab":

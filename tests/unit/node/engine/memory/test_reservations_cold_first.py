@@ -1,4 +1,4 @@
-"""Whoever has a cold copy goes before those that have none, and comes back as one of them."""
+"""Blocks with a cold copy are evicted first; a promoted block is an ordinary candidate again."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ SPACE = NamespaceId("t", "chat")
 DIGEST = fingerprint().digest()
 
 
-class Worst:
-    """A policy by which the blocks named `x` go first, and the others in the order of coming."""
+class XFirstPolicy:
+    """A policy that evicts the block `x` first, and the others in row order."""
 
     def __init__(self) -> None:
         self._names: dict[int, int] = {}
@@ -75,7 +75,7 @@ class Worst:
 
 @pytest.fixture
 def engine(monkeypatch: pytest.MonkeyPatch) -> Engine:
-    monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"prefix-lru": Worst})
+    monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"prefix-lru": XFirstPolicy})
     engine = Engine(EngineSettings(capacity_bytes=4 * PAGE, eviction="prefix-lru",
                                    staged_bytes_max=4 * PAGE))  # fmt: skip
     define(engine, "chat")
@@ -95,7 +95,7 @@ def promote(engine: Engine, word: str) -> None:
 
 
 def read(engine: Engine, word: str) -> int | Cold | Miss:
-    """Begin to read a block; return the grant, or what came instead."""
+    """Begin to read a block; return the grant, or else the miss or `Cold`."""
     batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, [(key_of(word), 0, 0)]), 0)
     [answer] = batch.answers
     return batch.grant_id if isinstance(answer, PartSpan) else answer
@@ -106,7 +106,7 @@ def is_cold(engine: Engine, word: str) -> bool:
 
 
 def full(engine: Engine, cold: str) -> None:
-    """Let a block be cold, and others fill the arena, each with a copy."""
+    """Make one block cold, and fill the arena with others that each have a cold copy."""
     put(engine, "chat", cold)
     copy(engine, cold, 1)
     for handle, word in enumerate("abcd", 2):
@@ -118,10 +118,10 @@ def full(engine: Engine, cold: str) -> None:
     assert is_cold(engine, cold)
 
 
-def test_what_came_back_is_the_policys_as_everything_else(engine: Engine) -> None:
-    """Goal: a read of a cold block costs others no more than its place, and that one once.
+def test_promoted_block_is_evicted_in_policy_order(engine: Engine) -> None:
+    """Goal: promoting a block displaces others only by its own size, and only once.
 
-    Method: the policy lets the block that comes back go before all others.
+    Method: the policy evicts the promoted block before all others.
     """
     full(engine, "x")
     promote(engine, "x")
@@ -136,8 +136,8 @@ def test_what_came_back_is_the_policys_as_everything_else(engine: Engine) -> Non
     assert not is_cold(engine, "d")
 
 
-def test_victims_that_have_a_copy_go_before_others(engine: Engine) -> None:
-    """Goal: when copies lag behind, nothing is lost that another could go for."""
+def test_victims_with_a_cold_copy_are_evicted_first(engine: Engine) -> None:
+    """Goal: when demotion lags, no block is lost while one with a copy could be evicted."""
     for word in "abcd":
         put(engine, "chat", word)
     copy(engine, "c", 1)
@@ -145,13 +145,13 @@ def test_victims_that_have_a_copy_go_before_others(engine: Engine) -> None:
     check_invariants(engine)
     assert is_cold(engine, "c")
     assert lookup(engine, "chat", "a").present == 1
-    put(engine, "chat", "f")  # none of the others has one: the policy's order stands
+    put(engine, "chat", "f")  # no other block has a copy, so policy order applies
     check_invariants(engine)
     assert lookup(engine, "chat", "a").present == 0
     assert len(engine.handle(BeginDemote(1 << 30), 0)[0].blocks) == 4
 
 
-def test_who_went_as_a_neighbour_is_not_named_again(engine: Engine) -> None:
+def test_block_evicted_as_a_neighbour_is_not_returned_as_a_victim_again(engine: Engine) -> None:
     put(engine, "chat", "x")
     copy(engine, "x", 1)
     for word in "abcd":
@@ -162,6 +162,6 @@ def test_who_went_as_a_neighbour_is_not_named_again(engine: Engine) -> None:
     victims = copied_first(engine._state.retention, engine._state.rows, None)
     first = next(victims)
     others = [row for row in map(rows.__getitem__, map(key_of, "abcd")) if row != first]
-    engine._state.store.evict(others[0])  # as room does with neighbours in the arena
+    engine._state.store.evict(others[0])  # as when evicting adjacent blocks
     engine._state.store.evict(first)
     assert list(victims) == others[1:]

@@ -26,7 +26,7 @@ def fill(engine: Engine, name: str, words: str) -> None:
         assert isinstance(put(engine, name, word, now_ms=at), WriteReply)
 
 
-def test_the_namespace_that_holds_most_gives_way() -> None:
+def test_tenant_quota_evicts_from_the_largest_namespace() -> None:
     engine = arena("large", "small")
     fill(engine, "large", "abcdef")
     engine.handle(SetQuota("t", 6 * PAGE), 0)
@@ -35,7 +35,7 @@ def test_the_namespace_that_holds_most_gives_way() -> None:
     check_invariants(engine)
 
 
-def test_it_holds_beside_the_quota_of_a_namespace() -> None:
+def test_tenant_and_namespace_quotas_both_apply() -> None:
     engine = arena("free")
     define(engine, "bound", Policy(2, quota_bytes=2 * PAGE))
     engine.handle(SetQuota("t", 4 * PAGE), 0)
@@ -44,7 +44,7 @@ def test_it_holds_beside_the_quota_of_a_namespace() -> None:
     assert blocks(engine) == {"free": 2, "bound": 2}
 
 
-def test_what_may_not_go_is_why_a_store_is_refused() -> None:
+def test_store_is_refused_when_pinned_blocks_fill_the_tenant_quota() -> None:
     engine = arena("one", "two")
     engine.handle(SetQuota("t", 2 * PAGE), 0)
     fill(engine, "one", "ab")
@@ -53,11 +53,11 @@ def test_what_may_not_go_is_why_a_store_is_refused() -> None:
     refusal = put(engine, "two", "c")
     assert isinstance(refusal, QuotaError)
     assert (refusal.field, refusal.limit) == ("tenant.quota_bytes", f"{2 * PAGE} bytes")
-    assert isinstance(put(engine, "two", "d", pages=3), QuotaError)  # nothing went for it
+    assert isinstance(put(engine, "two", "d", pages=3), QuotaError)  # it evicts nothing
     assert blocks(engine) == {"one": 2, "two": 0}
 
 
-def test_it_ends_and_is_nobody_elses() -> None:
+def test_quota_applies_only_to_its_tenant_and_zero_removes_it() -> None:
     engine = arena("one")
     engine.handle(SetQuota("other", PAGE), 0)
     fill(engine, "one", "abc")
