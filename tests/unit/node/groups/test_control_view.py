@@ -1,6 +1,6 @@
-"""Whoever follows the control group comes to its state, from wherever and however late.
+"""ControlView converges on the control group's state, however late it starts following.
 
-Method: a real state machine, its feed, and a real engine that obeys.
+Method: a real state machine, its feed, and a real engine that applies the updates.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from tests.unit.consensus.machines.manual_commands import (
 )
 from tests.unit.node.stand import OPAQUE, Stand, stand
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 CANONICAL = OPAQUE.canonical()
 
 
 class Control:
-    """A replica that applies what it is told at once."""
+    """A replica that applies commands immediately."""
 
     def __init__(self) -> None:
         self.machine = ControlMachine()
@@ -70,20 +70,20 @@ class Follower:
         self.feeding = ControlFeed(cast("Any", control))
         self.cut = False
         self.maps: list[tuple[int, SlotMap]] = []
-        self.deaf = False
+        self.fail_next = False
         self.moves: dict[int, MoveEntry | None] = {}
-        self.view = ControlView(self._source, self.stand.near, self, self._shift)
+        self.view = ControlView(self._source, self.stand.near, self, self._on_move)
 
     async def adopt_credentials(self, _revision, _changed) -> None:
         pass
 
     async def adopt(self, epoch: int, slots: SlotMap, _members) -> None:
-        if self.deaf:
-            self.deaf = False
+        if self.fail_next:
+            self.fail_next = False
             raise UnavailableError("the data process does not hear")
         self.maps.append((epoch, slots))
 
-    async def _shift(self, number: int, entry: MoveEntry | None) -> None:
+    async def _on_move(self, number: int, entry: MoveEntry | None) -> None:
         self.moves[number] = entry
 
     async def _source(self, revision: int) -> AsyncIterator[ControlUpdate]:
@@ -92,8 +92,8 @@ class Follower:
                 raise UnavailableError("the stream broke")
             yield step
 
-    async def obeys(self, control: Control) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+    async def catch_up(self, control: Control) -> None:
+        async with asyncio.timeout(TIMEOUT_S):
             await self.view.wait_applied(control.machine.revision)
 
     def names(self) -> set[str]:
@@ -120,27 +120,27 @@ async def test_a_watcher_sees_each_value_of_its_policy():
     follower = Follower(control)
     follower.view.watch_policy("autoscaler/one", record)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         control.tell(Kind.SET_POLICY, set_policy("autoscaler/other", b"other"))
         control.tell(Kind.SET_POLICY, set_policy("autoscaler/one", b""))
-        await follower.obeys(control)
+        await follower.catch_up(control)
     assert seen == [b"first", b""]
     assert follower.view.policies == {"autoscaler/other": b"other"}
 
 
-async def test_a_node_obeys_what_was_decided_before_and_after_it_came() -> None:
+async def test_view_applies_changes_from_before_and_after_it_started() -> None:
     control = Control()
     for name in ("one", "two", "gone"):
         control.create(name)
     control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "gone"))
     follower = Follower(control)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         assert follower.names() == {"one", "two"}
         control.tell(Kind.CHANGE_NAMESPACE, change_namespace("t", "one", NamespacePolicy(2, 77)))
         control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "two"))
         control.create("three")
-        await follower.obeys(control)
+        await follower.catch_up(control)
     assert follower.names() == {"one", "three"}
     record = follower.stand.near.record(NamespaceId("t", "one"))
     assert record is not None
@@ -148,7 +148,7 @@ async def test_a_node_obeys_what_was_decided_before_and_after_it_came() -> None:
     assert {one.name for one in follower.view.namespaces.values()} == {"one", "three"}
 
 
-async def test_the_engine_is_told_once_all_that_there_was_is_known() -> None:
+async def test_set_synced_is_sent_once_after_the_initial_state_is_applied() -> None:
     control = Control()
     for number in range(5):
         control.create(f"n{number}")
@@ -164,29 +164,29 @@ async def test_the_engine_is_told_once_all_that_there_was_is_known() -> None:
 
     near.tell = watched  # type: ignore[method-assign]
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         assert near.informed
         control.create("later")
-        await follower.obeys(control)
+        await follower.catch_up(control)
     assert known == [5]
 
 
-async def test_an_invalidation_is_an_end_and_a_creation_to_the_engine() -> None:
-    """Goal: the number of the creation grows by every invalidation, and by a deletion past both."""
+async def test_invalidation_gives_the_namespace_a_new_creation_number() -> None:
+    """Goal: the creation number grows with every invalidation, and with a later recreation."""
     control = Control()
     control.create("ns")
     follower = Follower(control)
     numbers = []
     with following(follower):
         for _ in range(3):
-            await follower.obeys(control)
+            await follower.catch_up(control)
             record = follower.stand.near.record(NamespaceId("t", "ns"))
             assert record is not None
             numbers.append(record.created)
             control.tell(Kind.BUMP_GENERATION, bump_generation("t", "ns"))
         control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "ns"))
         control.create("ns")
-        await follower.obeys(control)
+        await follower.catch_up(control)
         again = follower.stand.near.record(NamespaceId("t", "ns"))
         assert again is not None
         numbers.append(again.created)
@@ -194,24 +194,24 @@ async def test_an_invalidation_is_an_end_and_a_creation_to_the_engine() -> None:
     assert len(numbers) == 4
 
 
-async def test_whoever_is_too_far_behind_is_told_of_the_whole_state() -> None:
-    """Goal: what vanished meanwhile, tombstone and all, ends here, too."""
+async def test_follower_that_is_too_far_behind_receives_the_full_state() -> None:
+    """Goal: a namespace removed meanwhile, with its tombstone, is deleted on the follower too."""
     control = Control()
     control.create("forgotten")
     follower = Follower(control)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         follower.cut = True
         control.create("new")
         key = control.machine.namespaces.live()[0].key
         control.machine.namespaces.table.remove(key)
         control.machine.feed.reset(control.machine.revision)
         follower.cut = False
-        await follower.obeys(control)
+        await follower.catch_up(control)
     assert follower.names() == {"new"}
 
 
-async def test_a_large_state_comes_in_pieces_and_counts_when_all_are_there(
+async def test_large_state_is_sent_in_pieces_and_applied_in_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(control_view, "UPDATE_BYTES_MAX", 600)
@@ -227,12 +227,12 @@ async def test_a_large_state_comes_in_pieces_and_counts_when_all_are_there(
     assert all(one.whole and one.revision == control.machine.revision for one in pieces)
     follower = Follower(control)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
     assert follower.names() == names
 
 
-async def test_a_node_hears_of_every_slot_map_and_obeys_a_revision_only_with_it() -> None:
-    """Goal: whoever waited for a revision finds slots placed by it. Method: fail the first time."""
+async def test_revision_is_applied_only_after_its_slot_map_is_adopted() -> None:
+    """Goal: a caller that waited for a revision sees its slot map. Method: fail the first try."""
     members = tuple(
         Member(f"n{shard}", "a", shard, f"127.0.0.1:{7_000 + shard}") for shard in (0, 1)
     )
@@ -241,48 +241,48 @@ async def test_a_node_hears_of_every_slot_map_and_obeys_a_revision_only_with_it(
     control.tell(Kind.BOOTSTRAP, Bootstrap("c", 1, slots, members).encode())
     follower = Follower(control)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         assert follower.maps[-1] == (1, slots)
-        follower.deaf = True
+        follower.fail_next = True
         moved = SlotMap(slots.owners[::-1])
         control.tell(Kind.SET_SLOTS, set_slots(1, moved))
-        await follower.obeys(control)
-        assert not follower.deaf
+        await follower.catch_up(control)
+        assert not follower.fail_next
         assert follower.maps[-1] == (2, moved)
 
 
-async def test_quotas_are_obeyed_and_end_with_whoever_had_them() -> None:
+async def test_quotas_are_applied_and_cleared_when_removed() -> None:
     control = Control()
     control.tell(Kind.SET_QUOTA, set_quota("t", 1_000))
     control.tell(Kind.SET_QUOTA, set_quota("gone", 2_000))
     follower = Follower(control)
-    told: list[tuple[str, int]] = []
+    quotas_set: list[tuple[str, int]] = []
     tell = follower.stand.near.tell
 
     async def watched(event: Any) -> Any:  # any event has any reply
         if isinstance(event, SetQuota):
-            told.append((event.tenant, event.quota_bytes))
+            quotas_set.append((event.tenant, event.quota_bytes))
         return await tell(event)
 
     follower.stand.near.tell = watched  # type: ignore[method-assign]
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         assert follower.view.quotas == {"t": 1_000, "gone": 2_000}
         control.tell(Kind.SET_QUOTA, set_quota("t", 0))
-        await follower.obeys(control)
-        assert told[-1] == ("t", 0)
+        await follower.catch_up(control)
+        assert quotas_set[-1] == ("t", 0)
         follower.cut = True
         control.create("new")
         control.machine.values.quotas.remove(b"gone")
         control.machine.feed.reset(control.machine.revision)
         follower.cut = False
-        await follower.obeys(control)
-    assert told[-1] == ("gone", 0)
+        await follower.catch_up(control)
+    assert quotas_set[-1] == ("gone", 0)
     assert follower.view.quotas == {}
 
 
-async def test_a_node_hears_of_every_batch_and_when_it_is_forgotten() -> None:
-    """Method: the second plan takes the first one's place while the node hears nothing."""
+async def test_view_reports_added_and_removed_migration_batches() -> None:
+    """Method: the second plan replaces the first while the node is disconnected."""
     members = tuple(
         Member(f"n{shard}", "a", shard, f"127.0.0.1:{7_000 + shard}") for shard in (0, 1)
     )
@@ -292,7 +292,7 @@ async def test_a_node_hears_of_every_batch_and_when_it_is_forgotten() -> None:
     (first,) = control.machine.moves.table.records()
     follower = Follower(control)
     with following(follower):
-        await follower.obeys(control)
+        await follower.catch_up(control)
         assert follower.moves == {first.number: first}
         follower.cut = True
         control.create("new")
@@ -300,6 +300,6 @@ async def test_a_node_hears_of_every_batch_and_when_it_is_forgotten() -> None:
         control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (4,)),)).encode())
         control.machine.feed.reset(control.machine.revision)
         follower.cut = False
-        await follower.obeys(control)
+        await follower.catch_up(control)
     (second,) = control.machine.moves.table.records()
     assert follower.moves == {first.number: None, second.number: second}

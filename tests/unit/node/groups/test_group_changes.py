@@ -1,4 +1,4 @@
-"""Who follows a group hears of news at once, and of nothing once a second at most."""
+"""A group's followers get changes immediately, and empty updates at most once a second."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvorum.node.strong.named_values import NamedValueStore, WatchUpdate
 from tests.unit.node.stand import OPAQUE
 
 COMMANDS = 200
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Control:
-    """A replica whose machine takes commands at once."""
+    """A replica that applies commands immediately."""
 
     def __init__(self) -> None:
         self.machine = ControlMachine()
@@ -41,7 +41,7 @@ class Control:
         return Result.decode(result).outcome
 
     async def change_nothing(self) -> None:
-        """Apply many commands that are refused, and let whoever follows see each."""
+        """Apply many commands that are refused, yielding to followers after each."""
         for _ in range(COMMANDS):
             self.create("one")
             await asyncio.sleep(0)
@@ -49,7 +49,7 @@ class Control:
             await asyncio.sleep(0)
 
 
-async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
+async def test_control_feed_coalesces_empty_updates_into_keepalives() -> None:
     control = Control()
     assert control.create("one") is Outcome.OK
     steps: list[ControlUpdate] = []
@@ -60,40 +60,40 @@ async def test_steps_that_change_nothing_are_not_told_one_by_one() -> None:
 
     began = time.monotonic()
     following = asyncio.create_task(follow())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not steps:
             await asyncio.sleep(0)
         await control.change_nothing()
         control.create("two")
         while steps[-1].revision != control.machine.revision:
             await asyncio.sleep(0)
-        news = len([step for step in steps if step.changes])
-        assert news == 2
-        assert len(steps) <= news + (time.monotonic() - began) / KEEPALIVE_S
-        while steps[-1].changes:  # nothing happens, and that is told too
+        changed = len([step for step in steps if step.changes])
+        assert changed == 2
+        assert len(steps) <= changed + (time.monotonic() - began) / KEEPALIVE_S
+        while steps[-1].changes:  # a keepalive follows when nothing changes
             await asyncio.sleep(0.01)
     following.cancel()
 
 
-async def test_watchers_of_values_do_not_hear_of_what_is_none_of_theirs() -> None:
+async def test_named_value_watch_coalesces_unrelated_changes_into_keepalives() -> None:
     control = Control()
-    told: list[WatchUpdate] = []
+    updates_seen: list[WatchUpdate] = []
     named_values = NamedValueStore(
         cast("Any", SimpleNamespace(group=control)), *[cast("Any", None)] * 2
     )
 
     async def watch() -> None:
         async for one in named_values.watch(cast("Any", SimpleNamespace(number=1)), "", 0):
-            told.append(one)  # noqa: PERF401  # one at a time
+            updates_seen.append(one)  # noqa: PERF401  # one at a time
 
     began = time.monotonic()
     watching = asyncio.create_task(watch())
-    async with asyncio.timeout(PATIENCE_S):
-        while not told:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not updates_seen:
             await asyncio.sleep(0)
         await control.change_nothing()
-        assert len(told) <= 1 + (time.monotonic() - began) / KEEPALIVE_S
+        assert len(updates_seen) <= 1 + (time.monotonic() - began) / KEEPALIVE_S
         last = control.machine.revision
-        while told[-1].revision != last:  # who goes on elsewhere begins behind what it has seen
+        while updates_seen[-1].revision != last:  # so that a resumed watch starts from here
             await asyncio.sleep(0.01)
     watching.cancel()

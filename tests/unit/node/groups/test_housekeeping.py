@@ -1,6 +1,6 @@
-"""A leader bothers its group only with what changes something: each command has every disk sync.
+"""A leader proposes only commands that change something, because each syncs every disk.
 
-Method: a real machine of a shard that applies what is proposed at once, and looks without a pause.
+Method: a real shard state machine that applies proposals immediately, and a zero interval.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MEMBER = Member("n", "a", 0, "127.0.0.1:7000")
 
 
 class Leader:
-    """A group that this node leads; counts what it is bothered with."""
+    """A group that this node leads; it counts barriers and records commands."""
 
     name = "shard-0"
     is_leader = True
@@ -53,20 +53,20 @@ class Leader:
         return self._log.run(kind, body)
 
     async def propose(self, _command: bytes, _deadline_s: float) -> None:
-        """Take a tick, and let the clock stand."""
+        """Accept a tick without advancing the clock."""
 
 
-class Decides:
+class FakeControlClient:
     async def submit(self, *_: object) -> tuple[Result, None]:
         return Result(Outcome.OK), None
 
 
-async def _until_looked(leader: Leader, rounds: int) -> None:
+async def _wait_rounds(leader: Leader, rounds: int) -> None:
     end = leader.rounds + rounds
     await eventually_async(lambda: leader.rounds >= end, poll_s=0)
 
 
-async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
+async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
@@ -85,21 +85,21 @@ async def test_only_what_has_ended_is_swept_and_a_term_needs_one_barrier(
         is_confirmed=True,
         wait_newer=lambda _: asyncio.Event().wait(),
     )
-    keeping = Housekeeper(
-        cast("Any", groups), cast("Any", Decides()), cast("Any", map_store), (),
+    housekeeper = Housekeeper(
+        cast("Any", groups), cast("Any", FakeControlClient()), cast("Any", map_store), (),
         NodeIdentity(MEMBER, 1, b""), cast("Any", None),
     )  # fmt: skip
-    task = asyncio.create_task(keeping.run())
+    task = asyncio.create_task(housekeeper.run())
     try:
-        await _until_looked(leader, 2 * PARTS + 4)  # each look asks for the term twice
+        await _wait_rounds(leader, 2 * PARTS + 4)  # each round reads the term twice
         assert leader.kinds == []
         log.namespace(2)
-        await _until_looked(leader, 2 * PARTS + 4)
+        await _wait_rounds(leader, 2 * PARTS + 4)
         assert leader.kinds == [Kind.SWEEP] * 2
         assert len(leader.machine.manifests) == 1
         assert leader.barriers == 1
         leader.term = 2
-        await _until_looked(leader, 4)
+        await _wait_rounds(leader, 4)
         assert leader.barriers == 2
     finally:
         task.cancel()

@@ -1,6 +1,6 @@
-"""Each command takes effect once, and its outcome is what is known of it.
+"""Session: each command takes effect once, and an uncertain outcome is reported as unknown.
 
-Method: a real state machine behind a network that loses requests and answers, as told.
+Method: a real state machine behind a network that loses requests and responses as scripted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Fault = Callable[["Net", bytes], bytes]
 
 
 class Net:
-    """Applies commands; each fault of the list befalls one proposal, and then there are none."""
+    """Applies commands; each listed fault affects one proposal, and later proposals succeed."""
 
     def __init__(self, *faults: Fault) -> None:
         self.machine = ControlMachine()
@@ -65,7 +65,7 @@ def request_lost(net: Net, command: bytes) -> bytes:  # noqa: ARG001
     raise OutcomeUnknownError("no answer came")
 
 
-def answer_lost(net: Net, command: bytes) -> bytes:
+def response_lost(net: Net, command: bytes) -> bytes:
     net.apply(command)
     raise OutcomeUnknownError("no answer came")
 
@@ -86,26 +86,28 @@ SET = set_quota("tenant", 5)
     [
         (),
         (no_leader, passes, no_leader, no_leader),
-        (answer_lost, answer_lost),
+        (response_lost, response_lost),
         (passes, request_lost, request_lost),
-        (passes, answer_lost, no_leader, answer_lost),
-        (passes, answer_lost, busy),
+        (passes, response_lost, no_leader, response_lost),
+        (passes, response_lost, busy),
     ],
 )
-async def test_whatever_is_lost_a_command_takes_effect_once(faults: tuple[Fault, ...]) -> None:
+async def test_command_takes_effect_once_despite_lost_requests_and_responses(
+    faults: tuple[Fault, ...],
+) -> None:
     net = Net(*faults)
     assert await net.submit(Kind.SET_QUOTA, SET) is Outcome.OK
     assert net.changes == 1
     assert not net.faults
 
 
-async def test_what_may_have_taken_effect_is_unknown_when_the_time_is_over() -> None:
+async def test_deadline_after_lost_requests_raises_outcome_unknown() -> None:
     net = Net(passes, *[request_lost] * 100)
     with pytest.raises(OutcomeUnknownError):
         await net.submit(Kind.SET_QUOTA, SET, 0.2)
 
 
-async def test_what_nobody_took_is_a_definite_refusal() -> None:
+async def test_deadline_without_a_leader_is_a_definite_failure() -> None:
     net = Net(passes, *[no_leader] * 100)
     with pytest.raises(UnavailableError) as caught:
         await net.submit(Kind.SET_QUOTA, SET, 0.2)
@@ -114,14 +116,14 @@ async def test_what_nobody_took_is_a_definite_refusal() -> None:
     assert net.changes == 0
 
 
-async def test_a_busy_group_says_so_at_once() -> None:
+async def test_overloaded_group_fails_the_command_without_a_retry() -> None:
     net = Net(passes, busy)
     with pytest.raises(OverloadedError):
         await net.submit(Kind.SET_QUOTA, SET)
     assert net.proposed == 2
 
 
-async def test_a_session_that_the_group_forgot_is_opened_anew() -> None:
+async def test_expired_session_is_reopened() -> None:
     net = Net()
     assert await net.submit(Kind.SET_QUOTA, SET) is Outcome.OK
     net.machine.sessions.expire(net.machine.clock_ms + SESSION_MS + 1)
@@ -130,7 +132,7 @@ async def test_a_session_that_the_group_forgot_is_opened_anew() -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [-50_000, 50_000])
-async def test_a_node_that_counts_another_time_than_the_group_opens_a_session(
+async def test_session_opens_despite_clock_skew_between_node_and_group(
     ahead_ms: int,
 ) -> None:
     net = Net()
@@ -139,7 +141,7 @@ async def test_a_node_that_counts_another_time_than_the_group_opens_a_session(
     await net.session._open(asyncio.get_running_loop().time() + DEADLINE_S)
 
 
-async def test_a_session_that_ended_behind_an_open_attempt_leaves_it_unknown() -> None:
+async def test_session_expiry_after_a_lost_response_raises_outcome_unknown() -> None:
     def forgets(net: Net, command: bytes) -> bytes:
         net.apply(command)
         net.machine.sessions.expire(net.machine.clock_ms + SESSION_MS + 1)
@@ -151,7 +153,7 @@ async def test_a_session_that_ended_behind_an_open_attempt_leaves_it_unknown() -
     assert net.changes == 1
 
 
-async def test_a_command_that_comes_late_takes_no_effect() -> None:
+async def test_command_past_its_time_limit_takes_no_effect() -> None:
     net = Net()
     assert await net.submit(Kind.SET_QUOTA, SET) is Outcome.OK
     net.machine.clock_ms = 10_000
@@ -160,7 +162,7 @@ async def test_a_command_that_comes_late_takes_no_effect() -> None:
     assert net.changes == 1
 
 
-async def test_a_command_that_the_machine_does_not_know_is_refused() -> None:
+async def test_malformed_or_unknown_command_is_refused() -> None:
     net = Net()
     with pytest.raises(InvalidArgumentError):
         await net.submit(Kind.SET_QUOTA, b"no quota")
@@ -169,7 +171,7 @@ async def test_a_command_that_the_machine_does_not_know_is_refused() -> None:
 
 
 async def test_many_commands_share_one_session() -> None:
-    net = Net(answer_lost)
+    net = Net(response_lost)
     bodies = [set_quota(f"tenant-{number}", 5) for number in range(200)]
     outcomes = await asyncio.gather(*(net.submit(Kind.SET_QUOTA, body) for body in bodies))
     assert set(outcomes) == {Outcome.OK}
@@ -180,6 +182,6 @@ async def test_a_refusal_after_a_lost_response_is_not_definite() -> None:
     def rejects(_net: Net, _command: bytes) -> bytes:
         raise InvalidArgumentError("wrong map")
 
-    net = Net(passes, answer_lost, *[rejects] * 100)
+    net = Net(passes, response_lost, *[rejects] * 100)
     with pytest.raises(OutcomeUnknownError):
         await net.submit(Kind.TICK, b"", 0.1)

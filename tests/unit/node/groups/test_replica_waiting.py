@@ -10,10 +10,10 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.groups.replica import AppliedIndex, CoalescedCall
 from tests.integration.support.settling import eventually_async
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-async def test_who_waits_for_an_index_goes_on_when_it_is_applied() -> None:
+async def test_wait_applied_returns_once_the_index_is_reached() -> None:
     applied = AppliedIndex(5)
     await applied.wait_applied(5)
     later, last = (asyncio.ensure_future(applied.wait_applied(index)) for index in (7, 9))
@@ -24,25 +24,25 @@ async def test_who_waits_for_an_index_goes_on_when_it_is_applied() -> None:
     await asyncio.sleep(0)
     assert not later.done()
     applied.advance(8)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await later
     assert not last.done()
     applied.advance(9)
     applied.advance(3)  # it never goes back
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await last
     assert applied.index == 9
 
 
-async def test_a_round_answers_only_those_who_came_before_it_was_asked() -> None:
-    """Goal: nobody gets an answer that may be older than their question."""
+async def test_coalesced_call_serves_only_callers_that_joined_before_it_started() -> None:
+    """Goal: no caller gets a result that may be older than its request."""
     answers: list[asyncio.Future[int]] = []
 
-    async def ask() -> int:
+    async def fetch() -> int:
         answers.append(asyncio.get_running_loop().create_future())
         return await answers[-1]
 
-    rounds = CoalescedCall(ask)
+    rounds = CoalescedCall(fetch)
     first = asyncio.ensure_future(rounds.join())
     await eventually_async(lambda: len(answers) == 1, poll_s=0)
     late = [asyncio.ensure_future(rounds.join()) for _ in range(3)]
@@ -56,33 +56,33 @@ async def test_a_round_answers_only_those_who_came_before_it_was_asked() -> None
     assert len(answers) == 2
 
 
-async def test_a_round_that_fails_fails_for_all_and_the_next_is_asked_anew() -> None:
+async def test_failed_coalesced_call_fails_all_its_callers_and_the_next_starts_anew() -> None:
     outcomes = [UnavailableError("nobody leads"), None]
 
-    async def ask() -> int:
+    async def fetch() -> int:
         await asyncio.sleep(0)
         error = outcomes.pop(0)
         if error is not None:
             raise error
         return 3
 
-    rounds = CoalescedCall(ask)
+    rounds = CoalescedCall(fetch)
     failed = await asyncio.gather(rounds.join(), rounds.join(), return_exceptions=True)
     assert [type(one) for one in failed] == [UnavailableError] * 2
     assert await rounds.join() == 3
 
 
-async def test_one_who_gives_up_does_not_end_the_round_of_the_others() -> None:
+async def test_cancelled_caller_does_not_cancel_the_coalesced_call() -> None:
     answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
-    async def ask() -> int:
+    async def fetch() -> int:
         return await answer
 
-    rounds = CoalescedCall(ask)
-    impatient, patient = (asyncio.ensure_future(rounds.join()) for _ in range(2))
+    rounds = CoalescedCall(fetch)
+    first_caller, second_caller = (asyncio.ensure_future(rounds.join()) for _ in range(2))
     await asyncio.sleep(0)
-    impatient.cancel()
+    first_caller.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await impatient
+        await first_caller
     answer.set_result(4)
-    assert await patient == 4
+    assert await second_caller == 4
