@@ -71,7 +71,7 @@ def test_a_peer_problem_fails_only_safe_to_stop(peers: tuple[PeerFacts, ...], re
     assert checks.not_live == checks.not_ready == ()
 
 
-def test_only_a_hung_data_process_asks_for_a_restart() -> None:
+def test_only_a_hung_data_process_fails_liveness() -> None:
     hung, starting = decide(replace(HEALTHY, data_silent_s=31.0)), decide(Facts(started=False))
     assert hung.not_live == hung.not_ready == ("the data process has not responded for 31 s",)
     assert starting == Checks((), ("the node is starting",), ("the node is starting",))
