@@ -77,7 +77,7 @@ async def mirrored(monkeypatch):
     assert task.cancelled()
 
 
-async def test_a_miss_of_a_mirror_is_neither_explained_nor_counted(mirrored):
+async def test_mirror_miss_is_stale_epoch_and_is_not_counted(mirrored):
     owner, node, item = mirrored
     owner.delete(item)
     await eventually_async(lambda: not node.blocks)
