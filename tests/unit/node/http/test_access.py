@@ -53,7 +53,9 @@ def status(policy, access, peer, tls, headers):
         (Access.METRICS, REMOTE, True, {}, 401),
     ],
 )
-def test_access(token_file, access, peer, tls, headers, expected):
+def test_access_depends_on_route_peer_tls_and_credentials(
+    token_file, access, peer, tls, headers, expected
+):
     policy = AccessPolicy(require_admin, str(token_file))
     assert status(policy, access, peer, tls, headers) == expected
 

@@ -79,7 +79,7 @@ def get(target, method="GET", host="localhost"):
         pytest.param(b"GET /" + b"a" * HEAD_BYTES_MAX, 431, b"invalid request\n", id="long"),
     ],
 )
-async def test_responses(data, status, ending):
+async def test_each_request_gets_its_expected_status_and_body(data, status, ending):
     async with serving() as port:
         response = await send(port, data)
     assert response.startswith(b"HTTP/1.1 %d " % status)
