@@ -1,4 +1,4 @@
-"""Connected: both ends of a port in one process, with the engine of a stand behind them."""
+"""Both ends of an IPC channel in one process, connected to a test engine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.node.stand import Stand, stand
 
 @dataclass(slots=True)
 class Connected:
-    """A stand, the port before it, and what came through."""
+    """A test engine, both ends of its IPC channel, and the effects that were received."""
 
     made: Stand
     server: IpcServer

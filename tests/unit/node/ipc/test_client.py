@@ -1,4 +1,4 @@
-"""The port, both ends: order, errors, namespaces, effects, and grants that always end."""
+"""Both ends of the IPC channel: order, errors, namespaces, effects, and release of grants."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def key(number: int) -> bytes:
 
 
 def begin(*numbers: int) -> BeginWriteBatch:
-    """Ask for leave to write blocks of one page."""
+    """Return the event that begins writing blocks of one page."""
     items = [WriteItem(key(n), ROOT, 0, slot_of(key(n)), 0, 1, (4_096,), (1,)) for n in numbers]
     return BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, items)
 
@@ -55,21 +55,21 @@ async def store(one: Connected, *numbers: int) -> None:
     await one.driver.tell(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
 
 
-def store_here(one: Connected, *numbers: int) -> None:
-    """Store beside the engine, as the data process does for clients of its own."""
+def store_directly(one: Connected, *numbers: int) -> None:
+    """Store without IPC, as the data process does for its own clients."""
     tell = one.made.driver.tell
     batch = tell(begin(*numbers))
     tell(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
 
 
 async def open_grants(one: Connected) -> int:
-    """Reads and writes that are open when all replies to what was sent before are here."""
-    await one.driver.tell(Ping())  # behind it comes what gives back what nobody waited for
+    """Return the number of open grants after all earlier requests have been answered."""
+    await one.driver.tell(Ping())  # grants of abandoned requests are released after this
     status = await one.driver.status()
     return status.open_reads + status.open_writes
 
 
-async def test_what_a_store_causes_comes_ahead_of_its_reply() -> None:
+async def test_effects_of_a_store_arrive_before_its_reply() -> None:
     async with connected() as one:
         await store(one, 1, 2)
         assert [effect.key for effect in one.effects if isinstance(effect, Replicate)] == [
@@ -83,7 +83,7 @@ async def test_what_a_store_causes_comes_ahead_of_its_reply() -> None:
         assert await open_grants(one) == 0
 
 
-async def test_namespaces_are_known_on_both_sides_when_the_reply_is_here() -> None:
+async def test_namespace_change_is_visible_on_both_sides_after_its_reply() -> None:
     async with connected() as one:
         await one.driver.tell(Ping())
         assert one.driver.records() == one.made.driver.engine.namespaces()
@@ -99,7 +99,7 @@ async def test_namespaces_are_known_on_both_sides_when_the_reply_is_here() -> No
         assert one.driver.namespace(SPACE).fingerprint == OPAQUE
 
 
-async def test_a_refusal_is_raised_where_it_was_asked_for_and_what_follows_goes_on() -> None:
+async def test_error_is_returned_to_its_caller_and_later_requests_continue() -> None:
     async with connected() as one:
         gone = BeginReadBatch(NamespaceId("default", "none"), OPAQUE.digest(), [])
         with pytest.raises(NamespaceNotFoundError):
@@ -108,7 +108,7 @@ async def test_a_refusal_is_raised_where_it_was_asked_for_and_what_follows_goes_
         assert [type(kind) for kind in kinds] == [NamespaceNotFoundError, type(None), InternalError]
 
 
-async def test_a_defect_is_a_typed_error_and_the_port_lives_on(
+async def test_handler_exception_becomes_internal_error_and_the_channel_survives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def defect(_: object) -> None:
@@ -148,40 +148,42 @@ def block(number: int) -> ReplicaBlock:
     ],
     ids=lambda event: type(event).__name__,
 )
-async def test_what_nobody_waits_for_is_given_back(granting: Event[Any]) -> None:
-    """Goal: a caller that is cancelled before its reply comes, or just as it came, leaves nothing.
+async def test_grant_of_a_cancelled_request_is_released(granting: Event[Any]) -> None:
+    """Goal: a caller cancelled before its reply, or just as it arrives, leaks no grant.
 
-    Method: cancel after so many rounds of the loop, until the reply was there in time.
+    Method: cancel after more and more loop iterations, until the reply arrives in time.
     """
     async with connected() as one:
         await store(one, 1)
         for rounds in range(20):
-            asking = asyncio.ensure_future(one.driver.tell(granting))
+            pending = asyncio.ensure_future(one.driver.tell(granting))
             for _ in range(rounds):
                 await asyncio.sleep(0)
-            if asking.done():
+            if pending.done():
                 break
-            asking.cancel()
+            pending.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await asking
+                await pending
             assert await open_grants(one) == 0
         else:
             pytest.fail("no reply came")
         assert await open_grants(one) > 0, "an answer that was heard is the caller's"
 
 
-async def test_several_requests_that_are_cancelled_give_all_back() -> None:
+async def test_cancelled_batch_of_requests_releases_all_grants() -> None:
     async with connected() as one:
-        asking = asyncio.ensure_future(one.driver.tell_all([begin(1), begin(2), begin(3)]))
+        pending = asyncio.ensure_future(one.driver.tell_all([begin(1), begin(2), begin(3)]))
         await asyncio.sleep(0)
-        asking.cancel()
+        pending.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asking
+            await pending
         assert await open_grants(one) == 0
 
 
-async def test_of_several_requests_all_are_sent_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: whoever is refused for want of room knows what the engine has heard."""
+async def test_batch_of_requests_is_sent_entirely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Goal: a caller that gets `OverloadedError` knows that the engine received nothing."""
     async with connected() as one:
         batches = [await one.driver.tell(begin(number)) for number in range(3)]
         commits = [CommitWriteBatch(batch.grant_id, (0,)) for batch in batches]
@@ -194,10 +196,10 @@ async def test_of_several_requests_all_are_sent_or_none(monkeypatch: pytest.Monk
         assert (await one.driver.status()).blocks == 3
 
 
-async def test_a_request_without_a_reply_fails_and_what_comes_late_is_given_back(
+async def test_request_times_out_and_its_late_grant_is_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: a data process that does not read, beats that pass quickly."""
+    """Method: a data process that does not read, and short ticks."""
     monkeypatch.setattr(client, "TICK_S", 0.01)
     monkeypatch.setattr(client, "SILENT_TICKS", 1_000_000)
     async with connected() as one:
@@ -211,7 +213,7 @@ async def test_a_request_without_a_reply_fails_and_what_comes_late_is_given_back
         watching.cancel()
 
 
-async def test_a_silent_data_process_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watch_fails_when_the_data_process_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "TICK_S", 0.01)
     async with connected() as one:
         transport: Any = one.server._transport
@@ -222,40 +224,40 @@ async def test_a_silent_data_process_is_given_up(monkeypatch: pytest.MonkeyPatch
         transport.resume_reading()
 
 
-async def test_when_the_data_process_ends_all_who_wait_hear_it() -> None:
+async def test_closed_channel_fails_all_pending_and_later_requests() -> None:
     async with connected() as one:
         never = asyncio.get_running_loop().create_future()
         one.server._handlers[PromoteCold] = lambda _: never
-        asking = asyncio.ensure_future(one.driver.tell(PromoteCold(SPACE, ())))
+        pending = asyncio.ensure_future(one.driver.tell(PromoteCold(SPACE, ())))
         watching = asyncio.ensure_future(one.driver.watch())
         await one.driver.tell(Ping())
         transport: Any = one.server._transport
         transport.abort()
-        for waiting in (asking, watching):
+        for waiting in (pending, watching):
             with pytest.raises(UnavailableError):
                 await waiting
         with pytest.raises(UnavailableError):
             await one.driver.tell(Ping())
-        one.driver.post(AbortWriteBatch(1))  # nobody is left to tell, and nothing to do
+        one.driver.post(AbortWriteBatch(1))  # a no-op on a closed channel
 
 
-async def test_effects_go_on_their_own_when_nothing_follows_and_at_once_when_they_are_many(
+async def test_effects_are_flushed_after_a_delay_or_when_the_batch_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: stores beside the port, as those of the bulk plane are; no request comes after."""
+    """Method: stores that bypass IPC, like those of the bulk plane, with no request after them."""
     async with connected() as one:
-        store_here(one, 1)
+        store_directly(one, 1)
         assert one.effects == []
         await eventually_async(lambda: one.effects, poll_s=0.001)
         monkeypatch.setattr(server, "BATCH_MS", 1_000_000)
-        store_here(one, *range(2, 2 + server.BATCH_MAX))
+        store_directly(one, *range(2, 2 + server.BATCH_MAX))
         await eventually_async(lambda: len(one.effects) > server.BATCH_MAX, poll_s=0.001)
     assert [e.key for e in one.effects if isinstance(e, Replicate)] == [
         key(number) for number in range(1, 2 + server.BATCH_MAX)
     ]
 
 
-async def test_effects_that_are_not_taken_are_let_go_oldest_first_and_counted(
+async def test_effect_overflow_drops_and_counts_the_oldest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: a control process that does not read, and room for three effects."""

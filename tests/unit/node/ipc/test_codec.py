@@ -1,4 +1,4 @@
-"""Codec: what goes in comes out, of the same type, for every event and reply of the engine."""
+"""IPC codec: every request and reply round-trips with its value and type."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ def test_every_request_and_reply_survives_a_round_trip(request_class: type) -> N
 
 
 @pytest.mark.parametrize(("request_class", "reply"), REPLIES)
-def test_replies_come_out_as_they_went_in(request_class: type, reply: object) -> None:
+def test_replies_round_trip_with_their_types(request_class: type, reply: object) -> None:
     shape = Codec(reply_type(request_class))
     assert shape.decode(shape.encode(reply)) == reply
     assert type(shape.decode(shape.encode(reply))) is type(reply)
 
 
-def test_an_event_comes_out_as_it_went_in() -> None:
+def test_write_event_round_trips_with_either_checksum_form() -> None:
     for checksums in ((2**32 - 1, 0), b"\0\1\2\3\4\5\6\7"):
         item = events.WriteItem(ROOT, ROOT, 1, 2, 0, 1, (5, 6), checksums, 2**64 - 1, 2)
         event = events.BeginWriteBatch(
@@ -115,7 +115,7 @@ def test_an_error_keeps_its_class_and_fields(error: KvorumError) -> None:
         assert (str(got), got.retry_after_s) == (str(error), error.retry_after_s)
 
 
-def test_an_error_beside_answers_is_told_from_them() -> None:
+def test_error_in_a_list_of_replies_is_decoded_as_an_error() -> None:
     answers = [events.WriteReply(Outcome.STAGED, 0, 1), errors.QuotaError("full")]
     shape = Codec(reply_type(events.CommitWriteBatch))
     got = shape.decode(shape.encode(answers))
@@ -124,6 +124,6 @@ def test_an_error_beside_answers_is_told_from_them() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([99, 1]), b"\x93\1\2\3"])
-def test_what_is_no_value_of_the_type_is_a_typed_error(data: bytes) -> None:
+def test_undecodable_bytes_raise_internal_error(data: bytes) -> None:
     with pytest.raises(errors.InternalError):
         Codec(reply_type(events.CommitReplica)).decode(data)

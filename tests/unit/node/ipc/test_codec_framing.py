@@ -1,4 +1,4 @@
-"""Framing: however the stream is cut, the same messages come out of it."""
+"""IPC framing: the same messages are decoded however the stream is split."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STREAM = b"".join(frame(*message) for message in MESSAGES)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_messages_survive_every_cut(seed: int) -> None:
+def test_messages_survive_any_split_of_the_stream(seed: int) -> None:
     """Method: pieces of random sizes, many of one byte."""
     cuts, inbox, got, start = random.Random(seed), FrameReader(), [], 0
     while start < len(STREAM):
@@ -27,7 +27,7 @@ def test_messages_survive_every_cut(seed: int) -> None:
     assert got == MESSAGES
 
 
-def test_one_message_can_be_waited_for() -> None:
+def test_receive_frame_reads_exactly_one_message() -> None:
     near, far = socket.socketpair()
     with near, far:
         far.sendall(frame(3, 4, b"body") + b"rest")
