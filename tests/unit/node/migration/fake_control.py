@@ -1,4 +1,4 @@
-"""A control group as movers need it: a real state machine, and replicas that apply at once."""
+"""A fake control group for migration tests: a real state machine that applies immediately."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.consensus.machines.moving import Mover as Log
 
 
 class Control:
-    """The replicas of all nodes in one; `cut` names nodes whose commands don't get through."""
+    """Stands in for the replicas of all nodes; commands fail while `is_cut` is set."""
 
     def __init__(self) -> None:
         self.log = Log(ControlMachine())
@@ -47,12 +47,12 @@ class Control:
             callback(AppliedThrough(self.machine.applied))
         return result
 
-    async def over(self) -> None:
+    async def wait_finished(self) -> None:
         await eventually_async(lambda: not any(self.machine.moves.active()))
 
 
-class Hands(TierMigrator):
-    """Carries everything out at once, but what `fails` or `blocks`; remembers it."""
+class FakeMigrator(TierMigrator):
+    """Records actions and completes them at once, except those in `fails` or `blocks`."""
 
     def __init__(self) -> None:
         self.done: list[tuple[MoveStep, Action]] = []
@@ -60,7 +60,7 @@ class Hands(TierMigrator):
         self.fails: set[Action] = set()
         self.blocks: set[Action] = set()
         self.blocked = 0
-        self.broken_off = 0
+        self.cancelled_actions = 0
 
     async def carry_out(self, order: Order) -> bool:
         assert isinstance(order.todo, Action)
@@ -70,15 +70,15 @@ class Hands(TierMigrator):
             try:
                 await asyncio.Event().wait()
             finally:
-                self.broken_off += 1
+                self.cancelled_actions += 1
         self.done.append((order.step, order.todo))
         return order.todo not in self.fails
 
 
-def mover(
+def make_coordinator(
     control: Control, name: str, eventual: TierMigrator, strong: TierMigrator
 ) -> MigrationCoordinator:
-    """Return the mover of a node that has a replica of the control group."""
+    """Return the migration coordinator of a node that has a replica of the control group."""
     identity = SimpleNamespace(member=SimpleNamespace(name=name))
     lifecycle = SimpleNamespace(draining=False, identity=identity)
     groups = SimpleNamespace(control=control)

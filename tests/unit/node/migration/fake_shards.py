@@ -1,7 +1,7 @@
-"""A slot that goes from one shard's machine to another's while clients use it and all may die.
+"""Migrates slots between two shards' state machines while clients use them and nodes crash.
 
-The machines, the driver and the mover are the real ones; what lies between them is lost, late, or
-takes effect without anybody hearing of it.
+The state machines, the driver and the migrator are real. Messages between them may be lost or
+delayed, or take effect without a response.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ POINTS_MAX = 400
 
 
 class Dead(enum.Enum):
-    """Who dies; a shard's member goes on from a snapshot, and has no changes from before it."""
+    """Which node crashes; a shard's member restarts from a snapshot, without earlier changes."""
 
     SOURCE = enum.auto()
     TARGET = enum.auto()
@@ -44,17 +44,17 @@ class Dead(enum.Enum):
 
 
 class Fault(NamedTuple):
-    """A death, and after how many points the message arrives that was on its way; None: never."""
+    """A crash, and after how many points the message in flight arrives; None means never."""
 
     dead: Dead
     late: int | None
 
 
 class Register:
-    """What clients do with one named value and one block, of one slot, and what they must see.
+    """Client operations on one named value and one block of a slot, and their expected results.
 
     Attributes:
-        waited: how many points in a row nobody took a write, at most.
+        waited: the longest run of points at which no shard accepted a write.
     """
 
     def __init__(self, slot: int) -> None:
@@ -62,11 +62,11 @@ class Register:
         self.waited = self.versions = 0
         self._name = f"value {slot}"
         self._number = self._waits = 0
-        self._value: tuple[int, bytes] | None = None  # its version, and what it is
+        self._value: tuple[int, bytes] | None = None  # its version and data
         self._write_id = 0
 
     def use(self, shards: Sequence[Shard]) -> None:
-        """Write and read at every shard that somebody may ask."""
+        """Write and read at every shard that a client may contact."""
         takers = [shard for shard in shards if self._write(shard)]
         assert len(takers) <= 1, "two owners"
         self._waits = 0 if takers else self._waits + 1
@@ -77,14 +77,14 @@ class Register:
             self.check(shard.machine)
 
     def check(self, machine: ShardMachine) -> None:
-        """Check what a shard answers, versions included."""
+        """Check a shard's responses, versions included."""
         found = machine.value(NAMESPACE, self._name)
         assert (None if found is None else (found.version, found.data)) == self._value
         manifest = machine.block(NAMESPACE, key_of(self.slot))
         assert int.from_bytes(manifest.write_id if manifest else b"", "big") == self._write_id
 
     def _write(self, shard: Shard) -> bool:
-        """Write at the version that is there, or delete every fifth time; store a block."""
+        """Write at the current version, or delete every fifth time; then store a block."""
         number, epoch = self._number + 1, shard.machine.ownership.epoch
         version = self._value[0] if self._value else 0
         if number % 5 or not version:
@@ -118,11 +118,11 @@ class Register:
 
 
 class World:
-    """The two shards, the control group, and all that is between them; see the module.
+    """The two shards, the control group and the network between them; see the module docstring.
 
     Args:
-        faults: by the point at which each strikes.
-        cancel_at: the point at which somebody cancels the move.
+        faults: the fault to inject at each point.
+        cancel_at: the point at which the migration is cancelled.
     """
 
     def __init__(self, faults: Mapping[int, Fault], cancel_at: int | None = None) -> None:
@@ -130,7 +130,7 @@ class World:
         self.control.born()
         self.shards = [Shard(ShardMachine()), Shard(ShardMachine())]
         self._epoch = 0
-        self._obey()
+        self._apply_map()
         self.registers = [Register(slot) for slot in SLOTS]
         assert self.control.plan(Batch(0, 1, SLOTS)) is Outcome.OK
         self.maps = {0}
@@ -146,10 +146,10 @@ class World:
     def entry(self) -> Any:
         return self.control.entries[0]
 
-    # ------------------------------------------------------------------ what is always there
+    # ------------------------------------------------------------------ background activity
 
-    def _obey(self) -> None:
-        """Tell both groups what a new map says, as whoever leads them does at once."""
+    def _apply_map(self) -> None:
+        """Apply a new map to both shards, as their leaders do immediately."""
         if self.control.machine.epoch == self._epoch:
             return
         cluster_map = self.control.machine.cluster_map()
@@ -159,7 +159,7 @@ class World:
             shard.run(Kind.OWN, ownership_of(cluster_map, number)._replace(zones_min=1).encode())
 
     def use(self) -> None:
-        """Use the slots by any map that somebody may have."""
+        """Use the slots according to every map that a client may have."""
         self.maps.add(self.control.owner(SLOTS[0]))
         for register in self.registers:
             register.use([self.shards[number] for number in sorted(self.maps)])
@@ -186,7 +186,7 @@ class World:
         self._check_end()
 
     def _check_end(self) -> None:
-        """Check that the slots are their owner's alone, and that nothing is left at the other."""
+        """Check that only the owner serves the slots, and that the other shard has no data left."""
         owner = self.control.owner(SLOTS[0])
         self.maps = {0, 1}
         self.use()
@@ -197,7 +197,7 @@ class World:
         assert (len(other.manifests), len(other.named)) == (0, 0)
 
     def _take_over(self) -> None:
-        """Begin as a node that knows nothing but the control group's state."""
+        """Start a new driver that knows only the control group's state."""
         _, token = self.control.acquire("driver", lease="moves")
         self._driver = MoveDriver(token, bytes_per_s=1 << 50)
         groups = SimpleNamespace(control=self.control)  # a log has its machine, as a replica does
@@ -212,10 +212,10 @@ class World:
             self.maps.discard(0)
         return await self._mover.carry_out(order)
 
-    # ------------------------------------------------------------------ what is between them
+    # ------------------------------------------------------------------ the network
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
-        """Have a shard's group carry out a command; see `Shards`."""
+        """Apply a command to a shard's group; see `Shards`."""
         result = self._send(lambda: self.shards[shard].run(kind, body))
         assert isinstance(result, Result)
         assert result.outcome is not Outcome.MALFORMED
@@ -224,7 +224,7 @@ class World:
     async def export(
         self, shard: int, slots: Sequence[int], after: int
     ) -> AsyncIterator[strong_pb2.ExportSlotsResponse]:
-        """Yield what the real service answers."""
+        """Yield the responses of the real service."""
         answers: list[strong_pb2.ExportSlotsResponse] = []
 
         async def write(answer: strong_pb2.ExportSlotsResponse) -> None:
@@ -243,15 +243,15 @@ class World:
             yield answer
 
     async def fetch(self, _shard: int, _slots: Sequence[int], bytes_per_s: int) -> list[int | None]:
-        """Say that payloads are there."""
+        """Report that the payloads are present."""
         assert bytes_per_s > 0
         return [0, None, 0]
 
     def _send(self, arrive: Callable[[], object]) -> object:
-        """Return what a message comes to, unless a fault strikes.
+        """Deliver a message and return its result, unless a fault is injected.
 
         Raises:
-            OutcomeUnknownError: one did, and nobody knows whether it arrived.
+            OutcomeUnknownError: a fault was injected, so the message may or may not arrive.
         """
         self.point += 1
         self._now_ms += 1
@@ -267,7 +267,7 @@ class World:
         for one in [one for one in self._late if one[0] <= self.point]:
             self._late.remove(one)
             one[1]()
-        self._obey()
+        self._apply_map()
         self.use()
         if fault is not None:
             self._die(fault.dead)

@@ -1,4 +1,4 @@
-"""Whoever has the lease moves slots, step by step, and another node goes on when it is gone."""
+"""The lease holder migrates slots step by step, and another node takes over if it fails."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.moves import ACTIONS
 from tests.integration.support.settling import eventually_async
 from tests.unit.client import virtual
-from tests.unit.node.migration.fake_control import Control, Hands, mover
+from tests.unit.node.migration.fake_control import Control, FakeMigrator, make_coordinator
 
-WAY = (
+STEPS = (
     MoveStep.PREPARE,
     MoveStep.COPY,
     MoveStep.VERIFY,
@@ -28,9 +28,9 @@ BATCHES = (Batch(0, 1, (3, 4)), Batch(0, 1, (9,)), Batch(1, 0, (9_000,)))
 
 @asynccontextmanager
 async def driving(
-    control: Control, eventual: Hands, strong: Hands, name: str = "a"
+    control: Control, eventual: FakeMigrator, strong: FakeMigrator, name: str = "a"
 ) -> AsyncIterator[asyncio.Task[None]]:
-    task = asyncio.create_task(mover(control, name, eventual, strong).run())
+    task = asyncio.create_task(make_coordinator(control, name, eventual, strong).run())
     try:
         yield task
     finally:
@@ -39,46 +39,46 @@ async def driving(
 
 
 async def test_a_plan_is_carried_out_action_by_action_in_both_tiers() -> None:
-    control, eventual, strong = Control(), Hands(), Hands()
+    control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     async with driving(control, eventual, strong):
         control.log.plan(*BATCHES)
-        await control.over()
-        for hands, theirs in ((eventual, EVENTUAL), (strong, STRONG)):
-            way = [(step, one) for step in WAY for one in ACTIONS[step] if one in theirs]
-            assert Counter(hands.done) == Counter(way * len(BATCHES))
+        await control.wait_finished()
+        for migrator, theirs in ((eventual, EVENTUAL), (strong, STRONG)):
+            expected = [(step, one) for step in STEPS for one in ACTIONS[step] if one in theirs]
+            assert Counter(migrator.done) == Counter(expected * len(BATCHES))
         assert [control.log.owner(slot) for slot in (3, 4, 9, 9_000)] == [1, 1, 1, 0]
         await eventually_async(lambda: control.machine.leases.table.get(b"moves") is None)
 
 
-async def test_what_is_not_done_is_never_taken_for_done() -> None:
-    control, eventual, strong = Control(), Hands(), Hands()
+async def test_failed_action_is_retried_and_blocks_the_switch() -> None:
+    control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     strong.fails = {Action.COMPLETE}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
         await eventually_async(lambda: strong.done.count((MoveStep.VERIFY, Action.COMPLETE)) >= 3)
         assert control.log.owner(3) == 0
-        assert strong.done.count((MoveStep.VERIFY, Action.RESUME)) >= 3  # writes go on
+        assert strong.done.count((MoveStep.VERIFY, Action.RESUME)) >= 3  # writes resume
         strong.fails.clear()
-        await control.over()
+        await control.wait_finished()
         assert control.log.owner(3) == 1
 
 
-async def test_a_cancelled_batch_is_broken_off_and_given_back() -> None:
-    control, eventual, strong = Control(), Hands(), Hands()
+async def test_cancelled_batch_stops_its_action_and_rolls_back() -> None:
+    control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     eventual.blocks = {Action.CARRY}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
         await eventually_async(lambda: eventual.blocked == 1)
         await control.submit(Kind.CANCEL_MOVES, cancel_moves(), 1.0)
-        await control.over()
-    assert eventual.broken_off == 1
+        await control.wait_finished()
+    assert eventual.cancelled_actions == 1
     assert control.log.owner(3) == 0
     assert (MoveStep.CANCEL, Action.DROP) in eventual.done
 
 
 @virtual.timed
 async def test_another_node_takes_over_from_one_that_died() -> None:
-    control, first, second = Control(), Hands(), Hands()
+    control, first, second = Control(), FakeMigrator(), FakeMigrator()
     first.blocks = {Action.COMPARE}
     async with driving(control, first, first, "a") as dying:
         control.log.plan(BATCHES[0])
@@ -89,20 +89,20 @@ async def test_another_node_takes_over_from_one_that_died() -> None:
             await asyncio.sleep(3 * TTL_S)
             assert not second.done  # the lease is renewed
             dying.cancel()
-            await control.over()
+            await control.wait_finished()
     assert {step for step, _ in second.done} == {MoveStep.VERIFY, MoveStep.SWITCH, MoveStep.CLEAN}
     assert max(first.tokens) < min(second.tokens)
 
 
 @virtual.timed
-async def test_who_lost_the_lease_stops() -> None:
-    control, hands = Control(), Hands()
-    hands.blocks = {Action.CARRY}
-    async with driving(control, hands, hands):
+async def test_coordinator_stops_its_actions_when_it_loses_the_lease() -> None:
+    control, migrator = Control(), FakeMigrator()
+    migrator.blocks = {Action.CARRY}
+    async with driving(control, migrator, migrator):
         control.log.plan(BATCHES[0])
-        await eventually_async(lambda: hands.blocked == 1)
+        await eventually_async(lambda: migrator.blocked == 1)
         control.is_cut = True
-        await eventually_async(lambda: hands.broken_off == 1)
-        control.is_cut, hands.blocks = False, set()
-        await control.over()
-    assert len(hands.tokens) == 2
+        await eventually_async(lambda: migrator.cancelled_actions == 1)
+        control.is_cut, migrator.blocks = False, set()
+        await control.wait_finished()
+    assert len(migrator.tokens) == 2

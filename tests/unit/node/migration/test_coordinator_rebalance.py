@@ -1,4 +1,4 @@
-"""Operators get the plan that they ask for, or are told why not; how far it is, and its end."""
+"""Rebalancer: planning, refusal of invalid targets, progress and cancellation."""
 
 from __future__ import annotations
 
@@ -23,33 +23,33 @@ def rebalancer(control: Control | None) -> Rebalancer:
     return Rebalancer(context)
 
 
-async def test_a_plan_is_shown_made_followed_and_cancelled() -> None:
+async def test_rebalance_is_previewed_started_tracked_and_cancelled() -> None:
     control = Control()
-    asked = rebalancer(control)
-    shown = await asked.rebalance(RebalanceTarget(remove=(1,)), CALL_S, dry_run=True)
+    service = rebalancer(control)
+    shown = await service.rebalance(RebalanceTarget(remove=(1,)), CALL_S, dry_run=True)
     assert sum(len(batch.slots) for batch in shown) == HALF
     assert control.log.entries == []
-    assert await asked.rebalance(RebalanceTarget(remove=(1,), bytes_per_s=77), CALL_S) == shown
-    state = await asked.state(CALL_S)
+    assert await service.rebalance(RebalanceTarget(remove=(1,), bytes_per_s=77), CALL_S) == shown
+    state = await service.state(CALL_S)
     assert (state.progress.slots, state.progress.moved, state.bytes_per_s) == (HALF, 0, 77)
     assert state.driver == ""
     with pytest.raises(InvalidArgumentError, match="already in progress"):
-        await asked.rebalance(RebalanceTarget(remove=(0,)), CALL_S)
+        await service.rebalance(RebalanceTarget(remove=(0,)), CALL_S)
     first = control.log.entries[0]
     control.log.walk(first, MoveStep.SWITCH)
-    assert await asked.cancel((), CALL_S) == len(shown) - 1
-    state = await asked.state(CALL_S)
+    assert await service.cancel((), CALL_S) == len(shown) - 1
+    state = await service.state(CALL_S)
     assert state.progress.moved == len(first.batch.slots)
     assert state.progress.cancelled == HALF - len(first.batch.slots)
 
 
-async def test_a_plan_that_would_move_nothing_is_none() -> None:
+async def test_rebalance_with_nothing_to_move_creates_no_plan() -> None:
     control = Control()
     assert await rebalancer(control).rebalance(RebalanceTarget(), CALL_S) == ()
     assert context.rate_limit_of(control.machine) == context.BYTES_PER_S
 
 
-async def test_who_is_no_member_of_the_control_group_says_so() -> None:
+async def test_rebalancer_outside_the_control_group_is_unavailable() -> None:
     with pytest.raises(UnavailableError, match="not a member"):
         await rebalancer(None).state(CALL_S)
 

@@ -1,4 +1,4 @@
-"""What another shard lacks is brought to whoever should have it, or stands in for that one."""
+"""Migration sends the blocks that another shard lacks to their homes, or to substitutes."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ SPACE = NamespaceId("t", "n")
 SLOT = 4  # its homes are b, c, a
 
 
-class Link:
-    """Takes everything."""
+class FakeStream:
+    """A stream that records everything that it is offered."""
 
     def __init__(self) -> None:
         self.taken: list[object] = []
@@ -41,33 +41,33 @@ class Link:
 
 
 class Node:
-    """A node of shard 0 from which one slot goes to shard 1."""
+    """A node of shard 0, from which one slot migrates to shard 1."""
 
     def __init__(self) -> None:
-        self.away: set[str] = set()
+        self.down: set[str] = set()
         standing = SimpleNamespace(
             map=ClusterMap("c", 1, MEMBERS, SlotMap.even(2)), forward_targets={SLOT: 1}
         )
-        ground = SimpleNamespace(
+        context = SimpleNamespace(
             standing=standing,
             membership=SimpleNamespace(state=self.state),
             driver=SimpleNamespace(record=lambda _: None),
             lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
             config=SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=100),
         )
-        self.bridges = MigrationStreams(cast("Any", ground))
-        self.bringing = Backfill(cast("Any", ground), self.bridges, cast("Any", self))
+        self.streams = MigrationStreams(cast("Any", context))
+        self.backfiller = Backfill(cast("Any", context), self.streams, cast("Any", self))
         self.share = 1.0
-        self.links = {member.name: Link() for member in MEMBERS}
-        cast("Any", self.bridges).stream_to = lambda member: self.links[member.name]
+        self.links = {member.name: FakeStream() for member in MEMBERS}
+        cast("Any", self.streams).stream_to = lambda member: self.links[member.name]
 
     def state(self, name: str) -> MemberState:
-        return MemberState.DOWN if name in self.away else MemberState.UP
+        return MemberState.DOWN if name in self.down else MemberState.UP
 
     async def rate_to(self, _member: Member, limit_bytes_per_s: int) -> float:
         return limit_bytes_per_s * self.share
 
-    def told(self) -> set[str]:
+    def recipients(self) -> set[str]:
         return {name for name, link in self.links.items() if link.taken}
 
 
@@ -75,41 +75,41 @@ def block(slot: int) -> Replicate:
     return Replicate(SPACE, bytes(64), slot, 2, 1, 10, overwrite=False)
 
 
-async def test_what_is_stored_goes_on_to_the_homes_of_its_slot_in_the_other_shard() -> None:
+async def test_new_block_is_forwarded_to_its_homes_in_the_target_shard() -> None:
     node = Node()
-    node.bridges.offer(block(SLOT + 1))
-    assert node.told() == set()
-    node.bridges.offer(block(SLOT))
-    assert node.told() == {"b1", "c1"}
+    node.streams.offer(block(SLOT + 1))
+    assert node.recipients() == set()
+    node.streams.offer(block(SLOT))
+    assert node.recipients() == {"b1", "c1"}
 
 
-async def test_others_stand_in_for_a_member_that_is_away() -> None:
+async def test_block_is_also_forwarded_to_a_substitute_for_a_member_that_is_down() -> None:
     node = Node()
-    node.away = {"b1"}
-    node.bridges.offer(block(SLOT))
-    assert node.told() == {"b1", "c1", "a1"}  # its pipe keeps it for when it is back
+    node.down = {"b1"}
+    node.streams.offer(block(SLOT))
+    assert node.recipients() == {"b1", "c1", "a1"}  # b1's queue keeps it until b1 is back
 
 
-async def test_every_member_hears_of_a_delete() -> None:
+async def test_delete_is_forwarded_to_every_member_of_the_target_shard() -> None:
     node = Node()
-    node.bridges.offer(ReplicateTombstone(SPACE, bytes(64), SLOT, 2, 1))
-    assert node.told() == {"a1", "b1", "c1"}
+    node.streams.offer(ReplicateTombstone(SPACE, bytes(64), SLOT, 2, 1))
+    assert node.recipients() == {"a1", "b1", "c1"}
 
 
-async def test_nothing_counts_as_brought_if_nobody_is_there_to_take_it() -> None:
+async def test_backfill_fails_if_the_whole_target_shard_is_down() -> None:
     node = Node()
-    node.away = {"a1", "b1", "c1"}
+    node.down = {"a1", "b1", "c1"}
     with pytest.raises(UnavailableError):
-        await node.bringing.send_blocks(BackfillRequest([SLOT], 1, 1, lambda: None))
+        await node.backfiller.send_blocks(BackfillRequest([SLOT], 1, 1, lambda: None))
 
 
-class Full:
-    """A member that keeps nothing of what it is brought: what it has is worth more to it."""
+class FullMember:
+    """A full member that keeps none of the blocks that it receives."""
 
     def __init__(self) -> None:
         self.taken: list[object] = []
         self.offer = self.taken.append
-        self.queue = ReplicationQueue(100, 100)  # what goes in is out again at once
+        self.queue = ReplicationQueue(100, 100)  # always empty
 
     async def missing(self, *_: object, releasing: bool) -> AsyncIterator[tuple[Replicate, ...]]:
         assert releasing
@@ -117,45 +117,47 @@ class Full:
         yield (block(SLOT),)
 
 
-async def test_it_comes_to_an_end_though_nothing_stays_there(
+async def test_backfill_terminates_even_if_the_target_keeps_no_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else no slot could move to a shard whose nodes are full, as caches are."""
+    """Otherwise no slot could migrate to a shard whose nodes are full, as caches usually are."""
     monkeypatch.setattr(executor, "WORK_S", 0.0)
-    node, full = Node(), Full()
-    node.away = {"b0", "c0"}  # who is away is not asked about deletes
+    node, full = Node(), FullMember()
+    node.down = {"b0", "c0"}  # members that are down are not queried for deletes
     record = SimpleNamespace(
         deleted=False, policy=SimpleNamespace(at_writer=False, tier=1, replicas=3), id=SPACE
     )
-    node.bringing._driver = cast("Any", SimpleNamespace(records=lambda: (record,)))
+    node.backfiller._driver = cast("Any", SimpleNamespace(records=lambda: (record,)))
     for name in node.links:
         node.links[name] = cast("Any", full)
-        node.bringing._comparers[name] = cast("Any", full)
+        node.backfiller._comparers[name] = cast("Any", full)
     for order, zone_only, wanted in ((1, True, 3), (1, False, 9), (2, True, 3)):
-        cargo = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True, order=(7, order))
+        request = BackfillRequest(
+            [SLOT], 1, 1 << 30, lambda: None, releasing=True, order=(7, order)
+        )
         full.taken.clear()
         calls = 1
-        while (await node.bringing.send_blocks(cargo, zone_only=zone_only)).more:
+        while (await node.backfiller.send_blocks(request, zone_only=zone_only)).more:
             calls += 1
             assert calls <= wanted + 1
         assert (len(full.taken), calls) == (wanted, wanted + 1)
 
 
 async def test_blocks_wait_for_the_adaptive_rate_but_never_longer_than_a_call(monkeypatch):
-    node, full, waits = Node(), Full(), []
+    node, full, waits = Node(), FullMember(), []
 
     async def sleep(seconds):
         waits.append(seconds)
 
     monkeypatch.setattr(executor.asyncio, "sleep", sleep)
-    node.away, node.share = {"b0", "c0"}, 1e-12
+    node.down, node.share = {"b0", "c0"}, 1e-12
     record = SimpleNamespace(
         deleted=False, policy=SimpleNamespace(at_writer=False, tier=1, replicas=3), id=SPACE
     )
-    node.bringing._driver = SimpleNamespace(records=lambda: (record,))
-    node.links["a1"] = node.bringing._comparers["a1"] = full
+    node.backfiller._driver = SimpleNamespace(records=lambda: (record,))
+    node.links["a1"] = node.backfiller._comparers["a1"] = full
     request = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True)
-    await node.bringing.send_blocks(request, zone_only=True)
+    await node.backfiller.send_blocks(request, zone_only=True)
     assert waits == [executor.WORK_S] * 3
 
 
@@ -170,44 +172,44 @@ class Driver:
         return dropped
 
 
-async def test_slots_are_let_go_at_the_right_step_after_what_came_late_was_handed_on() -> None:
-    driver, brought = Driver(), [BackfillResult(1, more=True)]
+async def test_slots_are_dropped_only_at_clean_and_after_a_final_backfill() -> None:
+    driver, results = Driver(), [BackfillResult(1, more=True)]
 
-    async def blocks(cargo: BackfillRequest, *, zone_only: bool = False) -> BackfillResult:
-        assert (cargo.shard, driver.blocks) == (1, 3)
-        # What the owner evicted since, or nobody remembers a delete of, does not come back.
-        assert cargo.releasing == (moves[7].step is MoveStep.VERIFY)
+    async def blocks(request: BackfillRequest, *, zone_only: bool = False) -> BackfillResult:
+        assert (request.shard, driver.blocks) == (1, 3)
+        # Blocks that the owner has evicted, or whose tombstones expired, are not resent.
+        assert request.releasing == (moves[7].step is MoveStep.VERIFY)
         assert not zone_only
-        return brought.pop()
+        return results.pop()
 
     async def leave(number: int) -> None:
         left.append(number)
 
     left: list[int] = []
     moves = {7: SimpleNamespace(batch=Batch(0, 1, (SLOT,)), step=MoveStep.VERIFY)}
-    ground = SimpleNamespace(
+    context = SimpleNamespace(
         standing=SimpleNamespace(moves=moves, release=leave),
         driver=driver,
         lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
     )
-    departing = MigrationExecutor(
-        cast("Any", ground), cast("Any", SimpleNamespace(send_blocks=blocks))
+    slot_executor = MigrationExecutor(
+        cast("Any", context), cast("Any", SimpleNamespace(send_blocks=blocks))
     )
 
     def order(step: MoveStep, serial: int) -> shard_pb2.MoveOrder:
         return shard_pb2.MoveOrder(batch=7, step=step, token=1, serial=serial)
 
-    for step in (MoveStep.VERIFY, MoveStep.CLEAN):  # ours still, or it has not been heard of
+    for step in (MoveStep.VERIFY, MoveStep.CLEAN):  # still owned, or the step is not applied yet
         with pytest.raises(UnavailableError):
-            await departing.drop_slots(order(step, 1))
+            await slot_executor.drop_slots(order(step, 1))
     scope = shard_pb2.BringScope.BRING_SCOPE_ALL
-    assert (await departing.backfill(order(MoveStep.VERIFY, 1), scope)).more
-    brought.append(BackfillResult(1, more=True))
+    assert (await slot_executor.backfill(order(MoveStep.VERIFY, 1), scope)).more
+    results.append(BackfillResult(1, more=True))
     moves[7].step = MoveStep.CLEAN
-    assert await departing.drop_slots(order(MoveStep.CLEAN, 2))
+    assert await slot_executor.drop_slots(order(MoveStep.CLEAN, 2))
     assert (left, driver.blocks) == ([7], 3)
-    brought.append(BackfillResult(0, more=False))
-    assert not await departing.drop_slots(order(MoveStep.CLEAN, 2))
+    results.append(BackfillResult(0, more=False))
+    assert not await slot_executor.drop_slots(order(MoveStep.CLEAN, 2))
     assert driver.blocks == 0
     with pytest.raises(InvalidArgumentError):
-        await departing.drop_slots(order(MoveStep.CLEAN, 1))
+        await slot_executor.drop_slots(order(MoveStep.CLEAN, 1))

@@ -1,4 +1,4 @@
-"""A node keeps no blocks of slots that another shard has, and lets none go before that has it."""
+"""OrphanCleanup drops blocks of other shards' slots, but only after sending them to the owner."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ OURS, THEIRS, MOVING = slot("a"), slot("b"), slot("c")
 
 
 class FakeBackfill:
-    """Notes what is brought to whom, in two turns."""
+    """Records what is sent to which shard; sending the blocks takes two calls."""
 
     def __init__(self) -> None:
-        self.brought: list[tuple[int, list[int]]] = []
+        self.sent: list[tuple[int, list[int]]] = []
         self.deletes_of: list[tuple[int, list[int]]] = []
         self.is_cut = False
 
@@ -39,12 +39,12 @@ class FakeBackfill:
     async def send_blocks(self, request: BackfillRequest) -> BackfillResult:
         if self.is_cut:
             raise UnavailableError("the other shard is not there")
-        self.brought.append((request.shard, list(request.slots)))
-        return BackfillResult(1, more=len(self.brought) == 1)
+        self.sent.append((request.shard, list(request.slots)))
+        return BackfillResult(1, more=len(self.sent) == 1)
 
 
 async def tell(_: SlotMap) -> None:
-    """Stand for the data process."""
+    """Stand in for the data process."""
 
 
 async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, Stand]:
@@ -67,41 +67,41 @@ async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, Stand]:
     return OrphanCleanup(cast("Any", context), cast("Any", backfill)), made
 
 
-async def test_what_is_another_shards_goes_there_and_then_from_here() -> None:
-    """Goal: slots on their way are left to whoever drives that."""
+async def test_orphaned_blocks_are_sent_to_their_owner_and_then_dropped() -> None:
+    """Goal: slots that are migrating are left to the coordinator."""
     backfill = FakeBackfill()
-    tidying, made = await node(backfill)
-    await tidying.run_once()
-    assert backfill.brought == [(1, [THEIRS])] * 2
+    cleanup, made = await node(backfill)
+    await cleanup.run_once()
+    assert backfill.sent == [(1, [THEIRS])] * 2
     assert made.driver.engine.status().blocks == 2
-    await tidying.run_once()
-    assert len(backfill.brought) == 2
+    await cleanup.run_once()
+    assert len(backfill.sent) == 2
 
 
-async def test_nothing_goes_that_could_not_be_handed_on() -> None:
+async def test_orphaned_blocks_are_kept_if_sending_fails() -> None:
     backfill = FakeBackfill()
     backfill.is_cut = True
-    tidying, made = await node(backfill)
+    cleanup, made = await node(backfill)
     with pytest.raises(UnavailableError):
-        await tidying.run_once()
+        await cleanup.run_once()
     assert made.driver.engine.status().blocks == 3
 
 
-async def test_what_was_deleted_here_is_deleted_there_too() -> None:
-    """Goal: a delete that this node took while it was cut off from a move is not forgotten.
+async def test_tombstones_of_orphaned_slots_are_sent_to_their_owner_once() -> None:
+    """Goal: a delete that this node accepted while it missed a migration is not lost.
 
-    The owner hears of it once, as soon as it can.
+    The owner receives it once, as soon as it is reachable.
     """
     backfill = FakeBackfill()
-    tidying, made = await node(backfill)
+    cleanup, made = await node(backfill)
     keys = tuple(map(key_of, "abc"))
     made.driver.tell(
         Delete(NamespaceId("t", "chat"), fingerprint().digest(), keys, (OURS, THEIRS, MOVING))
     )
     backfill.is_cut = True
     with pytest.raises(UnavailableError):
-        await tidying.run_once()
+        await cleanup.run_once()
     backfill.is_cut = False
     for _ in range(2):
-        await tidying.run_once()
+        await cleanup.run_once()
     assert backfill.deletes_of == [(1, [THEIRS])]

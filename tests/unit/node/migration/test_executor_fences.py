@@ -1,4 +1,4 @@
-"""What was ordered earlier takes no effect after a later order."""
+"""Fences: an earlier order has no effect after a later one."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from kvorum.node.migration.executor import Fences
 from kvorum.placement.moves import Fence
 
 
-def test_an_order_stands_until_there_is_a_later_one_for_its_batch() -> None:
+def test_fence_refuses_orders_older_than_the_latest_of_their_batch() -> None:
     seen = Fences()
     seen.check(1, Fence(5, 2))
     seen.check(1, Fence(5, 2))
     seen.check(2, Fence(4, 9))
-    seen.check(1, Fence(6, 1))  # a later lease counts more than any number of orders
+    seen.check(1, Fence(6, 1))  # a later lease outranks any serial number
     for earlier in (Fence(5, 2), Fence(5, 99), Fence(6, 0)):
         with pytest.raises(InvalidArgumentError):
             seen.check(1, earlier)
     seen.check(1, Fence(6, 1))
 
 
-def test_the_batches_that_were_seen_last_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fences_remember_only_the_most_recent_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "BATCHES_MAX", 2)
     seen = Fences()
     for batch in (1, 2, 1, 3):

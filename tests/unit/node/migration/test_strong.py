@@ -1,4 +1,4 @@
-"""Slots are handed over by an epoch at which they are the target's, or not yet."""
+"""Strong-tier slots are handed over only at an epoch in which the target owns them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvorum.placement.moves import Fence
 
 
 @pytest.mark.parametrize("action", [Action.LEAVE, Action.OPEN])
-async def test_a_driver_that_is_behind_waits_for_the_switch(action: Action) -> None:
+async def test_lagging_migrator_waits_for_the_switch(action: Action) -> None:
     epochs = []
 
     async def submit(_: int, kind: Kind, body: bytes) -> Result:

@@ -1,4 +1,4 @@
-"""The strong tier's part of a move, cut off at every message: nothing is lost, or owned twice."""
+"""Strong-tier migration, interrupted at every message: no data is lost, no slot has two owners."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.node.migration.fake_shards import SLOTS, Dead, Fault, World
 
 WAITS_MAX = 12
-"""Messages for which writes may wait at one time if one fault strikes."""
+"""The most consecutive messages for which writes may be blocked after one fault."""
 
 
 async def ended(faults: dict[int, Fault], cancel_at: int | None = None) -> World:
@@ -24,7 +24,7 @@ def waited(world: World) -> int:
     return max(register.waited for register in world.registers)
 
 
-async def test_a_move_that_nothing_disturbs_lets_writes_wait_for_a_few_messages_only() -> None:
+async def test_migration_without_faults_blocks_writes_for_only_a_few_messages() -> None:
     world = await ended({})
     assert world.control.owner(SLOTS[0]) == 1
     assert waited(world) == 6
@@ -41,7 +41,7 @@ async def test_every_interrupted_prefix_is_finished(dead: Dead) -> None:
             assert waited(world) <= WAITS_MAX, (point, late)
 
 
-async def test_a_move_that_is_cancelled_anywhere_goes_back_or_is_finished() -> None:
+async def test_migration_cancelled_at_any_point_rolls_back_or_finishes() -> None:
     points = (await ended({})).point
     owners = [(await ended({}, at)).control.owner(SLOTS[0]) for at in range(1, points + 1)]
     assert owners == sorted(owners)
@@ -54,7 +54,7 @@ FAULTS = st.builds(Fault, st.sampled_from(Dead), st.none() | st.integers(0, 30))
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.dictionaries(st.integers(1, 80), FAULTS, max_size=12), st.none() | st.integers(1, 80))
-def test_no_series_of_faults_loses_anything(
+def test_migration_loses_no_data_under_random_faults(
     faults: dict[int, Fault], cancel_at: int | None
 ) -> None:
     asyncio.run(ended(faults, cancel_at))
