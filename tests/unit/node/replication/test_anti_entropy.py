@@ -1,4 +1,4 @@
-"""Repairer: who is away is noticed and stood in for at once; moves are left to themselves."""
+"""AntiEntropy: absent members are detected and substituted promptly; migrations are excluded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")
 OTHER = Member("other", "a", 1, "other:1")
 
 
-class Endless:
+class EndlessComparer:
     """A comparison that never ends."""
 
     def __init__(self, *_: object) -> None:
@@ -37,7 +37,7 @@ class Endless:
 
 @asynccontextmanager
 async def repairing(
-    repair_s: float, look: Callable[[], frozenset[str]]
+    repair_s: float, refresh_absences: Callable[[], frozenset[str]]
 ) -> AsyncIterator[asyncio.Queue[Replicate]]:
     """Repair at a node that owns the lower slots and serves all; yield what its peer is offered."""
     stream = SimpleNamespace(peer=MEMBERS[1], connected=True, queue=ReplicationQueue(100, 1 << 20))
@@ -61,7 +61,7 @@ async def repairing(
             "Any",
             SimpleNamespace(
                 streams={"nb": stream},
-                absences=SimpleNamespace(refresh=look, names=frozenset({"nc"})),
+                absences=SimpleNamespace(refresh=refresh_absences, names=frozenset({"nc"})),
                 hot=HotSlots(),
             ),
         ),
@@ -82,21 +82,23 @@ async def repairing(
     assert running.cancelled(), running.exception()
 
 
-async def test_who_goes_meanwhile_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Endless)
-    looks: asyncio.Queue[None] = asyncio.Queue()
+async def test_absences_are_refreshed_during_a_long_comparison(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", EndlessComparer)
+    refreshes: asyncio.Queue[None] = asyncio.Queue()
 
-    def look() -> frozenset[str]:
-        looks.put_nowait(None)
+    def refresh_absences() -> frozenset[str]:
+        refreshes.put_nowait(None)
         return frozenset()
 
-    async with repairing(0.01, look):
+    async with repairing(0.01, refresh_absences):
         for _ in range(3):
-            await looks.get()
+            await refreshes.get()
 
 
-class Lacking(Endless):
-    """The peer lacks a block of a slot that is on its way, and one of the shard's own."""
+class LackingComparer(EndlessComparer):
+    """The peer lacks one block of a migrating slot, and one of a slot that the shard owns."""
 
     async def missing(self, *_: object, **__: object) -> AsyncIterator[Any]:
         space = NamespaceId("t", "n")
@@ -106,13 +108,15 @@ class Lacking(Endless):
         return []
 
 
-async def test_standing_in_waits_for_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Lacking)
+async def test_repair_for_an_absent_member_starts_without_waiting_for_a_round(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", LackingComparer)
     async with repairing(3_600.0, lambda: frozenset({"nc"})) as offered:
         await offered.get()
 
 
-async def test_what_a_move_brings_is_not_brought_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anti_entropy, "ReplicaComparer", Lacking)
+async def test_repair_skips_slots_that_are_migrating(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", LackingComparer)
     async with repairing(0.01, lambda: frozenset({"nc"})) as offered:
         assert (await offered.get()).slot == 3

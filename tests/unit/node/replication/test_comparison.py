@@ -1,4 +1,4 @@
-"""What is asked of another node is no more than what may differ, and enough to find it."""
+"""`plan_sketches` requests only slots that may differ, with enough cells to find the difference."""
 
 from __future__ import annotations
 
@@ -21,52 +21,52 @@ def contents(numbers: dict[int, int], blocks: int = 0) -> NamespaceDigest:
     return NamespaceDigest(tuple(sums), blocks or len(numbers), has_room=True)
 
 
-def test_nothing_is_asked_about_equal_nodes() -> None:
+def test_no_sketch_is_requested_for_equal_digests() -> None:
     same = contents({7: 1, 8: 2})
     assert list(plan_sketches(same, same, SLOTS)) == []
     assert list(plan_sketches(same, same, ())) == []
 
 
-def test_the_slots_of_unlike_buckets_are_asked_for_and_no_others() -> None:
+def test_sketch_covers_only_the_slots_of_differing_buckets() -> None:
     ours, theirs = contents({7: 1, 8: 2, 9: 5}), contents({7: 1, 9: BUCKETS + 4})
-    [ask] = plan_sketches(ours, theirs, SLOTS)
-    assert {slot % BUCKETS for slot in ask.slots} == {2, 5}
-    assert len(ask.slots) == len(range(2, limits.SLOTS, BUCKETS)) + len(
+    [request] = plan_sketches(ours, theirs, SLOTS)
+    assert {slot % BUCKETS for slot in request.slots} == {2, 5}
+    assert len(request.slots) == len(range(2, limits.SLOTS, BUCKETS)) + len(
         range(5, limits.SLOTS, BUCKETS)
     )
-    assert ask.width == 8
+    assert request.width == 8
 
 
-def test_a_part_of_a_bucket_is_asked_for_though_the_sums_are_equal() -> None:
-    """Goal: a sum tells nothing of slots that are not compared."""
+def test_partial_bucket_is_sketched_even_if_the_sums_are_equal() -> None:
+    """Goal: a bucket's sum is not trusted for a subset of its slots."""
     same = contents({7: 3, 8: BUCKETS + 4})
-    [ask] = plan_sketches(same, same, [3, 4])
-    assert ask.slots == (3, 4)
+    [request] = plan_sketches(same, same, [3, 4])
+    assert request.slots == (3, 4)
 
 
-def test_nothing_is_asked_about_slots_that_are_empty_here() -> None:
-    """Goal: no calls for namespaces that have nothing to bring, however many there are."""
+def test_no_sketch_is_requested_for_locally_empty_slots() -> None:
+    """Goal: no calls for namespaces that have nothing to send, however many there are."""
     assert list(plan_sketches(contents({}), contents({7: 1}), SLOTS)) == []
     assert list(plan_sketches(contents({7: 3}), contents({7: 3}), [4])) == []
 
 
 @pytest.mark.parametrize("unlike", [1, 30, 300, 3_000])
-def test_a_sketch_is_as_wide_as_the_unlike_buckets_suggest(unlike: int) -> None:
+def test_sketch_width_scales_with_the_number_of_differences(unlike: int) -> None:
     rng = random.Random(unlike)
     numbers = {rng.getrandbits(60): rng.randrange(limits.SLOTS) for _ in range(4_000 + unlike)}
     ours = contents(numbers)
     theirs = contents(dict(list(numbers.items())[unlike:]))
-    cells = sum(3 * ask.width for ask in plan_sketches(ours, theirs, SLOTS))
+    cells = sum(3 * request.width for request in plan_sketches(ours, theirs, SLOTS))
     assert 1.3 * unlike <= cells <= max(6 * unlike, 24) + 24
 
 
-def test_many_blocks_are_asked_for_in_turns() -> None:
+def test_many_blocks_are_split_over_several_sketches() -> None:
     ours = contents({at + 1: at for at in SLOTS}, 20 * COMPARED_MAX)
     found = list(plan_sketches(ours, contents({}), SLOTS))
     assert len(found) == 40
-    assert sorted(slot for ask in found for slot in ask.slots) == list(SLOTS)
+    assert sorted(slot for request in found for slot in request.slots) == list(SLOTS)
 
 
-def test_the_slots_of_a_move_cost_their_share_of_a_large_node() -> None:
+def test_sketch_count_for_a_migration_is_proportional_to_its_slots() -> None:
     ours = contents({slot + 1: slot for slot in range(BUCKETS)}, 100_000)
     assert len(list(plan_sketches(ours, contents({}), range(limits.SLOTS // 16)))) <= 4

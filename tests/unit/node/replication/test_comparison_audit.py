@@ -27,7 +27,7 @@ from tests.unit.node.engine.steps import put
 
 
 class Pair:
-    """Is to an auditor both its own engine and the way to another one."""
+    """Acts as both an auditor's local engine and its client for the peer's."""
 
     def __init__(self, here: Engine, there: Engine) -> None:
         self.here, self.there = here, there
@@ -52,7 +52,7 @@ def delete(one: Engine, word: str, now_ms: int) -> None:
     one.handle(Delete(CHAT, fingerprint().digest(), (key_of(word),), (item(word).slot,)), now_ms)
 
 
-async def test_only_the_winner_of_a_conflict_is_brought() -> None:
+async def test_audit_sends_only_the_winner_of_a_conflict() -> None:
     one, other = engine("a", "b", "x"), engine("y")
     put(other, "chat", "a", content=2, now_ms=5)
     put(other, "chat", "b", content=2, now_ms=5, condition=Condition.OVERWRITE)
@@ -60,7 +60,7 @@ async def test_only_the_winner_of_a_conflict_is_brought() -> None:
     assert await Pair(other, one).turn() == [key_of("b")]
 
 
-async def test_a_delete_reaches_only_what_was_stored_before_it() -> None:
+async def test_audited_delete_removes_only_blocks_stored_before_it() -> None:
     pair = Pair(engine("ab"), engine())
     for word in "ax":
         delete(pair.there, word, 5)
@@ -70,7 +70,7 @@ async def test_a_delete_reaches_only_what_was_stored_before_it() -> None:
 
 
 @pytest.mark.parametrize("bound", ["CLAIMS_MAX", "SEARCHED_MAX"])
-async def test_a_turn_is_bounded_and_the_next_goes_on_behind_it(
+async def test_audit_round_is_bounded_and_the_next_resumes_after_it(
     monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
     monkeypatch.setattr(anti_entropy, bound, 2)
@@ -82,7 +82,7 @@ async def test_a_turn_is_bounded_and_the_next_goes_on_behind_it(
     assert sorted(pair.claimed) == sorted(map(key_of, "abcdefg"))
 
 
-async def test_a_forgotten_delete_casts_doubt_only_on_older_blocks_that_the_other_lacks() -> None:
+async def test_dropped_tombstone_makes_only_older_blocks_that_the_peer_lacks_suspect() -> None:
     pair = Pair(engine("a", "b", "d"), engine("b"))
     put(pair.here, "chat", "c", now_ms=6)
     delete(pair.there, "d", 5)

@@ -1,4 +1,4 @@
-"""Thrift goes on where compression pays, stops where it does not, and tries again in time."""
+"""CompressionPolicy: stays on while compression pays, is suspended otherwise, and retries."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from kvorum.node.replication.compression import (
 )
 
 
-def test_a_namespace_is_judged_once_there_is_enough_of_it() -> None:
-    thrift = CompressionPolicy()
-    thrift.record(0.0, SAMPLE_BYTES - 1, 0, 0.001)
-    assert thrift.is_enabled(0.0)
-    thrift.record(0.0, 1, 0, 0.001)
-    assert not thrift.is_enabled(SUSPEND_S_MIN - 1)
-    assert thrift.is_enabled(SUSPEND_S_MIN)
+def test_compression_is_evaluated_only_after_a_full_sample() -> None:
+    policy = CompressionPolicy()
+    policy.record(0.0, SAMPLE_BYTES - 1, 0, 0.001)
+    assert policy.is_enabled(0.0)
+    policy.record(0.0, 1, 0, 0.001)
+    assert not policy.is_enabled(SUSPEND_S_MIN - 1)
+    assert policy.is_enabled(SUSPEND_S_MIN)
 
 
 @pytest.mark.parametrize(
     ("saved_share", "took_s", "pays"), [(0.33, 0.01, True), (0.33, 1.0, False), (0.01, 0.0, False)]
 )
-def test_what_counts_is_the_share_and_what_a_second_saves(
+def test_compression_needs_enough_savings_per_byte_and_per_second(
     saved_share: float, took_s: float, pays: bool
 ) -> None:
-    thrift = CompressionPolicy()
-    thrift.record(5.0, SAMPLE_BYTES, int(saved_share * SAMPLE_BYTES), took_s)
-    assert thrift.is_enabled(5.0) is pays
+    policy = CompressionPolicy()
+    policy.record(5.0, SAMPLE_BYTES, int(saved_share * SAMPLE_BYTES), took_s)
+    assert policy.is_enabled(5.0) is pays
 
 
-def test_the_rests_double_until_it_pays_again() -> None:
-    thrift, now_s, rests = CompressionPolicy(), 0.0, []
+def test_suspension_doubles_up_to_a_limit_and_resets_when_compression_pays() -> None:
+    policy, now_s, suspensions = CompressionPolicy(), 0.0, []
     for _ in range(9):
-        thrift.record(now_s, SAMPLE_BYTES, 0, 0.1)
-        rests.append(next(s for s in range(2_000) if thrift.is_enabled(now_s + s)))
-        now_s += rests[-1]
-    assert rests[:3] == [SUSPEND_S_MIN, 2 * SUSPEND_S_MIN, 4 * SUSPEND_S_MIN]
-    assert rests[-1] == SUSPEND_S_MAX
-    thrift.record(now_s, SAMPLE_BYTES, SAMPLE_BYTES // 2, 0.001)
-    thrift.record(now_s, SAMPLE_BYTES, 0, 0.1)
-    assert thrift.is_enabled(now_s + SUSPEND_S_MIN)
+        policy.record(now_s, SAMPLE_BYTES, 0, 0.1)
+        suspensions.append(next(s for s in range(2_000) if policy.is_enabled(now_s + s)))
+        now_s += suspensions[-1]
+    assert suspensions[:3] == [SUSPEND_S_MIN, 2 * SUSPEND_S_MIN, 4 * SUSPEND_S_MIN]
+    assert suspensions[-1] == SUSPEND_S_MAX
+    policy.record(now_s, SAMPLE_BYTES, SAMPLE_BYTES // 2, 0.001)
+    policy.record(now_s, SAMPLE_BYTES, 0, 0.1)
+    assert policy.is_enabled(now_s + SUSPEND_S_MIN)

@@ -1,4 +1,4 @@
-"""Compressed on the way, whole and checked behind it: a HistoryWriter and a ReplicaStream."""
+"""Compressed replication from a ReplicationEncoder to a ReplicaStream, with verification."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ Messages = list[Frame[replication_pb2.ReplicateRequest]]
 
 @dataclass(slots=True)
 class Sent:
-    """What went over the wire, and how much that was."""
+    """The messages that were sent, and their traffic statistics."""
 
     messages: Messages = field(default_factory=list)
     traffic: TrafficStats = field(default_factory=TrafficStats)
@@ -72,7 +72,7 @@ async def store(
 
 
 async def send(made: Stand, compressor: Compressor) -> Sent:
-    """Send all that a node has to tell, compressed where that pays."""
+    """Send all of a node's pending blocks, compressed where that pays."""
     sent, queue = Sent(), ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
         assert isinstance(effect, Replicate)
@@ -94,7 +94,7 @@ async def send(made: Stand, compressor: Compressor) -> Sent:
 
 
 async def take(made: Stand, messages: Messages) -> list[int]:
-    """Take messages; return what was refused."""
+    """Receive messages; return the sequence numbers that were rejected."""
     stream = ReplicaStream(made.near)
     for message in messages:
         await stream.receive(message)
@@ -103,12 +103,12 @@ async def take(made: Stand, messages: Messages) -> list[int]:
 
 
 def held(made: Stand, fingerprint: Fingerprint, *keys: bytes) -> list[tuple[Miss | None, int, int]]:
-    """Return what a node has: groups, and digests of the checksums."""
+    """Return each block's miss reason, group and checksum digest."""
     infos = made.driver.tell(Stat(SPACE, fingerprint.digest(), keys))
     return [(info.miss, info.group, info.digest) for info in infos]
 
 
-async def test_tensors_travel_smaller_and_arrive_as_they_were() -> None:
+async def test_tensors_are_compressed_and_arrive_unchanged() -> None:
     source, target = stand(16 * MIB, TENSORS), stand(16 * MIB, TENSORS)
     frame = len(KV) // 6
     keys = [
@@ -129,7 +129,7 @@ async def test_tensors_travel_smaller_and_arrive_as_they_were() -> None:
     await compressor.close()
 
 
-async def test_opaque_bytes_travel_smaller_and_noise_and_small_blocks_as_they_are() -> None:
+async def test_text_is_compressed_but_noise_and_small_blocks_are_not() -> None:
     source, target = stand(), stand()
     compressor = Compressor("on")
     text = await store(source, TEXT, 100, len(TEXT) - 100)
@@ -146,7 +146,7 @@ async def send_to(source: Stand, target: Stand, compressor: Compressor) -> Sent:
     return sent
 
 
-async def test_a_flipped_bit_anywhere_on_the_way_refuses_the_block() -> None:
+async def test_flipped_bit_in_compressed_payload_rejects_only_that_block() -> None:
     """Method: a message with two compressed blocks, in which one bit is changed each time."""
     source, compressor = stand(), Compressor("on")
     keys = [await store(source, TEXT[:50_000]), await store(source, TEXT[50_000:90_000])]
@@ -166,7 +166,7 @@ async def test_a_flipped_bit_anywhere_on_the_way_refuses_the_block() -> None:
 def announced(
     *, wire_codec: int = 1, wire_sizes: list[int], frame_bytes: int = 1_000
 ) -> Frame[replication_pb2.ReplicateRequest]:
-    """Return a message with one block of zeros that says that it travels like this."""
+    """Return a message with one block of zeros that declares this wire codec and these sizes."""
     one = item(bytes(frame_bytes))
     entry = replication_pb2.ReplicateEntry(
         sequence=1,
@@ -201,7 +201,7 @@ def announced(
         pytest.param(announced(wire_sizes=[10]), id="no zstd"),
     ],
 )
-async def test_sizes_and_codecs_that_make_no_sense_are_refused(
+async def test_invalid_wire_sizes_and_codecs_are_rejected(
     message: Frame[replication_pb2.ReplicateRequest],
 ) -> None:
     target = stand()
@@ -209,8 +209,8 @@ async def test_sizes_and_codecs_that_make_no_sense_are_refused(
     assert target.driver.engine.status().used_bytes == 0
 
 
-async def test_a_frame_that_says_it_holds_more_is_not_unpacked() -> None:
-    """Goal: no memory for what a peer claims. Method: the frame of another, larger block."""
+async def test_frame_that_expands_beyond_its_declared_size_is_rejected() -> None:
+    """Goal: a peer cannot force a large allocation. Method: the frame of a larger block."""
     source, compressor = stand(), Compressor("on")
     await store(source, bytes(2 * MIB))
     [message] = (await send(source, compressor)).messages
@@ -221,8 +221,8 @@ async def test_a_frame_that_says_it_holds_more_is_not_unpacked() -> None:
     await compressor.close()
 
 
-async def test_others_get_their_turn_while_a_message_is_expanded() -> None:
-    """Goal: heartbeats are answered, however much a small message comes to."""
+async def test_decompression_yields_to_the_event_loop() -> None:
+    """Goal: heartbeats are answered, however much a small message expands."""
     source, compressor = stand(16 * MIB), Compressor("on")
     for _ in range(7):
         await store(source, bytes(MIB))
@@ -242,8 +242,8 @@ async def test_others_get_their_turn_while_a_message_is_expanded() -> None:
     await compressor.close()
 
 
-async def test_codecs_are_loaded_beside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: the first compressed block holds no heartbeat up: loading takes half a second."""
+async def test_codecs_are_imported_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: the first compressed block delays no heartbeat; importing takes half a second."""
     source, compressor = stand(), Compressor("on")
     await store(source, TEXT)
     messages = (await send(source, compressor)).messages
@@ -260,8 +260,8 @@ async def test_codecs_are_loaded_beside_the_event_loop(monkeypatch: pytest.Monke
     await compressor.close()
 
 
-async def test_the_time_of_a_compression_that_was_given_up_counts() -> None:
-    """Goal: a pipe that breaks because compressing takes too long leaves it in the end."""
+async def test_time_of_a_cancelled_compression_is_counted() -> None:
+    """Goal: a stream that breaks because compression is too slow eventually stops compressing."""
     source, traffic = stand(), TrafficStats()
     await store(source, TEXT)
     [effect] = source.effects
@@ -276,7 +276,7 @@ async def test_the_time_of_a_compression_that_was_given_up_counts() -> None:
     assert source.open_grants == 0
 
 
-async def test_a_namespace_of_noise_is_left_alone_and_tried_again() -> None:
+async def test_compression_of_an_incompressible_namespace_is_suspended_and_retried() -> None:
     now_s = [0.0]
     source, compressor = stand(16 * MIB), Compressor("on", lambda: now_s[0])
     for _ in range(4):
@@ -290,7 +290,7 @@ async def test_a_namespace_of_noise_is_left_alone_and_tried_again() -> None:
     await compressor.close()
 
 
-async def test_blocks_that_are_encoded_already_are_not_touched() -> None:
+async def test_already_encoded_blocks_are_not_compressed() -> None:
     source, compressor = stand(16 * MIB, TENSORS), Compressor("on")
     frames = [bytes(encode(normal(SHAPE, seed), SHAPE, dense=False)) for seed in range(6)]
     sizes = map(len, frames)
@@ -310,6 +310,8 @@ async def test_blocks_that_are_encoded_already_are_not_touched() -> None:
         ("off", "10.0.2.1:7000", "b", False),
     ],
 )
-def test_who_gets_compressed_blocks(mode: str, address: str, zone: str, serves: bool) -> None:
+def test_compression_applies_by_mode_zone_and_address(
+    mode: str, address: str, zone: str, serves: bool
+) -> None:
     own, peer = Member("n-a-0", "a", 0, "10.0.1.1:7000"), Member("n-b-0", zone, 0, address)
     assert Compressor(mode).applies_to(own, peer) is serves

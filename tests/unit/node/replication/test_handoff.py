@@ -1,6 +1,6 @@
-"""Returning: what others refuse stays here, and is not offered for ever; all else goes.
+"""Handoff: rejected blocks are kept and retried a limited number of times; the rest are dropped.
 
-Method: the node stands between two others in virtual time, one of which refuses some blocks.
+Method: a node hands off to two members in virtual time, one of which rejects some blocks.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ HOURS_S = 2 * 3_600
 
 
 class Home:
-    """The link to another member, which answers at once, and the comparison with it.
+    """A fake stream to another member, which responds immediately, and its comparer.
 
     Attributes:
         peer: the other member.
-        blocks: keys of what it has.
-        refuses: keys of what it does not take.
+        blocks: the keys of its blocks.
+        refuses: the keys that it rejects.
         offers: how often each block was offered.
-        life: its incarnation.
-        is_cut_off: whether its pipe lets go whatever is put into it.
+        peer_incarnation: its incarnation.
+        is_cut_off: whether its replication queue drops every entry.
     """
 
     connected = True
@@ -106,8 +106,8 @@ class Engine:
         raise AssertionError(event)
 
 
-def stand_between(second: Home, third: Home) -> Handoff:
-    """Return what hands back to two others."""
+def make_handoff(second: Home, third: Home) -> Handoff:
+    """Return a `Handoff` to the two other members."""
     config = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
     return Handoff(
         cast("Any", SimpleNamespace(map=MAP, serves=lambda _: True)),
@@ -119,48 +119,48 @@ def stand_between(second: Home, third: Home) -> Handoff:
 
 
 @pytest.mark.slow
-def test_what_others_refuse_stays_and_is_offered_less_and_less_often() -> None:
+def test_rejected_blocks_are_kept_and_retried_a_limited_number_of_times() -> None:
     second, third, engine = Home(MEMBERS[1], REFUSED), Home(MEMBERS[2], set()), Engine()
-    returning = stand_between(second, third)
+    handoff = make_handoff(second, third)
 
     async def pass_hours() -> None:
         for _ in range(HOURS_S // 10):
-            await returning.run_once(cast("Any", engine), RECORD)
+            await handoff.run_once(cast("Any", engine), RECORD)
             await asyncio.sleep(10)
 
-    async def live() -> None:
-        await returning.run_once(cast("Any", engine), RECORD)
+    async def scenario() -> None:
+        await handoff.run_once(cast("Any", engine), RECORD)
         assert engine.blocks.keys() == REFUSED, "only what was refused is left"
-        assert returning.kept_blocks == len(REFUSED)
+        assert handoff.kept_blocks == len(REFUSED)
         await pass_hours()
         assert engine.blocks.keys() == REFUSED
         assert second.offers == {key: TRIES_MAX if key in REFUSED else 1 for key in BLOCKS}
 
-        second.peer_incarnation, second.refuses = 2, set()  # born again, with room
+        second.peer_incarnation, second.refuses = 2, set()  # restarted, with free memory
         await pass_hours()
         assert not engine.blocks
-        assert returning.kept_blocks == 0
+        assert handoff.kept_blocks == 0
 
-    virtual.run(live())
+    virtual.run(scenario())
 
 
-def test_what_a_pipe_let_go_is_offered_until_it_arrives() -> None:
-    """Goal: a store that was taken in others' place comes home, however long pipes are full."""
+def test_blocks_dropped_by_queue_overflow_are_offered_until_they_arrive() -> None:
+    """Goal: a block held for other members reaches them, however long their queues are full."""
     second, third, engine = Home(MEMBERS[1], set()), Home(MEMBERS[2], set()), Engine()
-    returning = stand_between(second, third)
+    handoff = make_handoff(second, third)
 
-    async def live() -> None:
+    async def scenario() -> None:
         second.is_cut_off = True
         for _ in range(HOURS_S // 10):
-            await returning.run_once(cast("Any", engine), RECORD)
+            await handoff.run_once(cast("Any", engine), RECORD)
             assert engine.blocks == BLOCKS
             await asyncio.sleep(10)
         second.is_cut_off = False
-        await returning.run_once(cast("Any", engine), RECORD)
+        await handoff.run_once(cast("Any", engine), RECORD)
         assert not engine.blocks
         assert second.blocks == BLOCKS.keys()
 
-    virtual.run(live())
+    virtual.run(scenario())
 
 
 @pytest.mark.parametrize("buckets", [(), (0,), (1, BUCKETS - 1), range(BUCKETS)])
@@ -173,32 +173,32 @@ def test_only_foreign_slots_of_nonempty_buckets_are_listed(buckets) -> None:
         listed.extend(event.slots)
         return ()
 
-    handoff = stand_between(Home(MEMBERS[1], set()), Home(MEMBERS[2], set()))
+    handoff = make_handoff(Home(MEMBERS[1], set()), Home(MEMBERS[2], set()))
     virtual.run(handoff.run_once(SimpleNamespace(tell=tell), RECORD))
     slots = sorted(slot for bucket in buckets for slot in slots_of(bucket))
     assert sorted(listed) == [slot for slot in slots if MEMBERS[0] not in MAP.homes(0, slot, 2)]
 
 
-def test_a_namespace_that_is_gone_is_forgotten() -> None:
+def test_rejections_of_a_removed_namespace_are_forgotten() -> None:
     engine, home = Engine(), Home(MEMBERS[1], REFUSED)
-    returning = stand_between(home, Home(MEMBERS[2], set()))
-    virtual.run(returning.run_once(cast("Any", engine), RECORD))
-    returning.retain([NAMESPACE])
-    assert returning.kept_blocks == len(REFUSED)
-    returning.retain([])
-    assert returning.kept_blocks == 0
+    handoff = make_handoff(home, Home(MEMBERS[2], set()))
+    virtual.run(handoff.run_once(cast("Any", engine), RECORD))
+    handoff.retain([NAMESPACE])
+    assert handoff.kept_blocks == len(REFUSED)
+    handoff.retain([])
+    assert handoff.kept_blocks == 0
 
 
-def test_a_block_that_is_gone_from_here_is_forgotten() -> None:
+def test_rejection_of_a_locally_removed_block_is_forgotten() -> None:
     engine = Engine()
-    returning = stand_between(Home(MEMBERS[1], REFUSED), Home(MEMBERS[2], set()))
-    virtual.run(returning.run_once(cast("Any", engine), RECORD))
+    handoff = make_handoff(Home(MEMBERS[1], REFUSED), Home(MEMBERS[2], set()))
+    virtual.run(handoff.run_once(cast("Any", engine), RECORD))
     del engine.blocks[min(REFUSED)]
-    virtual.run(returning.run_once(cast("Any", engine), RECORD))
-    assert returning.kept_blocks == 1
+    virtual.run(handoff.run_once(cast("Any", engine), RECORD))
+    assert handoff.kept_blocks == 1
 
 
-def test_what_was_stored_in_the_place_of_a_refused_block_is_offered_at_once() -> None:
+def test_newer_version_of_a_rejected_block_is_offered_immediately() -> None:
     refusals, block = RejectedBlocks(), BLOCKS[min(REFUSED)]
     refusals.record([block], (1,), 0.0)
     assert refusals.due([block], (1,), 1.0) == []

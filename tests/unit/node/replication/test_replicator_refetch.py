@@ -1,4 +1,4 @@
-"""Refetching: who is asked for lost blocks, what counts as back, and what is bounded."""
+"""Refetcher: which peers are queried for lost blocks, when a block counts as back, and limits."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def lost(number: int) -> Refetch:
     return Refetch(SPACE, bytes([number + 10]) * 64, 0, 3, 10)
 
 
-def bring(made: Stand, key: bytes) -> None:
-    """Store a block as if a pipe had brought it."""
+def deliver(made: Stand, key: bytes) -> None:
+    """Store a block as if replication had delivered it."""
     item = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (10,), (1,))
     event = BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
     (grant,) = write_answers(event, made.driver.tell(event))
@@ -48,8 +48,8 @@ def bring(made: Stand, key: bytes) -> None:
 
 
 @asynccontextmanager
-async def asking(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
-    """Run one whose peers answer so, each in its turn."""
+async def refetching(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
+    """Run a `Refetcher` whose peers respond with `answers`, in order."""
     own, *peers = FILE.map.members
     channels = PeerChannels(NodeConfig(name=own.name), FILE.peer_token)
     clock = made.driver.clock
@@ -82,54 +82,54 @@ async def settled(one: Refetcher, count: int) -> tuple[int, int]:
     return one.refetched, one.unavailable
 
 
-async def test_what_one_member_lacks_the_next_one_is_asked_for() -> None:
-    made, asked = stand(), []
+async def test_blocks_that_one_peer_lacks_are_requested_from_the_next() -> None:
+    made, requested = stand(), []
 
     def first(keys: list[bytes]) -> list[bytes]:
-        bring(made, keys[0])
+        deliver(made, keys[0])
         return keys[:1]
 
     def second(keys: list[bytes]) -> list[bytes]:
-        asked.extend(keys)
-        bring(made, keys[0])
+        requested.extend(keys)
+        deliver(made, keys[0])
         return keys[:1]
 
-    async with asking(made, first, second) as one:
+    async with refetching(made, first, second) as one:
         for number in (1, 2, 3, 1):
             one.offer(lost(number))
         assert await settled(one, 3) == (2, 1)
-    assert asked == [lost(2).key, lost(3).key]
+    assert requested == [lost(2).key, lost(3).key]
 
 
-async def test_what_was_promised_and_does_not_come_is_asked_for_elsewhere(
+async def test_block_that_does_not_arrive_in_time_is_requested_from_the_next_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "ARRIVAL_TIMEOUT_S", 0.01)
     made = stand()
 
     def second(keys: list[bytes]) -> list[bytes]:
-        bring(made, keys[0])
+        deliver(made, keys[0])
         return keys
 
-    async with asking(made, lambda keys: keys, second) as one:
+    async with refetching(made, lambda keys: keys, second) as one:
         one.offer(lost(1))
         assert await settled(one, 1) == (1, 0)
 
 
-async def test_a_member_that_does_not_answer_costs_its_turn() -> None:
+async def test_unavailable_peer_is_skipped() -> None:
     def broken(_: list[bytes]) -> list[bytes]:
         raise grpc.aio.AioRpcError(
             grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
         )
 
-    async with asking(stand(), broken, lambda _: []) as one:
+    async with refetching(stand(), broken, lambda _: []) as one:
         one.offer(lost(1))
         assert await settled(one, 1) == (0, 1)
 
 
-async def test_only_so_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refetch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUEUE_MAX", 2)
-    async with asking(stand(), lambda _: [], lambda _: []) as one:
+    async with refetching(stand(), lambda _: [], lambda _: []) as one:
         for number in range(5):
             one.offer(lost(number))
         assert one.unavailable == 3

@@ -1,4 +1,4 @@
-"""Link: what acknowledgements mean when entries were passed over between and behind them."""
+"""ReplicationStream: acknowledgements around skipped entries, batching and compression."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 
 @pytest.fixture
 async def stream() -> AsyncIterator[ReplicationStream]:
-    """A link that was never connected, with six entries that were taken from its pipe."""
+    """A stream that was never connected, with six entries taken from its queue."""
     clock = Clock(Time())
     own, peer = FILE.map.members
     channels = PeerChannels(NodeConfig(name=own.name), FILE.peer_token)
@@ -43,12 +43,12 @@ async def stream() -> AsyncIterator[ReplicationStream]:
     await channels.close()
 
 
-def sent(stream: ReplicationStream, *passed_over: int) -> None:
-    """Note six entries as sent, but for those that were passed over."""
-    stream._in_flight.extend((number, number not in passed_over) for number in range(1, 7))
+def sent(stream: ReplicationStream, *skipped: int) -> None:
+    """Record six entries as sent, except those that were skipped."""
+    stream._in_flight.extend((number, number not in skipped) for number in range(1, 7))
 
 
-def test_all_up_to_a_position_is_acknowledged(stream: ReplicationStream) -> None:
+def test_acknowledgement_is_cumulative(stream: ReplicationStream) -> None:
     sent(stream)
     stream._acknowledge(4)
     assert (stream.queue.acknowledged, len(stream.queue)) == (4, 2)
@@ -56,7 +56,7 @@ def test_all_up_to_a_position_is_acknowledged(stream: ReplicationStream) -> None
     assert stream.queue.acknowledged == 4
 
 
-def test_what_was_passed_over_right_behind_counts_as_acknowledged(
+def test_skipped_entries_right_after_an_acknowledgement_count_as_acknowledged(
     stream: ReplicationStream,
 ) -> None:
     sent(stream, 3, 4, 6)
@@ -68,7 +68,7 @@ def test_what_was_passed_over_right_behind_counts_as_acknowledged(
     assert (stream.queue.acknowledged, len(stream.queue)) == (6, 0)
 
 
-def test_what_was_passed_over_first_needs_no_answer(stream: ReplicationStream) -> None:
+def test_leading_skipped_entries_need_no_acknowledgement(stream: ReplicationStream) -> None:
     sent(stream, 1, 2)
     stream._acknowledge(stream.queue.acknowledged)
     assert stream.queue.acknowledged == 2
@@ -80,7 +80,7 @@ def test_refusals_are_counted(stream: ReplicationStream) -> None:
     assert stream.queue.refused == 2
 
 
-def test_a_peer_that_acknowledges_what_was_never_sent_breaks_the_link(
+def test_acknowledgement_of_an_unsent_entry_raises(
     stream: ReplicationStream,
 ) -> None:
     sent(stream)
@@ -101,7 +101,7 @@ def test_entries_are_opened_in_runs_of_a_bounded_size(monkeypatch: pytest.Monkey
     assert list(read_batches(())) == []
 
 
-def test_a_pipe_that_fills_up_stops_compressing_if_that_holds_it_up(
+def test_backlogged_stream_stops_compressing_if_compression_is_the_bottleneck(
     stream: ReplicationStream,
 ) -> None:
     stream._peer_supports_codecs = True

@@ -1,4 +1,4 @@
-"""Ration: whoever offers something to a peer that takes nothing in hears of it."""
+"""BackfillThrottle: it holds its rate, and fails when a peer accepts nothing."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def block(number: int) -> Replicate:
     return Replicate(NamespaceId("t", "n"), key, 0, 2, 1, 10, overwrite=False)
 
 
-def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
-    """Else whoever brings it something does nothing for the others any more."""
+def test_offer_to_an_unresponsive_peer_times_out() -> None:
+    """Otherwise the backfill to that peer would block the backfills to all others."""
     queue = ReplicationQueue(8, 1 << 20)
     stream = SimpleNamespace(
         queue=queue,
@@ -41,8 +41,8 @@ def test_nobody_waits_for_ever_for_a_peer_that_is_gone() -> None:
     assert len(queue) == 2
 
 
-async def test_pauses_that_took_too_long_are_made_up_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Method: time is what was slept, and each sleep is 10 ms longer than asked for."""
+async def test_throttle_compensates_for_oversleeping(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Method: time is the sum of all sleeps, and each sleep is 10 ms longer than requested."""
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
