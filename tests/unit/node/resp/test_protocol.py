@@ -44,7 +44,7 @@ def test_requests_survive_any_fragmentation_and_chunk_size(commands, piece_bytes
 
 
 @given(NOISE | st.binary(), st.integers(1, 9))
-def test_noise_has_one_outcome_however_it_arrives(data, piece_bytes):
+def test_malformed_input_parses_the_same_for_any_fragmentation(data, piece_bytes):
     def outcome(size):
         try:
             return parse(data, size)
@@ -66,7 +66,7 @@ def test_noise_has_one_outcome_however_it_arrives(data, piece_bytes):
         (b"'it\\'s \\n'\n", [b"it's \\n"]),
     ],
 )
-def test_inline_and_empty_requests(line, words):
+def test_inline_and_empty_requests_are_parsed(line, words):
     assert parse(line) == [words]
 
 
@@ -78,7 +78,7 @@ def test_inline_and_empty_requests(line, words):
     ],
     ids=lambda data: repr(data[:20]),
 )
-def test_malformed_requests(data):
+def test_malformed_request_raises_protocol_error(data):
     with pytest.raises(ProtocolError):
         parse(data)
 
@@ -126,5 +126,5 @@ def test_hiredis_reads_what_is_encoded(reply):
         (TooLargeError("x"), b"-ERR x"),
     ],
 )
-def test_resp2(reply, start):
+def test_replies_are_encoded_as_resp2(reply, start):
     assert b"".join(encode(reply, 2)).startswith(start)
