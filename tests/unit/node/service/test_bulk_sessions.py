@@ -23,15 +23,15 @@ BOTH = Endpoints(7_100, "/run/a.sock", tls=True)
 
 
 class Rig:
-    """A service whose caller and time can be set, and what it told the data process."""
+    """A service with a settable caller and time, and the sessions sent to the data process."""
 
     def __init__(self, endpoints: Endpoints = BOTH) -> None:
         self.tenant = "red"
         self.time = Time()
-        self.told: list[OpenSession] = []
+        self.opened: list[OpenSession] = []
 
         async def tell(event: OpenSession) -> None:
-            self.told.append(event)
+            self.opened.append(event)
 
         node: Any = SimpleNamespace(
             authorizer=SimpleNamespace(
@@ -51,20 +51,20 @@ class Rig:
         return await self._service.Hello(request, context)
 
 
-async def test_a_new_session_is_known_to_the_data_process_by_its_digest_alone() -> None:
+async def test_data_process_receives_only_the_digest_of_a_new_session() -> None:
     rig = Rig()
     first, second = await rig.hello(), await rig.hello()
     assert len(first.session) == 32
     assert first.session != second.session
     now_ms = rig.time.ns // 1_000_000
-    assert rig.told == [
+    assert rig.opened == [
         OpenSession(hashlib.sha256(one.session).digest(), "red", now_ms + SESSION_MS, "(unknown)")
         for one in (first, second)
     ]
     assert first.session_ttl_ms == SESSION_MS
 
 
-async def test_the_fastest_way_comes_first() -> None:
+async def test_hello_lists_the_unix_socket_before_tcp() -> None:
     answer = await Rig().hello()
     unix, tcp = answer.endpoints
     assert (unix.transport, unix.address) == (bulk_pb2.BULK_TRANSPORT_UNIX, "/run/a.sock")
@@ -80,7 +80,7 @@ async def test_the_fastest_way_comes_first() -> None:
 async def test_without_a_bulk_plane_there_is_no_session() -> None:
     rig = Rig(Endpoints())
     answer = await rig.hello()
-    assert (answer.session, list(answer.endpoints), rig.told) == (b"", [], [])
+    assert (answer.session, list(answer.endpoints), rig.opened) == (b"", [], [])
 
 
 async def test_a_session_is_renewed_while_it_lasts_and_replaced_afterwards() -> None:
@@ -88,13 +88,13 @@ async def test_a_session_is_renewed_while_it_lasts_and_replaced_afterwards() -> 
     session = (await rig.hello()).session
     rig.time.pass_ms(SESSION_MS - 1)
     assert (await rig.hello(session)).session == session
-    assert rig.told[1].digest == rig.told[0].digest
-    assert rig.told[1].expires_ms == rig.told[0].expires_ms + SESSION_MS - 1
+    assert rig.opened[1].digest == rig.opened[0].digest
+    assert rig.opened[1].expires_ms == rig.opened[0].expires_ms + SESSION_MS - 1
     rig.time.pass_ms(SESSION_MS)
     assert (await rig.hello(session)).session != session
 
 
-async def test_what_the_node_never_gave_out_becomes_no_session() -> None:
+async def test_forged_or_malformed_session_is_not_accepted() -> None:
     rig = Rig()
     forged = b"x" * 32
     assert (await rig.hello(forged)).session != forged
@@ -109,11 +109,11 @@ async def test_a_session_of_another_tenant_is_refused() -> None:
     rig.tenant = "blue"
     with pytest.raises(UnauthenticatedError):
         await rig.hello(session)
-    assert len(rig.told) == 1
+    assert len(rig.opened) == 1
 
 
 async def test_remembered_sessions_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: what is forgotten is replaced; nothing else happens to its owner."""
+    """Goal: a forgotten session is replaced by a new one, without an error for its owner."""
     monkeypatch.setattr(bulk_sessions, "RENEWED_MAX", 2)
     rig = Rig()
     first = (await rig.hello()).session

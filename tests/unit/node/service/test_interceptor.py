@@ -1,4 +1,4 @@
-"""The guard ends calls whose caller cannot be told why, as quietly as all others."""
+"""CallInterceptor ends a call quietly even if it cannot send the error to the caller."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Failing(grpc.GenericRpcHandler):
         raise OverloadedError("no time", field="calls")
 
 
-async def test_a_failure_behind_the_first_message_leaves_no_traceback(
+async def test_failure_during_the_first_write_logs_no_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Goal: a deadline that passes before the first message has left is no defect."""
+    """Goal: a deadline that expires before the first message is sent is not logged as a bug."""
     admission = Admission(NodeConfig(name="a"))
-    guard = CallInterceptor(admission, 10, lambda: True)
-    server = grpc.aio.server(handlers=[Failing()], interceptors=(guard,))
+    interceptor = CallInterceptor(admission, 10, lambda: True)
+    server = grpc.aio.server(handlers=[Failing()], interceptors=(interceptor,))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:

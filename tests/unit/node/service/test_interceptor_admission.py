@@ -1,4 +1,4 @@
-"""Gates: a bounded number inside, a typed refusal beyond, and room again afterwards."""
+"""ConcurrencyLimit: bounds active calls, refuses more with a typed error, and recovers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvorum.core.errors import OverloadedError
 from kvorum.node.service.interceptor import ConcurrencyLimit
 
 
-def test_a_full_gate_refuses_at_once_and_opens_again() -> None:
+def test_concurrency_limit_refuses_immediately_when_full_and_then_recovers() -> None:
     gate = ConcurrencyLimit("concurrent_gets_max", 2)
     with gate.enter():
         with gate.enter(), pytest.raises(OverloadedError) as caught, gate.enter():
@@ -23,7 +23,7 @@ def test_a_full_gate_refuses_at_once_and_opens_again() -> None:
     assert caught.value.retry_after_s
 
 
-def test_whoever_fails_inside_leaves_the_gate() -> None:
+def test_exception_releases_the_concurrency_slot() -> None:
     gate = ConcurrencyLimit("calls", 1)
     with pytest.raises(RuntimeError), gate.enter():
         raise RuntimeError

@@ -1,4 +1,4 @@
-"""Named values of the eventual tier: where the latest write could not win, there are none."""
+"""Eventual-tier named values are refused where the last write could not win."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.unit.node.stand import OPAQUE, SPACE
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(replicas=1), revision=1)
 
 
-async def test_a_namespace_whose_blocks_stay_at_their_writers_has_no_values() -> None:
-    """Each zone would read its own last write for ever, whatever others wrote since."""
+async def test_at_writer_namespace_refuses_named_values() -> None:
+    """Otherwise each zone would read its own last write forever, ignoring later ones elsewhere."""
     served_slots = SimpleNamespace(serves=lambda _: True)
     values = LastWriterValues(cast("Any", None), cast("Any", served_slots))
     record = replace(RECORD, policy=replace(RECORD.policy, at_writer=True))

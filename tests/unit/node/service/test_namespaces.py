@@ -1,4 +1,4 @@
-"""A namespace's next policy has to go with the tier that it keeps, whether or not that is named."""
+"""A namespace's new policy must be valid for its existing tier, even if it omits the tier."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ STRONG = Policy(3, tier=common_pb2.TIER_STRONG)
         ({"tier": common_pb2.TIER_EVENTUAL}, "policy.tier"),
     ],
 )
-def test_what_does_not_go_with_the_tier_is_refused(fields: dict[str, Any], field: str) -> None:
+def test_policy_that_conflicts_with_the_tier_is_refused(fields: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as error:
         next_policy(namespace_pb2.NamespacePolicy(**fields), STRONG, 3)
     assert (error.value.field, bool(error.value.limit or error.value.hint)) == (field, True)
 
 
-def test_the_tier_stays() -> None:
+def test_policy_change_keeps_the_tier() -> None:
     policy = next_policy(namespace_pb2.NamespacePolicy(replicas=2, ttl_ms=7), STRONG, 3)
     assert policy == Policy(2, ttl_ms=7, tier=common_pb2.TIER_STRONG)

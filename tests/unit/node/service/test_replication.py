@@ -1,4 +1,4 @@
-"""ReplicationService: how a pipe ends whose other side is there and does nothing."""
+"""ReplicationService: when a stream starts, and how it ends if its peer stalls."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvorum.v1 import common_pb2, replication_pb2
 from kvorum.v1.frames import Frame
 from tests.unit.node.stand import stand
 
-PATIENCE_S: Final = 20.0
+TIMEOUT_S: Final = 20.0
 
 
 async def messages() -> AsyncIterator[Frame[replication_pb2.ReplicateRequest]]:
-    """Open a pipe and say that it lives."""
+    """Open a stream and send a keepalive."""
     sender = common_pb2.Answerer(node="n-b-0", zone="b", incarnation=1)
     yield Frame(replication_pb2.ReplicateRequest(open=replication_pb2.ReplicateOpen(sender=sender)))
     yield Frame(replication_pb2.ReplicateRequest())
@@ -33,7 +33,7 @@ async def nothing(*_: object) -> list[bytes]:
 
 
 def serve(view: AppliedIndex) -> replication.ReplicationService:
-    """Return the service of a node that has heard of the control group what `view` says."""
+    """Return the service of a node that has applied the control group's state up to `view`."""
     driver = stand().near
     members = tuple(
         Member(f"n-{zone}-0", zone, 0, f"127.0.0.1:{port}") for port, zone in enumerate("ab", 1)
@@ -49,40 +49,40 @@ def serve(view: AppliedIndex) -> replication.ReplicationService:
     return replication.ReplicationService(node, membership, nothing)
 
 
-async def test_a_peer_that_does_not_read_its_acknowledgements_loses_its_pipe(
+async def test_stream_times_out_if_the_peer_does_not_read_acknowledgements(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked = asyncio.Event()
+    writing = asyncio.Event()
 
     async def write(_: object) -> None:
-        asked.set()
+        writing.set()
         await asyncio.Event().wait()
 
     context: Any = SimpleNamespace(write=write)
     monkeypatch.setattr(replication, "SILENCE_S_MAX", 0.05)
-    async with asyncio.timeout(PATIENCE_S) as patience:
+    async with asyncio.timeout(TIMEOUT_S) as outer_timeout:
         with pytest.raises(TimeoutError):
             await serve(AppliedIndex(1)).Replicate(messages(), context)
-        assert asked.is_set()
-    assert not patience.expired()
+        assert writing.is_set()
+    assert not outer_timeout.expired()
 
 
-async def test_a_pipe_begins_when_the_node_knows_which_namespaces_there_are(
+async def test_stream_starts_after_the_control_state_is_synced_or_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else it would refuse for good what its peer stored in a namespace not heard of yet."""
+    """Otherwise it would permanently reject blocks of a namespace that it does not know yet."""
     view, read = AppliedIndex(0), asyncio.Event()
 
     async def write(_: object) -> None:
         read.set()
 
     context: Any = SimpleNamespace(write=write)
-    pipe = asyncio.create_task(serve(view).Replicate(messages(), context))
+    stream = asyncio.create_task(serve(view).Replicate(messages(), context))
     await asyncio.sleep(0.01)
     assert not read.is_set()
     view.advance(1)
-    async with asyncio.timeout(PATIENCE_S):
-        await pipe
+    async with asyncio.timeout(TIMEOUT_S):
+        await stream
     assert read.is_set()
     read.clear()
     monkeypatch.setattr(replication, "SYNC_TIMEOUT_S", 0.01)

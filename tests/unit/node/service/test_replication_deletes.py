@@ -1,4 +1,4 @@
-"""What a ReplicaStream makes of deletes: nothing comes back, and blocks beside them don't wait."""
+"""Deletes in a ReplicaStream: nothing is resurrected, and blocks around them stay batched."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.node.service.test_replication_stream import DATA, blocks, histor
 from tests.unit.node.stand import OPAQUE, SPACE, stand
 
 
-async def test_a_block_of_a_namespace_that_was_deleted_since_stays_away() -> None:
+async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() -> None:
     """Goal: replication revives nothing. Method: the target's namespace was created later."""
     source, target = stand(), stand()
     one = await stored(source, DATA[:100])
@@ -28,8 +28,8 @@ async def test_a_block_of_a_namespace_that_was_deleted_since_stays_away() -> Non
     assert [miss for miss, _, _ in blocks(target, one)] == [Miss.NEVER_STORED]
 
 
-async def test_a_delete_is_acknowledged_once_nothing_undoes_it() -> None:
-    """Goal: no loss of power at a replica brings back what its peer thinks deleted there."""
+async def test_replicated_delete_is_synced_before_it_is_acknowledged() -> None:
+    """Goal: a power loss at a replica does not undo a delete that it has acknowledged."""
     source, target = stand(), stand()
     one = await stored(source, DATA[:100])
     seen: list[int] = []
@@ -43,12 +43,12 @@ async def test_a_delete_is_acknowledged_once_nothing_undoes_it() -> None:
     assert seen == [0]
 
 
-async def test_a_delete_among_many_blocks_does_not_have_each_asked_for_alone(
+async def test_deletes_between_blocks_do_not_break_up_engine_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Goal: few turns with the engine for a message, as each may take a busy machine long.
+    """Goal: few round trips to the engine per message, as each may be slow on a busy machine.
 
-    Method: sixty blocks, of which two are deleted in between, in one message.
+    Method: one message with sixty blocks, and two deletes among them.
     """
     source, target = stand(), stand()
     items = []
@@ -65,7 +65,7 @@ async def test_a_delete_among_many_blocks_does_not_have_each_asked_for_alone(
         return await tell_all(events)
 
     monkeypatch.setattr(target.near, "tell_all", counted)
-    [message] = await history(source, passed_over=2)
+    [message] = await history(source, skipped=2)
     stream = ReplicaStream(target.near)
     await stream.receive(message)
     assert (stream.acknowledged, stream.pop_rejected()) == (62, [])

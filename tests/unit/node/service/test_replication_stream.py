@@ -1,4 +1,4 @@
-"""ReplicaStream fed by a HistoryWriter: one engine's history arrives in another's, whole or not."""
+"""A ReplicationEncoder feeds a ReplicaStream: each block arrives intact or not at all."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Messages = list[Frame[replication_pb2.ReplicateRequest]]
 
 @dataclass(slots=True)
 class Wire:
-    """Takes frames as gRPC would: encoded before the next one is made."""
+    """Receives frames as gRPC would: each is encoded before the next one is built."""
 
     frames: Messages = field(default_factory=list)
 
@@ -53,20 +53,20 @@ async def stored(made: Stand, data: bytes, *sizes: int) -> cache_pb2.PutItem:
     return one
 
 
-async def history(made: Stand, *, passed_over: int = 0, lost: int = 0) -> Messages:
-    """Return everything that `made` has to tell, as messages; all payload is counted."""
-    pipe = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
+async def history(made: Stand, *, skipped: int = 0, lost: int = 0) -> Messages:
+    """Return the engine's pending replication as messages, and check the traffic counts."""
+    queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
         assert not isinstance(effect, DropCold | PersistTombstone | Refetch)
-        pipe.push(effect, 0)
+        queue.push(effect, 0)
     made.effects.clear()
     wire = Wire()
     losses: list[None] = []
     traffic = TrafficStats()
     writer = ReplicationEncoder(made.near, wire.write, lambda: losses.append(None), traffic)
-    sent = [await writer.send(entry) for entry in pipe.take()]
+    sent = [await writer.send(entry) for entry in queue.take()]
     await writer.flush()
-    assert (sent.count(False), len(losses)) == (passed_over, lost)
+    assert (sent.count(False), len(losses)) == (skipped, lost)
     assert made.open_grants == 0
     assert traffic.wire_bytes[SPACE] == sum(frame.payload.nbytes for frame in wire.frames)
     return wire.frames
@@ -78,7 +78,7 @@ def blocks(made: Stand, *items: cache_pb2.PutItem) -> list[tuple[Miss | None, in
     return [(info.miss, info.group, info.digest) for info in infos]
 
 
-async def test_blocks_and_deletes_arrive_as_they_were() -> None:
+async def test_blocks_and_deletes_are_replicated_unchanged() -> None:
     source, target = stand(memory=16 * MIB), stand(memory=16 * MIB)
     large, small = await stored(source, DATA, MIB, 2 * MIB), await stored(source, DATA[:100])
     doomed = await stored(source, DATA[100:200])
@@ -97,7 +97,7 @@ async def test_blocks_and_deletes_arrive_as_they_were() -> None:
     assert all(isinstance(one, PersistTombstone) for one in target.effects), "it replicates nothing"
 
 
-async def test_what_is_gone_or_broken_when_its_turn_comes_is_passed_over() -> None:
+async def test_deleted_or_corrupt_block_is_skipped_by_the_sender() -> None:
     source = stand()
     gone, broken, kept = [await stored(source, DATA[i * 99 : i * 99 + 99]) for i in range(3)]
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (gone.block.key,), (gone.block.slot,)))
@@ -105,13 +105,13 @@ async def test_what_is_gone_or_broken_when_its_turn_comes_is_passed_over() -> No
     source.arena.view(at, 1)[0] ^= 1
     target = stand()
     stream = ReplicaStream(target.near)
-    for frame in await history(source, passed_over=2, lost=1):
+    for frame in await history(source, skipped=2, lost=1):
         await stream.receive(frame)
     assert blocks(target, kept) == blocks(source, kept)
     assert [miss for miss, _, _ in blocks(source, broken)] == [Miss.CHECKSUM]
 
 
-async def test_a_stream_that_breaks_off_leaves_nothing_and_can_be_sent_again() -> None:
+async def test_aborted_stream_releases_its_memory_and_can_be_resent() -> None:
     source, target = stand(memory=16 * MIB), stand(memory=16 * MIB)
     one = await stored(source, DATA)
     messages = await history(source)
@@ -146,7 +146,7 @@ async def test_a_flipped_bit_refuses_the_entry_and_the_next_one_arrives() -> Non
     assert target.open_grants == 0
 
 
-async def test_what_finds_no_room_is_refused_and_its_bytes_are_passed_over() -> None:
+async def test_block_that_does_not_fit_is_rejected_and_its_bytes_are_skipped() -> None:
     source, target = stand(memory=16 * MIB), stand(memory=MIB)
     await stored(source, DATA)
     small = await stored(source, DATA[:100])
@@ -158,28 +158,28 @@ async def test_what_finds_no_room_is_refused_and_its_bytes_are_passed_over() -> 
     assert blocks(target, small) == blocks(source, small)
 
 
-async def test_a_refusal_is_told_along_with_the_acknowledgement() -> None:
-    """Goal: whoever sent a block that comes in several messages learns that it was not kept.
+async def test_rejection_is_reported_with_the_acknowledgement() -> None:
+    """Goal: the sender of a block that spans several messages learns that it was rejected.
 
-    Method: the block is refused at its first message, and the pipe hears every answer.
+    Method: the block is rejected at its first message, and the queue receives every response.
     """
     source, target = stand(memory=16 * MIB), stand(memory=MIB)
     await stored(source, DATA)
-    pipe = ReplicationQueue(10, 1 << 30)
+    queue = ReplicationQueue(10, 1 << 30)
     [effect] = source.effects
     assert isinstance(effect, Replicate)
-    pipe.push(effect, 0)
-    pipe.take()
+    queue.push(effect, 0)
+    queue.take()
     stream = ReplicaStream(target.near)
     messages = await history(source)
     assert len(messages) == 3
     for frame in messages:
         await stream.receive(frame)
-        pipe.acknowledge(stream.acknowledged, stream.pop_rejected())
-    assert (len(pipe), list(pipe.refusals)) == (0, [effect])
+        queue.acknowledge(stream.acknowledged, stream.pop_rejected())
+    assert (len(queue), list(queue.refusals)) == (0, [effect])
 
 
-async def test_a_namespace_that_is_not_known_refuses_the_entry() -> None:
+async def test_entry_of_an_unknown_namespace_is_rejected() -> None:
     source, target = stand(), stand()
     await stored(source, DATA[:100])
     [message] = await history(source)
@@ -232,7 +232,7 @@ def message(
         ("entries", message(*[entry(i) for i in range(2, 1_028)])),
     ],
 )
-async def test_a_message_that_does_not_fit_the_stream_ends_it(
+async def test_invalid_message_ends_the_replica_stream(
     field: str, frame: Frame[replication_pb2.ReplicateRequest]
 ) -> None:
     made = stand()
@@ -261,7 +261,7 @@ async def test_a_message_that_does_not_fit_the_stream_ends_it(
         ("tombstone", True),
     ],
 )
-async def test_a_malformed_entry_is_refused_and_the_stream_goes_on(
+async def test_malformed_entry_is_rejected_and_the_stream_continues(
     field: str, value: object
 ) -> None:
     made = stand()
@@ -280,7 +280,7 @@ async def test_a_malformed_entry_is_refused_and_the_stream_goes_on(
     assert made.driver.engine.status().blocks == 1
 
 
-async def test_bytes_that_come_twice_are_refused() -> None:
+async def test_repeated_chunk_rejects_the_entry() -> None:
     made = stand()
     stream = ReplicaStream(made.near)
     runs = [(1, 0, 0, 1), (1, 0, 0, 1)]
@@ -289,7 +289,7 @@ async def test_bytes_that_come_twice_are_refused() -> None:
     assert made.open_grants == 0
 
 
-async def test_the_effects_that_history_is_made_of_are_those_of_the_engine() -> None:
+async def test_store_emits_one_replicate_effect_with_its_size() -> None:
     made = stand()
     await stored(made, DATA[:10])
     [effect] = made.effects
@@ -298,7 +298,7 @@ async def test_the_effects_that_history_is_made_of_are_those_of_the_engine() -> 
 
 
 async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order() -> None:
-    """Goal: asking for a whole message at once changes nothing about what is there in the end.
+    """Goal: batching a message's engine events does not change the final state.
 
     Method: one message stores a block, deletes it, and stores it again with another group.
     """
@@ -323,8 +323,8 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
     assert target.open_grants == 0
 
 
-async def test_what_was_asked_for_ahead_is_given_back_when_the_stream_breaks() -> None:
-    """Method: three blocks are announced, and the bytes are of one that was not."""
+async def test_abort_releases_grants_that_were_acquired_ahead() -> None:
+    """Method: announce three blocks, then send a chunk of one that was not announced."""
     target = stand()
     stream = ReplicaStream(target.near)
     with pytest.raises(InvalidArgumentError):
@@ -336,10 +336,10 @@ async def test_what_was_asked_for_ahead_is_given_back_when_the_stream_breaks() -
     assert target.open_grants == 0
 
 
-async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
+async def test_overloaded_commit_leaks_no_grant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: it grants memory for a block, and is too busy to be told that all of it is there."""
+    """Method: the engine grants memory for a block, and then refuses the commit as overloaded."""
     target = stand()
     tell_all = target.near.tell_all
 
@@ -356,7 +356,7 @@ async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
     assert target.open_grants == 0
 
 
-async def test_a_block_goes_on_in_the_next_message_beside_new_ones() -> None:
+async def test_block_continues_in_the_next_message_alongside_new_entries() -> None:
     target = stand()
     stream = ReplicaStream(target.near)
     one, other = entry(1, b"xy"), entry(2)

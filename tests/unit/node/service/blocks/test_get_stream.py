@@ -36,7 +36,7 @@ async def stored(made: Stand, *items: cache_pb2.PutItem, payload: bytes) -> None
 
 
 class Reader:
-    """Takes frames as gRPC would: encoded before the next one is made."""
+    """Receives frames as gRPC would: each is encoded before the next one is built."""
 
     def __init__(self, fail_after: int = 1 << 30) -> None:
         self.frames: list[Frame[cache_pb2.GetResponse]] = []
@@ -92,7 +92,7 @@ async def test_small_items_share_frames() -> None:
     assert made.open_grants == 0
 
 
-async def test_a_large_item_is_cut_and_its_tail_shares_a_frame() -> None:
+async def test_large_item_is_split_and_its_tail_shares_a_frame() -> None:
     made = stand(memory=16 * MIB)
     large, small = item(DATA[: 2 * MIB + 5]), item(DATA[2 * MIB + 5 : 2 * MIB + 9])
     await stored(made, large, small, payload=DATA)
@@ -103,7 +103,7 @@ async def test_a_large_item_is_cut_and_its_tail_shares_a_frame() -> None:
 
 
 @pytest.mark.slow
-async def test_many_frames_of_one_byte_do_not_swell_the_head() -> None:
+async def test_message_head_stays_bounded_with_many_one_byte_frames() -> None:
     """Goal: the head of a message stays within the message limit, however fine the frames are."""
     made = stand()
     items = [item(DATA[i * 1_024 : (i + 1) * 1_024], *[1] * 1_024) for i in range(800)]
@@ -125,8 +125,8 @@ async def test_a_range_of_frames_can_be_read_alone(
     one = item(DATA[:600], 100, 200, 300)
     await stored(made, one, payload=DATA)
     reader = Reader()
-    asked = cache_pb2.GetItem(block=one.block, frame_begin=begin, frame_end=end)
-    assert await read(made, reader, [asked]) == {0: (0, DATA[first:last])}
+    requested = cache_pb2.GetItem(block=one.block, frame_begin=begin, frame_end=end)
+    assert await read(made, reader, [requested]) == {0: (0, DATA[first:last])}
     header = reader.frames[0].head.chunks[0].header
     assert sum(header.frame_sizes) == last - first
     assert list(header.frame_crc32c) == list(one.frame_crc32c)[begin : end or None]
@@ -147,7 +147,7 @@ async def test_a_range_beyond_the_part_is_refused_and_grants_end(begin: int, end
     assert made.open_grants == 0
 
 
-async def test_a_flipped_bit_is_a_miss_of_that_item_alone_and_the_block_goes() -> None:
+async def test_flipped_bit_drops_the_block_and_misses_only_that_item() -> None:
     made = stand()
     items = [item(DATA[i * 1_000 : (i + 1) * 1_000]) for i in range(8)]
     await stored(made, *items, payload=DATA)
@@ -162,16 +162,16 @@ async def test_a_flipped_bit_is_a_miss_of_that_item_alone_and_the_block_goes() -
     assert made.open_grants == 0
 
 
-async def test_misses_say_why() -> None:
+async def test_each_miss_carries_its_reason() -> None:
     made = stand()
     here, never, elsewhere = item(DATA[:10]), item(DATA[:10]), item(DATA[:10])
     await stored(made, here, payload=DATA)
-    asked = [whole(here), whole(never), whole(elsewhere)]
-    got = await read(made, Reader(), asked, [True, True, False])
+    requested = [whole(here), whole(never), whole(elsewhere)]
+    got = await read(made, Reader(), requested, [True, True, False])
     assert got == {0: (0, DATA[:10]), 1: (Miss.NEVER_STORED, b""), 2: (Miss.STALE_EPOCH, b"")}
 
 
-async def test_under_a_broken_lease_what_is_absent_is_stale() -> None:
+async def test_miss_under_a_broken_lease_is_stale_epoch() -> None:
     made = stand()
     here, never = item(DATA[:10]), item(DATA[:10])
     await stored(made, here, payload=DATA)
@@ -180,7 +180,7 @@ async def test_under_a_broken_lease_what_is_absent_is_stale() -> None:
 
 
 @pytest.mark.parametrize("frames", [0, 1, 2])
-async def test_a_reader_that_vanishes_leaves_no_grant(frames: int) -> None:
+async def test_disconnected_reader_leaks_no_grant(frames: int) -> None:
     made = stand(memory=16 * MIB)
     items = [item(DATA[:MIB]), item(DATA[MIB : 2 * MIB]), item(DATA[2 * MIB :])]
     await stored(made, *items, payload=DATA)
@@ -206,7 +206,7 @@ async def test_a_slow_reader_holds_little_of_the_arena() -> None:
 
 
 async def cold(made: Stand) -> cache_pb2.PutItem:
-    """Store a block of 200,000 bytes and push it out of an arena of a MiB, to its cold copy."""
+    """Store a block of 200,000 bytes and evict it from a 1 MiB arena, leaving its cold copy."""
     one = item(DATA[:200_000])
     await stored(made, one, payload=DATA)
     [info] = made.driver.tell(Stat(SPACE, OPAQUE.digest(), (one.block.key,)))
@@ -221,8 +221,8 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
     made = stand(memory=MIB)
     one = await cold(made)
 
-    def fetch(asked: PromoteCold) -> None:
-        assert (asked.namespace, asked.keys) == (SPACE, (one.block.key,))
+    def fetch(requested: PromoteCold) -> None:
+        assert (requested.namespace, requested.keys) == (SPACE, (one.block.key,))
         grant = made.driver.tell(BeginPromote(SPACE, one.block.key))
         assert grant is not None
         made.driver.view(grant.extents[0])[:] = DATA[:200_000]

@@ -1,4 +1,4 @@
-"""PutStream against the real engine: what is complete is stored, all else leaves nothing behind."""
+"""PutStream against the real engine: complete items are stored, and the others leak nothing."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_items_packed_into_one_message_are_stored() -> None:
     assert len(made.effects) == 2
 
 
-async def test_what_the_engine_had_no_time_to_hear_of_leaves_nothing(
+async def test_overloaded_engine_leaks_no_grant_or_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     made = stand()
@@ -76,8 +76,8 @@ async def test_interleaved_items_are_stored() -> None:
     assert outcomes(stream) == [Outcome.STORED, Outcome.STORED]
 
 
-async def test_memory_is_taken_only_for_bytes_that_came() -> None:
-    """Goal: announcing much and sending nothing holds nothing."""
+async def test_memory_is_reserved_only_when_an_items_first_bytes_arrive() -> None:
+    """Goal: items that are announced but not sent hold no memory."""
     made = stand()
     stream = begun(made, *(item(bytes(MIB)) for _ in range(100)))
     await take(stream, put_frame((5, 0, 0), payload=b""))
@@ -89,7 +89,7 @@ async def test_memory_is_taken_only_for_bytes_that_came() -> None:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 999, 1_000, 1_001, 2_999])
-async def test_a_stream_that_ends_early_refuses_what_is_incomplete(sent: int) -> None:
+async def test_truncated_stream_refuses_its_incomplete_items(sent: int) -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:]))
     first, second = DATA[:1_000][:sent], DATA[1_000:][: max(sent - 1_000, 0)]
@@ -114,7 +114,7 @@ async def test_a_wrong_checksum_refuses_one_item_and_no_other() -> None:
     assert made.driver.engine.status().blocks == 2
 
 
-async def test_bytes_out_of_order_refuse_one_item_and_what_follows_of_it_is_passed_over() -> None:
+async def test_out_of_order_chunk_refuses_its_item_and_later_chunks_are_skipped() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]))
     await take(stream, put_frame((0, 500, 500), (1, 0, 1_000), payload=DATA[500:2_000]))
@@ -122,7 +122,7 @@ async def test_bytes_out_of_order_refuse_one_item_and_what_follows_of_it_is_pass
     assert outcomes(stream) == [ErrorCode.INVALID_ARGUMENT, Outcome.STORED]
 
 
-async def test_what_is_stored_already_is_said_so_and_its_bytes_are_passed_over() -> None:
+async def test_duplicate_block_is_reported_as_already_stored_and_its_bytes_are_skipped() -> None:
     made = stand()
     one = item(DATA)
     for expected in (Outcome.STORED, Outcome.ALREADY_STORED):
@@ -132,7 +132,7 @@ async def test_what_is_stored_already_is_said_so_and_its_bytes_are_passed_over()
     assert made.driver.engine.status().used_bytes == 3_072
 
 
-async def test_an_item_of_another_shard_is_refused_and_the_others_go_on() -> None:
+async def test_item_of_another_shard_is_refused_without_affecting_the_others() -> None:
     made = stand()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]), owned=[False, True])
     await take(stream, put_frame((0, 0, 1_000), (1, 0, 1_000), payload=DATA[:2_000]))
@@ -140,7 +140,7 @@ async def test_an_item_of_another_shard_is_refused_and_the_others_go_on() -> Non
     assert isinstance(stream.results()[0], NotOwnerError)
 
 
-async def test_an_item_that_finds_no_room_is_refused_and_the_others_go_on() -> None:
+async def test_item_that_does_not_fit_is_refused_without_affecting_the_others() -> None:
     """Method: the first item is larger than the arena; the second fits."""
     made = stand(memory=MIB)
     stream = begun(made, item(bytes(2 * MIB)), item(DATA))
@@ -162,7 +162,7 @@ async def test_an_item_that_finds_no_room_is_refused_and_the_others_go_on() -> N
         ("chunks", put_frame(*[(0, 0, 0)] * 1_025, payload=b"")),
     ],
 )
-async def test_a_message_that_does_not_fit_the_stream_ends_it(
+async def test_invalid_message_ends_the_put_stream(
     field: str, frame: Frame[cache_pb2.PutRequest]
 ) -> None:
     made = stand()
@@ -178,11 +178,11 @@ async def test_a_message_that_does_not_fit_the_stream_ends_it(
 
 
 class Payload(bytearray):
-    """Bytes whose end can be seen."""
+    """Bytes that support weak references, so that a test can see when they are freed."""
 
 
 class Sender:
-    """What gRPC hands over of one caller's messages, and what of them is still in memory then."""
+    """A fake gRPC request stream that counts how many of its messages are still in memory."""
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self.kept: list[int] = []
@@ -206,8 +206,8 @@ class Sender:
         return Frame(head, memoryview(payload))
 
 
-async def test_a_message_belongs_to_whoever_takes_it() -> None:
-    """Goal: what takes messages can let go of one while it waits for something else."""
+async def test_message_iterator_keeps_no_reference_to_a_yielded_message() -> None:
+    """Goal: the consumer can free a message while it waits for something else."""
     sender = Sender([1_000])
     frames = messages(cast("Context", sender))
     frame = await anext(frames)
@@ -216,7 +216,7 @@ async def test_a_message_belongs_to_whoever_takes_it() -> None:
     assert sender.in_memory == 0
 
 
-async def test_no_message_is_kept_while_the_next_one_comes() -> None:
+async def test_message_is_freed_before_the_next_one_is_read() -> None:
     """Goal: each of many stores at once takes the memory of one message, not of two."""
     stream = begun(stand(), item(DATA))
     sender = Sender([1_000, 1_500, 500])

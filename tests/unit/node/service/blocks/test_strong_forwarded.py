@@ -1,4 +1,4 @@
-"""Stores that were handed over: what is stored is what was staged then, and every end is told."""
+"""ForwardedPuts: stores the bytes staged at the time of forwarding, and reports every outcome."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from kvorum.v1.frames import Frame
 SPACE = NamespaceId("tenant", "strong")
 
 
-class Posted:
-    """Stands for the data process."""
+class FakeDataProcess:
+    """Stands in for the data process."""
 
     def __init__(self) -> None:
-        self.told: asyncio.Queue[ForwardedPutResult] = asyncio.Queue()
-        self.post = self.told.put_nowait
+        self.reported: asyncio.Queue[ForwardedPutResult] = asyncio.Queue()
+        self.post = self.reported.put_nowait
 
 
-def handover(*sizes: int, left_ms: int = 60_000) -> ForwardedPut:
+def forwarded_put(*sizes: int, left_ms: int = 60_000) -> ForwardedPut:
     items, at = [], 0
     for index, size in enumerate(sizes):
         key = bytes([index]) * limits.KEY_BYTES
@@ -47,8 +47,8 @@ def handover(*sizes: int, left_ms: int = 60_000) -> ForwardedPut:
     return ForwardedPut(5, 1, SPACE, b"d" * 64, "w", bulk.OVERWRITE, tuple(items), left_ms)
 
 
-async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> None:
-    area, posted = bytearray(b"ab" * limits.FRAME_BYTES), Posted()
+async def test_forwarded_put_stores_a_snapshot_of_the_staging_area() -> None:
+    area, posted = bytearray(b"ab" * limits.FRAME_BYTES), FakeDataProcess()
     whole = bytes(area)
     got: dict[int, bytes] = {}
 
@@ -62,7 +62,7 @@ async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> Non
             SPACE, "strong", "w", 60.0,
         )  # fmt: skip
         assert [list(item.frame_crc32c) for item in opening.items] == [[0], [1]]
-        area[:] = bytes(len(area))  # the client goes on writing
+        area[:] = bytes(len(area))  # the client keeps writing
         async for frame in frames:
             assert frame.payload.nbytes <= limits.FRAME_BYTES
             at = 0
@@ -81,9 +81,9 @@ async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> Non
         return cache_pb2.PutResponse(results=[result, result])
 
     stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: memoryview(area), store)
-    stores.start(handover(1_001, limits.FRAME_BYTES + 7))
-    told = await posted.told.get()
-    assert told == ForwardedPutResult(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
+    stores.start(forwarded_put(1_001, limits.FRAME_BYTES + 7))
+    reported = await posted.reported.get()
+    assert reported == ForwardedPutResult(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
     assert got == {0: whole[:1_001], 1: whole[1_001:][: limits.FRAME_BYTES + 7]}
 
 
@@ -95,9 +95,11 @@ async def test_what_is_stored_is_what_lay_there_when_it_was_handed_over() -> Non
         (None, OutcomeUnknownError),
     ],
 )
-async def test_every_end_is_told(end: Exception | None, kind: type[KvorumError]) -> None:
-    """A refusal is definite; a defect or a deadline may come after the commit."""
-    posted = Posted()
+async def test_failure_or_timeout_of_a_forwarded_put_is_reported_per_item(
+    end: Exception | None, kind: type[KvorumError]
+) -> None:
+    """A refusal is definite; an unexpected exception or a timeout may follow the commit."""
+    posted = FakeDataProcess()
 
     async def store(*_: Any) -> cache_pb2.PutResponse:
         if end is None:
@@ -106,22 +108,22 @@ async def test_every_end_is_told(end: Exception | None, kind: type[KvorumError])
 
     area = memoryview(bytes(10))
     stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: area, store)
-    stores.start(handover(4, 6, left_ms=60_000 if end else 1))
-    told = await posted.told.get()
-    assert [result.outcome for result in told.results] == [bulk.REFUSED] * 2
-    assert {type(result.error) for result in told.results} == {kind}
+    stores.start(forwarded_put(4, 6, left_ms=60_000 if end else 1))
+    reported = await posted.reported.get()
+    assert [result.outcome for result in reported.results] == [bulk.REFUSED] * 2
+    assert {type(result.error) for result in reported.results} == {kind}
 
 
 @pytest.mark.parametrize("end", [InternalError("it never came"), OSError(12, "no memory")])
-async def test_a_store_whose_memory_cannot_be_had_is_refused_and_nothing_else_fails(
+async def test_unmappable_staging_area_refuses_the_put_without_raising(
     end: Exception,
 ) -> None:
-    """The port takes whatever else is raised for the end of the data process, and the node ends."""
+    """The IPC client treats any exception as the end of the data process, and stops the node."""
 
     def find(_: int) -> memoryview:
         raise end
 
-    posted = Posted()
-    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).start(handover(4, 6))
-    told = await posted.told.get()
-    assert [type(result.error) for result in told.results] == [UnavailableError] * 2
+    posted = FakeDataProcess()
+    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).start(forwarded_put(4, 6))
+    reported = await posted.reported.get()
+    assert [type(result.error) for result in reported.results] == [UnavailableError] * 2
