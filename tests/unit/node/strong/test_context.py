@@ -1,4 +1,4 @@
-"""A shard whose group was born just now says that it can't tell yet, not that it owns nothing."""
+"""A shard whose group is not initialized reports "unavailable", not that it owns nothing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Group:
         raise AssertionError(kind)
 
 
-async def test_nothing_is_refused_for_good_before_the_group_knows_what_it_owns() -> None:
+async def test_operations_are_unavailable_before_the_group_is_initialized() -> None:
     anything = cast("Any", None)
     context = StrongContext(cast("Any", Group()), anything, (), 0, (), anything, anything)
     entry = cast("Any", SimpleNamespace(number=1, generation=1, tenant="t", policy=Policy(2)))

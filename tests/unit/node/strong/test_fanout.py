@@ -1,4 +1,4 @@
-"""A staging at a peer that is gone ends without a traceback in the node's log."""
+"""Staging to an unreachable peer ends without a traceback in the node's log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.core.errors import DeadlineError
 from kvorum.node.strong.fanout import _Remote
 
 
-async def test_a_read_that_fails_as_it_is_given_up_is_no_defect(
+async def test_read_that_fails_on_cancellation_logs_no_unretrieved_exception(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def read() -> None:

@@ -1,4 +1,4 @@
-"""What waits for its time is moved on by what is newer, and by nothing else."""
+"""RepairQueue: only a newer version changes the due time of a queued entry."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from kvorum.node.strong.repair import QUEUED_MAX, RepairQueue
 ONE, OTHER = (1, b"one"), (2, b"one")
 
 
-def test_a_later_version_is_given_as_long_as_the_one_before_it() -> None:
-    agenda = RepairQueue()
-    agenda.put(ONE, 1.0)
-    agenda.put(OTHER, 1.5)
-    agenda.put(ONE, 2.0)
-    assert agenda.due(0.5) == []
-    assert agenda.due(1.9) == [OTHER]
-    assert agenda.due(2.0) == [OTHER, ONE]
-    agenda.put(OTHER, None)
-    assert agenda.due(9.0) == [ONE]
+def test_put_replaces_or_removes_an_entrys_due_time() -> None:
+    queue = RepairQueue()
+    queue.put(ONE, 1.0)
+    queue.put(OTHER, 1.5)
+    queue.put(ONE, 2.0)
+    assert queue.due(0.5) == []
+    assert queue.due(1.9) == [OTHER]
+    assert queue.due(2.0) == [OTHER, ONE]
+    queue.put(OTHER, None)
+    assert queue.due(9.0) == [ONE]
 
 
-def test_a_round_hurries_nothing_that_waits_for_its_time() -> None:
-    agenda = RepairQueue()
-    agenda.put(ONE, 1.0)
-    agenda.add(ONE)
-    agenda.add(OTHER)
-    assert agenda.due(0.5) == [OTHER]
+def test_add_does_not_bring_a_queued_entry_forward() -> None:
+    queue = RepairQueue()
+    queue.put(ONE, 1.0)
+    queue.add(ONE)
+    queue.add(OTHER)
+    assert queue.due(0.5) == [OTHER]
 
 
-def test_it_is_bounded_and_still_moves_what_it_has() -> None:
-    agenda = RepairQueue()
+def test_full_queue_drops_new_entries_but_still_reschedules_queued_ones() -> None:
+    queue = RepairQueue()
     for number in range(QUEUED_MAX + 1):
-        agenda.put((1, number.to_bytes(4, "big")), 1.0)
-    agenda.put((1, bytes(4)), 2.0)
-    assert len(agenda.due(1.0)) == QUEUED_MAX - 1
-    assert len(agenda.due(2.0)) == QUEUED_MAX
+        queue.put((1, number.to_bytes(4, "big")), 1.0)
+    queue.put((1, bytes(4)), 2.0)
+    assert len(queue.due(1.0)) == QUEUED_MAX - 1
+    assert len(queue.due(2.0)) == QUEUED_MAX

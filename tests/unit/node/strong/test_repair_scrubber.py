@@ -1,4 +1,4 @@
-"""Scrubber of payloads: what is damaged on disk goes, and is told of; the rest stays."""
+"""The payload scrubber removes and reports corrupt payloads, and keeps the others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.node.strong.store.payload_store import PayloadStore
 from tests.unit.node.strong.payloads import octets, run, staged
 
 
-def test_a_pass_finds_what_is_damaged_and_nothing_else(tmp_path: Path) -> None:
+def test_scrub_pass_removes_and_reports_only_corrupt_payloads(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await PayloadStore.open(tmp_path, 64 << 20)
         sizes = (5_000, 70_000, 3 << 20)

@@ -1,4 +1,4 @@
-"""Places: the packed index says what a dictionary would."""
+"""PayloadIndex, compared with a dictionary."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from kvorum.node.strong.payload import PayloadId
 from kvorum.node.strong.store.index import PARTS, Extent, IndexEntry, PayloadIndex
 
 
-def test_it_is_a_dictionary() -> None:
-    chance = random.Random(1)  # names that are alike, all in one part
+def test_payload_index_behaves_like_a_dictionary() -> None:
+    rng = random.Random(1)  # similar ids, all in one part
     index = PayloadIndex()
     model: dict[PayloadId, IndexEntry] = {}
     for step in range(4_000):
-        payload_id = PayloadId(b"\0" * 12 + chance.randbytes(1) * 4, chance.randrange(3))
-        if chance.random() < 0.6:
-            place = IndexEntry(Extent(chance.randrange(2**32), step, chance.randrange(2**16)), step)
+        payload_id = PayloadId(b"\0" * 12 + rng.randbytes(1) * 4, rng.randrange(3))
+        if rng.random() < 0.6:
+            place = IndexEntry(Extent(rng.randrange(2**32), step, rng.randrange(2**16)), step)
             assert index.put(payload_id, place) == model.get(payload_id)
             model[payload_id] = place
         else:
@@ -39,7 +39,7 @@ def test_it_is_a_dictionary() -> None:
     }
 
 
-def test_only_what_is_neither_named_nor_young_is_unmarked() -> None:
+def test_unmarked_returns_only_old_payloads_without_a_mark() -> None:
     index = PayloadIndex()
     ids = [PayloadId(bytes([0, 0, number]) + bytes(13), 0) for number in range(4)]
     for number, payload_id in enumerate(ids):
@@ -50,6 +50,6 @@ def test_only_what_is_neither_named_nor_young_is_unmarked() -> None:
     assert index.unmarked(0, 30) == (4, ids[:3])  # marks hold for one round
 
 
-def test_a_part_that_is_cut_off_is_refused() -> None:
+def test_truncated_index_part_is_refused() -> None:
     with pytest.raises(ChecksumError):
         PayloadIndex().load(PARTS - 1, bytes(36))

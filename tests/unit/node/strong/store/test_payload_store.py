@@ -1,4 +1,4 @@
-"""PayloadStore: what it says is durable is there, whole, after any end of its process."""
+"""PayloadStore: a payload reported as durable is intact after any exit of the process."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def segments(path: Path) -> list[Path]:
 
 
 def taken_bytes(path: Path) -> int:
-    """Return what the payloads take of the disk, heads of files left out."""
+    """Return the disk space that the payloads take, excluding file headers."""
     return sum(each.stat().st_blocks * 512 - GRANULE_BYTES for each in segments(path))
 
 
-def test_what_was_staged_is_read_and_survives(tmp_path: Path) -> None:
+def test_staged_payload_is_readable_and_survives_a_restart(tmp_path: Path) -> None:
     data = octets(3 * CHUNK_BYTES + 5)
 
     async def write() -> None:
@@ -65,7 +65,7 @@ def test_what_was_staged_is_read_and_survives(tmp_path: Path) -> None:
     run(read())
 
 
-def test_a_payload_that_was_not_finished_leaves_nothing(tmp_path: Path) -> None:
+def test_unfinished_payload_leaves_no_data_on_disk(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path)
         await store.write(store.begin(payload_of(octets(100))), memoryview(octets(60)))
@@ -83,13 +83,13 @@ def test_a_payload_that_was_not_finished_leaves_nothing(tmp_path: Path) -> None:
     run(scenario())
 
 
-async def _reopened(folder: Path, files: dict[str, bytes]) -> dict[int, bytes]:
-    """Return what a store finds in a folder with these files: what it reads is what was written."""
-    for path in folder.iterdir():
+async def _reopened(directory: Path, files: dict[str, bytes]) -> dict[int, bytes]:
+    """Open a store on these files; verify and return the payloads that it can read."""
+    for path in directory.iterdir():
         path.unlink()
     for name, data in files.items():
-        (folder / name).write_bytes(data)
-    store = await opened(folder)
+        (directory / name).write_bytes(data)
+    store = await opened(directory)
     found: dict[int, bytes] = {}
     for payload_id in list(store.index.ids()):
         number = payload_id.write_id[0]
@@ -101,16 +101,16 @@ async def _reopened(folder: Path, files: dict[str, bytes]) -> dict[int, bytes]:
     return found
 
 
-async def _three(folder: Path) -> dict[str, bytes]:
-    store = await opened(folder)
+async def _three(directory: Path) -> dict[str, bytes]:
+    store = await opened(directory)
     for number in (1, 2, 3):
         await staged(store, octets(100, number), number)
     await store.close()
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 def _used(segment: bytes) -> list[int]:
-    """Return where a file has bytes that somebody wrote, and the first ones behind them."""
+    """Return the offsets of a file's written bytes, and the first few after them."""
     found: list[int] = []
     for start in range(0, len(segment), GRANULE_BYTES):
         size = len(segment[start : start + GRANULE_BYTES].rstrip(b"\0"))
@@ -118,7 +118,7 @@ def _used(segment: bytes) -> list[int]:
     return found
 
 
-def test_a_log_that_is_cut_at_any_byte_keeps_what_lies_before(
+def test_truncated_segment_keeps_the_payloads_before_the_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -136,7 +136,7 @@ def test_a_log_that_is_cut_at_any_byte_keeps_what_lies_before(
     run(scenario())
 
 
-def test_a_wrong_bit_costs_no_other_payload(
+def test_flipped_bit_loses_at_most_one_payload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -156,7 +156,7 @@ def test_a_wrong_bit_costs_no_other_payload(
     run(scenario())
 
 
-def test_a_damaged_index_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_index_is_rebuilt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         files = await _three(tmp_path)
         monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -172,7 +172,7 @@ def test_a_damaged_index_is_made_anew(tmp_path: Path, monkeypatch: pytest.Monkey
     run(scenario())
 
 
-def test_no_flipped_bit_is_ever_read(tmp_path: Path) -> None:
+def test_every_flipped_bit_of_a_payload_raises_checksum_error(tmp_path: Path) -> None:
     data = octets(200)
 
     async def scenario() -> None:
@@ -198,7 +198,7 @@ def test_no_flipped_bit_is_ever_read(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_full_store_refuses_and_gives_room_back(tmp_path: Path) -> None:
+def test_full_store_refuses_payloads_until_one_is_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path, 3 * 4_096)
         first = await staged(store, octets(5_000))
@@ -214,7 +214,7 @@ def test_a_full_store_refuses_and_gives_room_back(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_what_is_removed_stays_until_it_is_read(tmp_path: Path) -> None:
+def test_payload_removed_during_a_read_stays_readable_until_the_read_ends(tmp_path: Path) -> None:
     data = octets(3 * CHUNK_BYTES)
 
     async def scenario() -> None:
@@ -231,13 +231,13 @@ def test_what_is_removed_stays_until_it_is_read(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_folder_of_an_earlier_form_is_refused(tmp_path: Path) -> None:
+def test_directory_in_an_older_format_is_refused(tmp_path: Path) -> None:
     (tmp_path / f"{'0f' * 16}.0").write_bytes(b"KVP1")
     with pytest.raises(PayloadDiskError, match=r"older format"):
         run(opened(tmp_path))
 
 
-def test_bytes_that_were_not_announced_are_refused(tmp_path: Path) -> None:
+def test_payload_longer_or_shorter_than_announced_is_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path)
         incoming = store.begin(payload_of(octets(100)))
@@ -253,7 +253,7 @@ def test_bytes_that_were_not_announced_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "pwritev"])
-def test_after_a_failed_disk_nothing_is_called_durable(
+def test_store_refuses_all_writes_after_a_disk_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     async def scenario() -> None:
@@ -263,7 +263,7 @@ def test_after_a_failed_disk_nothing_is_called_durable(
         with pytest.raises(PayloadDiskError):
             await staged(store, octets(100, 2), 2)
         monkeypatch.undo()
-        with pytest.raises(PayloadDiskError):  # though the disk seems well again
+        with pytest.raises(PayloadDiskError):  # although the disk works again
             await staged(store, octets(100, 3), 3)
         assert store.find(payload_of(b"ab", 2).id) is None
         assert bytes((await store.load(kept))[1]) == octets(100)
@@ -273,7 +273,7 @@ def test_after_a_failed_disk_nothing_is_called_durable(
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "posix_fallocate"])
-def test_a_full_disk_is_a_refusal_and_no_failure(
+def test_full_disk_refuses_the_payload_without_failing_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     async def scenario() -> None:
@@ -297,9 +297,7 @@ def test_a_full_disk_is_a_refusal_and_no_failure(
     run(scenario())
 
 
-def test_those_that_finish_together_share_their_syncs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_payloads_share_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     syncs = []
     fdatasync = os.fdatasync
 
@@ -326,7 +324,7 @@ def test_those_that_finish_together_share_their_syncs(
     run(scenario())
 
 
-def test_a_folder_has_one_owner(tmp_path: Path) -> None:
+def test_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path)
         with pytest.raises(PayloadDiskError):
@@ -343,7 +341,7 @@ def _failing(number: int) -> Callable[..., None]:
     return fail
 
 
-def test_no_payload_waits_for_a_sync_that_has_ended(tmp_path: Path) -> None:
+def test_successive_waves_of_concurrent_payloads_all_complete(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path)
         for start in range(0, 200, 4):
@@ -356,7 +354,7 @@ def test_no_payload_waits_for_a_sync_that_has_ended(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_caller_that_is_cancelled_leaves_what_was_begun_whole(tmp_path: Path) -> None:
+def test_payload_is_committed_intact_even_if_its_caller_is_cancelled(tmp_path: Path) -> None:
     async def scenario() -> None:
         store = await opened(tmp_path)
         task = asyncio.create_task(staged(store, octets(100)))
@@ -373,13 +371,13 @@ def test_a_caller_that_is_cancelled_leaves_what_was_begun_whole(tmp_path: Path) 
     run(scenario())
 
 
-def test_who_finishes_hears_of_whatever_fails(tmp_path: Path) -> None:
-    """Method: somebody removes the file that is being written to."""
+def test_finish_raises_if_the_segment_file_was_removed(tmp_path: Path) -> None:
+    """Method: remove the file that is being written to."""
 
     async def finish(store: PayloadStore, number: int) -> None:
         data = octets(1_000)
         incoming = store.begin(payload_of(data, number))
-        await store.write(incoming, memoryview(data))  # in one go, to be written with its sync
+        await store.write(incoming, memoryview(data))  # one piece, so it is written at the sync
         async with asyncio.timeout(20):
             await store.finish(incoming, hashlib.sha256(data).digest())
 
@@ -389,7 +387,7 @@ def test_who_finishes_hears_of_whatever_fails(tmp_path: Path) -> None:
         used_bytes = store.used_bytes
         for path in segments(tmp_path):
             path.unlink()
-        for number in (2, 3):  # from then on it says that it takes nothing more
+        for number in (2, 3):  # the store keeps refusing afterwards
             with pytest.raises(PayloadDiskError):
                 await finish(store, number)
         assert store.used_bytes == used_bytes
