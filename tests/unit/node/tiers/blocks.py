@@ -1,4 +1,4 @@
-"""Blocks for tests of the tiers: whole ones with their bytes, of any shape."""
+"""Blocks of any shape, with their bytes, for the tests of the tiers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DIGEST = b"\7" * 64
 
 
 def payload(number: int, size: int) -> bytes:
-    """Bytes that only this number and size have."""
+    """Return bytes that are unique to this number and size."""
     seed = hashlib.sha256(f"{number} {size}".encode()).digest()
     return (seed * (size // len(seed) + 1))[:size]
 
@@ -31,7 +31,7 @@ def payload(number: int, size: int) -> bytes:
 def block(
     number: int, sizes: Sequence[Sequence[int]] = ((65_536,),), **fields: Any
 ) -> tuple[ReplicaBlock, list[memoryview]]:
-    """A block and its parts, in memory that direct I/O takes."""
+    """Return a block and its parts, in memory that is aligned for direct I/O."""
     parts, checksums = [], []
     for part, frames in enumerate(sizes):
         size = sum(frames)
@@ -69,7 +69,7 @@ def empty_like(parts: Sequence[memoryview]) -> list[memoryview]:
 async def read_one(
     store: SegmentStore, handle: int, made: ReplicaBlock, parts: Sequence[memoryview]
 ) -> None:
-    """Read one block, and raise what is wrong with it."""
+    """Read one block, and raise its error if there is one."""
     [answer] = await store.read([(handle, made, parts)])
     if answer is not None:
         raise answer
@@ -77,7 +77,7 @@ async def read_one(
 
 @dataclass(slots=True)
 class Shop:
-    """A segment store with what it offered at its start and what it lost since."""
+    """A segment store, with the blocks that it restored at startup and the handles lost since."""
 
     store: SegmentStore
     offered: dict[int, ReplicaBlock] = field(default_factory=dict)
@@ -102,7 +102,7 @@ class Shop:
 
 
 async def open_shop(directory: Path, *, refuse: Sequence[int] = (), **settings: Any) -> Shop:
-    """Open the folder as a node's start does; blocks of the numbers in `refuse` are not taken."""
+    """Open the directory as a starting node does; blocks numbered in `refuse` are not restored."""
     given = {"bytes_max": 64 * MIB, "segment_bytes": 4 * MIB, "compact_bytes_s": 0} | settings
     lost: list[int] = []
     offered: dict[int, ReplicaBlock] = {}
@@ -121,7 +121,7 @@ async def open_shop(directory: Path, *, refuse: Sequence[int] = (), **settings: 
 
 
 def crash(shop: Shop) -> None:
-    """Let the folder go as a killed process does: nothing is written any more."""
+    """Release the directory as a killed process does, without any further write."""
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         task.cancel()
     os.close(shop.store._lock_fd)

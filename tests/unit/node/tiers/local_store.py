@@ -1,4 +1,4 @@
-"""Segment files as a `ColdStore` by name: what the node uses by handle, for whoever has names."""
+"""Adapts the segment store, which works with handles, to the name-based `ColdStore` interface."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.node.tiers.settings import SegmentSettings
 
 
 class LocalStore:
-    """Blocks in the segment files of one folder.
+    """Blocks in the segment files of one directory.
 
     Args:
         settings: bounds.
@@ -26,7 +26,7 @@ class LocalStore:
         self._names: dict[int, ColdName] = {}
 
     async def start(self) -> None:
-        """Open the folder.
+        """Open the directory.
 
         Raises:
             InvalidArgumentError: it cannot be used.
@@ -35,7 +35,7 @@ class LocalStore:
         await self._store.restore(self._restore)
 
     async def put(self, values: Sequence[ColdValue], timeout_s: float) -> list[KvorumError | None]:
-        """See `ColdStore`. What was not durable in time is dropped when it is."""
+        """See `ColdStore`. A block that is not durable in time is dropped once it is written."""
         writing = asyncio.ensure_future(self._store.write(values))
         done, _ = await asyncio.wait({writing}, timeout=timeout_s)
         if not done:

@@ -1,4 +1,4 @@
-"""A driver with tiers below it, and blocks that go in and out as the bulk plane moves them."""
+"""A driver with its lower tiers, which stores and reads blocks as the bulk plane does."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Shelves:
         assert isinstance(reply, WriteReply), reply
 
     def ask(self, number: int) -> bytes | Miss | Cold:
-        """Read a block as it is now."""
+        """Read a block without promoting it."""
         grant, [answer] = self.driver.tell(
             BeginReadBatch(SPACE, OPAQUE.digest(), [(key(number), 0, 0)])
         )
@@ -112,7 +112,7 @@ async def open_shelves(
     offloader: Offloader | None = None,
     **fields: Any,
 ) -> Shelves:
-    """Start a node's engine and tiers, then tell them of the namespace."""
+    """Start a node's engine and tiers, then apply the namespace."""
     time = Time()
     arena = Arena(memory)
     engine = Engine(EngineSettings(capacity_bytes=memory, eviction="radix-lru"))  # predictable

@@ -1,4 +1,4 @@
-"""Tiers on a real engine: what is evicted is still there, what is deleted is not, ever."""
+"""Tiers on a real engine: evicted blocks stay readable, and deleted blocks never return."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def crash(shelves: Shelves) -> None:
 
 
 async def fill(shelves: Shelves, count: int) -> None:
-    """Store more than the arena holds, each with a copy before the next comes."""
+    """Store `count` blocks, waiting for their cold copies after every ten."""
     for number in range(count):
         shelves.put(number)
         if number % 10 == 9:
@@ -80,28 +80,28 @@ async def test_more_promotions_than_allowed_stay_cold(tmp_path: Path) -> None:
     await shelves.tiers.close()
 
 
-async def test_a_caller_that_waits_in_vain_gets_a_miss_and_the_block_comes(
+async def test_promotion_timeout_leaves_the_block_cold_until_the_read_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = TieringSettings(demote_above=0.0, period_s=0.005, promote_s_max=0.05)
     shelves = await open_shelves(tmp_path, settings=settings)
     await fill(shelves, 60)
-    real, let_go = os.preadv, threading.Event()
+    real, release = os.preadv, threading.Event()
 
     def slow(fd: int, views: list[memoryview], offset: int) -> int:
-        let_go.wait(20)
+        release.wait(20)
         return real(fd, views, offset)
 
     monkeypatch.setattr(os, "preadv", slow)
     assert isinstance(await shelves.get(0), Cold)
     assert shelves.tiers.status()["promotion_late"] == 1
-    let_go.set()
+    release.set()
     await eventually_async(lambda: shelves.ask(0) == payload(0, SIZE))
     await shelves.tiers.close()
 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
-async def test_a_restart_keeps_blocks_and_forgets_the_deleted(tmp_path: Path, how: str) -> None:
+async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: str) -> None:
     shelves = await open_shelves(tmp_path)
     await fill(shelves, 60)
     gone = [key(number) for number in range(0, 60, 3)]
@@ -125,17 +125,17 @@ async def test_a_restart_keeps_blocks_and_forgets_the_deleted(tmp_path: Path, ho
     await again.tiers.close()
 
 
-async def test_a_delete_is_durable_once_it_is_settled(
+async def test_delete_is_durable_after_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = TieringSettings(demote_above=0.0, period_s=0.005, settle_s_max=0.05)
     shelves = await open_shelves(tmp_path, settings=settings)
     await fill(shelves, 10)
     await shelves.tiers.sync()
-    real, let_go, synced = os.fsync, threading.Event(), list[str]()
+    real, release, synced = os.fsync, threading.Event(), list[str]()
 
     def slow(fd: int) -> None:
-        let_go.wait(20)
+        release.wait(20)
         real(fd)
         synced.append(str(Path(f"/proc/self/fd/{fd}").readlink()))
 
@@ -145,8 +145,8 @@ async def test_a_delete_is_durable_once_it_is_settled(
     with pytest.raises(DeadlineError) as caught:
         await shelves.tiers.sync()
     assert caught.value.limit == "0.05 s"
-    assert shelves.tiers.needs_sync  # it is still under way
-    let_go.set()
+    assert shelves.tiers.needs_sync  # the sync is still running
+    release.set()
     await eventually_async(lambda: not shelves.tiers.needs_sync)
     assert any(name.endswith(".dead") for name in synced)
     assert str(tmp_path) in synced  # the tombstones' file may be new
@@ -171,7 +171,7 @@ async def test_a_flipped_bit_is_a_checksum_miss(tmp_path: Path) -> None:
     await shelves.tiers.close()
 
 
-async def test_a_disk_that_fails_costs_misses_and_copies(
+async def test_disk_errors_cause_misses_and_failed_demotions_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shelves = await open_shelves(tmp_path)
@@ -211,7 +211,7 @@ async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
     await shelves.tiers.close()
 
 
-async def test_expired_and_unnamed_blocks_do_not_come_back(tmp_path: Path) -> None:
+async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
     await fill(shelves, 20)
     await shelves.tiers.close()
@@ -228,8 +228,8 @@ async def test_expired_and_unnamed_blocks_do_not_come_back(tmp_path: Path) -> No
     await again.tiers.close()
 
 
-async def test_blocks_of_a_namespace_that_was_made_again_do_not_come_back(tmp_path: Path) -> None:
-    """Goal: deleted and made again under its name while the node was down."""
+async def test_blocks_of_a_recreated_namespace_are_not_restored(tmp_path: Path) -> None:
+    """Goal: a namespace recreated while the node was down does not get its old blocks back."""
     shelves = await open_shelves(tmp_path)
     await fill(shelves, 20)
     crash(shelves)
@@ -240,16 +240,18 @@ async def test_blocks_of_a_namespace_that_was_made_again_do_not_come_back(tmp_pa
     await again.tiers.close()
 
 
-async def test_peers_are_heard_before_blocks_come_back(tmp_path: Path) -> None:
-    """Goal: what was deleted while the node was down is not served even for a moment.
+async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
+    tmp_path: Path,
+) -> None:
+    """Goal: a block deleted while the node was down is not served even briefly.
 
-    Method: the node remembers the namespace, and hears later that it was made again.
+    Method: the node remembers the namespace, and later learns that it was recreated.
     """
     shelves = await open_shelves(tmp_path)
     await fill(shelves, 20)
     crash(shelves)
-    patient = TieringSettings(demote_above=0.0, period_s=0.005, restore_after_s=0.3)
-    again = await open_shelves(tmp_path, settings=patient)
+    delayed = TieringSettings(demote_above=0.0, period_s=0.005, restore_after_s=0.3)
+    again = await open_shelves(tmp_path, settings=delayed)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
     again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
@@ -258,10 +260,10 @@ async def test_peers_are_heard_before_blocks_come_back(tmp_path: Path) -> None:
     await again.tiers.close()
 
 
-async def test_a_slow_disk_gets_no_round_that_the_end_has_no_time_for(
+async def test_close_starts_no_demotion_round_that_would_exceed_the_drain_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: a node ends before it is killed. Method: a round takes more than half of the time."""
+    """Goal: a node exits before it is killed. Method: a round takes over half the drain time."""
     settings = TieringSettings(demote_above=1.0, demote_bytes_max=1, drain_s=1.0)
     shelves = await open_shelves(tmp_path, settings=settings)
     for number in range(8):
@@ -279,7 +281,7 @@ async def test_a_slow_disk_gets_no_round_that_the_end_has_no_time_for(
     assert len(rounds) == 1
 
 
-async def test_a_copy_of_what_was_deleted_meanwhile_goes(
+async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shelves = await open_shelves(tmp_path)
@@ -315,7 +317,7 @@ async def test_below_the_watermark_nothing_is_copied(tmp_path: Path) -> None:
     await shelves.tiers.close()
 
 
-async def test_a_node_that_ends_copies_what_has_no_copy_yet(tmp_path: Path) -> None:
+async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path, settings=TieringSettings(demote_above=1.0))
     for number in range(20):
         shelves.put(number)
@@ -326,7 +328,7 @@ async def test_a_node_that_ends_copies_what_has_no_copy_yet(tmp_path: Path) -> N
     await again.tiers.close()
 
 
-async def test_without_a_folder_there_are_no_tiers(tmp_path: Path) -> None:
+async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None:
     shelves = await open_shelves(tmp_path)
     assert build_tiers(shelves.driver, cold_dir="", cold_bytes_max=0) is None
     with pytest.raises(InvalidArgumentError) as caught:

@@ -115,27 +115,29 @@ async def test_blocks_get_smaller_and_decode_to_what_was_stored() -> None:
     for number in range(8):
         put(driver, number, tensor(number))
     before = driver.engine.status().used_bytes
-    warming = WarmTier(driver, EAGER)
-    while await warming.run_once():
+    tier = WarmTier(driver, EAGER)
+    while await tier.run_once():
         pass
     status = driver.engine.status()
     assert status.used_bytes < 0.85 * before
     assert status.open_reads == status.open_writes == 0
     for number in range(8):
         assert get(driver, number) == (Codec.LOSSLESS, tensor(number))
-    counts = warming.status()
+    counts = tier.status()
     assert counts["recoded_blocks"] == 8
     assert 0.15 * counts["recoded_bytes"] < counts["saved_bytes"] < counts["recoded_bytes"]
-    await warming.close()
+    await tier.close()
 
 
 @pytest.mark.parametrize("policy", [CodecPolicy.RAW, CodecPolicy.INT8, CodecPolicy.AUTO])
-async def test_only_namespaces_that_ask_for_it(policy: CodecPolicy) -> None:
+async def test_only_namespaces_whose_codec_policy_allows_it_are_encoded(
+    policy: CodecPolicy,
+) -> None:
     driver = driver_of(policy)
     put(driver, 0, tensor(0))
-    warming = WarmTier(driver, EAGER)
-    assert await warming.run_once() == (policy is CodecPolicy.AUTO)
-    await warming.close()
+    tier = WarmTier(driver, EAGER)
+    assert await tier.run_once() == (policy is CodecPolicy.AUTO)
+    await tier.close()
 
 
 async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
@@ -151,25 +153,25 @@ async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
     assert await WarmTier(driver, WarmSettings()).run_once() == 0
 
 
-async def test_what_does_not_pay_stops_by_itself() -> None:
+async def test_encoding_of_incompressible_blocks_is_suspended_and_retried() -> None:
     now_s = [0.0]
     driver = driver_of()
     for number in range(4):
         put(driver, number, tensor(number, is_random=True))
     settings = replace(EAGER, sample_bytes=2 * LAYOUT.part_bytes, round_blocks_max=2)
-    warming = WarmTier(driver, settings, now_s=lambda: now_s[0])
-    assert await warming.run_once() == 0
-    assert warming.counters.futile_blocks == 2
-    assert await warming.run_once() == 0
-    assert warming.counters.futile_blocks == 2  # it rests
+    tier = WarmTier(driver, settings, now_s=lambda: now_s[0])
+    assert await tier.run_once() == 0
+    assert tier.counters.futile_blocks == 2
+    assert await tier.run_once() == 0
+    assert tier.counters.futile_blocks == 2  # suspended
     now_s[0] += settings.retry_s
-    assert await warming.run_once() == 0
-    assert warming.counters.futile_blocks == 4  # and is tried again with other blocks
+    assert await tier.run_once() == 0
+    assert tier.counters.futile_blocks == 4  # retried with other blocks
     assert get(driver, 0) == (Codec.RAW, tensor(0, is_random=True))
-    await warming.close()
+    await tier.close()
 
 
-async def test_a_flipped_bit_gets_no_new_checksum() -> None:
+async def test_corrupt_block_is_dropped_instead_of_encoded() -> None:
     driver = driver_of()
     put(driver, 0, tensor(0))
     put(driver, 1, tensor(1))
@@ -177,15 +179,15 @@ async def test_a_flipped_bit_gets_no_new_checksum() -> None:
     assert isinstance(span, PartSpan)
     driver.tell(EndRead(_))
     driver.span(span.offset, 1)[0] ^= 1
-    warming = WarmTier(driver, EAGER)
-    assert await warming.run_once() == 1
-    assert warming.counters.corrupt == 1
+    tier = WarmTier(driver, EAGER)
+    assert await tier.run_once() == 1
+    assert tier.counters.corrupt == 1
     assert get(driver, 0) is Miss.CHECKSUM
     assert get(driver, 1) == (Codec.LOSSLESS, tensor(1))
-    await warming.close()
+    await tier.close()
 
 
-def test_without_such_a_namespace_no_codec_is_loaded() -> None:
+def test_data_process_does_not_import_the_codecs() -> None:
     code = (
         "import sys, kvorum.node.data.process\n"
         "assert 'kvorum.core.codecs' not in sys.modules\n"

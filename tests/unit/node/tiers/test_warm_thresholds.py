@@ -1,4 +1,4 @@
-"""Whether encoding in the arena pays is measured, and a decision stands for a while."""
+"""Warm-tier thresholds: memory pressure, minimum savings, and suspension."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SETTINGS = WarmSettings(
 )
 
 
-def test_pressure_ends_lower_than_it_begins() -> None:
+def test_memory_pressure_has_hysteresis() -> None:
     pressure = MemoryPressure(SETTINGS)
     shares = [0.8, 0.9, 0.91, 0.8, 0.71, 0.7, 0.8, 0.95]
     assert [pressure.update(share) for share in shares] == [
@@ -22,16 +22,16 @@ def test_pressure_ends_lower_than_it_begins() -> None:
     ]  # fmt: skip
 
 
-def test_a_block_is_kept_encoded_from_the_least_gain_on() -> None:
+def test_block_stays_encoded_only_if_it_saves_at_least_gain_min() -> None:
     gain = SavingsTracker(SETTINGS)
     assert gain.saves(100, 90)
     assert not gain.saves(100, 91)
 
 
-def test_a_namespace_that_does_not_pay_rests_and_is_tried_again() -> None:
+def test_namespace_with_low_savings_is_suspended_and_retried() -> None:
     gain = SavingsTracker(SETTINGS)
     gain.record(1.0, 50, 100)
-    assert gain.is_enabled(1.0)  # too little to judge by
+    assert gain.is_enabled(1.0)  # the sample is still too small
     gain.record(2.0, 50, 41)
     assert not gain.is_enabled(2.0)
     assert not gain.is_enabled(61.9)
@@ -54,7 +54,7 @@ def test_a_namespace_that_does_not_pay_rests_and_is_tried_again() -> None:
         ("rest", -1.0),
     ],
 )
-def test_settings_out_of_range_are_named(name: str, value: Any) -> None:
+def test_out_of_range_warm_setting_is_refused(name: str, value: Any) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         WarmSettings(**{name: value})
     assert caught.value.limit

@@ -1,4 +1,4 @@
-"""Records: what is packed is what is read, and no flipped bit of a header passes."""
+"""Record headers round-trip, and every flipped bit of a header is detected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SHAPES = [
 
 
 @pytest.mark.parametrize("sizes", SHAPES, ids=str)
-def test_a_header_says_all_about_its_block(sizes: tuple[tuple[int, ...], ...]) -> None:
+def test_header_round_trips_all_block_metadata(sizes: tuple[tuple[int, ...], ...]) -> None:
     made, _ = block(7, sizes, overwrite=True, namespace=NamespaceId("tänant", "n" * 128))
     record, header = pack_record(made, 12)
     assert read_header(memoryview(header.ljust(GRANULE_BYTES, b"\xff"))) == record
@@ -32,7 +32,7 @@ def test_a_header_says_all_about_its_block(sizes: tuple[tuple[int, ...], ...]) -
     assert record.sequence == 12
 
 
-def test_codecs_are_kept_and_none_is_the_same_as_all_raw() -> None:
+def test_codecs_round_trip_and_all_raw_equals_no_codecs() -> None:
     made, _ = block(1, ((10,), (20,)))
     coded = replace(made, codecs=(1, 0))
     assert read_header(memoryview(pack_record(coded, 1)[1])).block == coded
@@ -41,7 +41,7 @@ def test_codecs_are_kept_and_none_is_the_same_as_all_raw() -> None:
 
 
 @pytest.mark.parametrize("sizes", SHAPES, ids=str)
-def test_parts_lie_apart_behind_the_header(sizes: tuple[tuple[int, ...], ...]) -> None:
+def test_parts_follow_the_header_without_overlap(sizes: tuple[tuple[int, ...], ...]) -> None:
     made, _ = block(3, sizes)
     record, header = pack_record(made, 1)
     at = len(header)
@@ -67,7 +67,7 @@ def test_every_flipped_bit_of_a_header_is_found() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 3, 60, 200])
-def test_a_header_that_is_cut_off_is_none(length: int) -> None:
+def test_truncated_header_raises_checksum_error(length: int) -> None:
     _, header = pack_record(block(1)[0], 5)
     with pytest.raises(ChecksumError):
         read_header(memoryview(header)[:length])

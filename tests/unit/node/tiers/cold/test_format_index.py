@@ -1,4 +1,4 @@
-"""The index of a segment in columns: whatever way it is read, it says what its headers say."""
+"""A segment's columnar index matches its record headers, for uniform and mixed blocks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.node.tiers.cold.format import ROWS_MAX, IndexRows, pack_index, pack_
 from tests.unit.node.tiers.blocks import block
 
 COUNT = 2 * ROWS_MAX + 7
-# What differs in the block in the middle; nothing in the first case.
+# How the middle block differs from the others; not at all in the first case.
 OTHERS: list[dict[str, Any]] = [
     {},
     {"overwrite": True},
@@ -29,7 +29,7 @@ OTHERS: list[dict[str, Any]] = [
 ]
 
 
-def told(pieces: list[IndexRows]) -> dict[int, tuple[int, int, ReplicaBlock]]:
+def records_of(pieces: list[IndexRows]) -> dict[int, tuple[int, int, ReplicaBlock]]:
     found = {}
     for piece in pieces:
         assert 0 < len(piece.starts) <= ROWS_MAX
@@ -39,7 +39,7 @@ def told(pieces: list[IndexRows]) -> dict[int, tuple[int, int, ReplicaBlock]]:
 
 
 @pytest.mark.parametrize("other", OTHERS)
-def test_an_index_says_what_its_headers_say(other: dict[str, Any]) -> None:
+def test_index_rows_match_the_record_headers(other: dict[str, Any]) -> None:
     made, _ = block(1, ((4, 4),), created=7)
     blocks = [replace(block(number, ((4,),))[0], frame_sizes=made.frame_sizes,
                       frame_crc32c=((number, 2**32 - 1),), created=7)
@@ -51,14 +51,14 @@ def test_an_index_says_what_its_headers_say(other: dict[str, Any]) -> None:
         record.sequence: (3 * at, record.granules, one)
         for at, ((record, _), one) in enumerate(zip(records, blocks, strict=True))
     }
-    assert told(read_rows(memoryview(index), crc32c(index))) == wanted
+    assert records_of(read_rows(memoryview(index), crc32c(index))) == wanted
 
 
-def test_an_index_of_nothing_names_nothing() -> None:
+def test_empty_index_has_no_rows() -> None:
     assert read_rows(memoryview(b""), crc32c(b"")) == []
 
 
-def test_what_is_no_index_is_refused() -> None:
+def test_malformed_index_is_refused() -> None:
     header = pack_record(block(1)[0], 5)[1]
     for index in (
         b"\0" * 300,

@@ -1,4 +1,4 @@
-"""What a start costs for 10 GiB of segment files, counted in work: clocks tell of the machine."""
+"""The cost of startup for 10 GiB of segment files, counted in reads because time varies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.node.tiers.blocks import MIB, SPACE, block, open_shop
 
 FILES, EACH = 3, 60
 RECORD_BYTES = 300
-"""What an index has for a block of one part and one frame, at most."""
+"""The most index bytes for a block of one part and one frame."""
 
 
 async def test_a_start_reads_indexes_and_no_payload(

@@ -1,4 +1,4 @@
-"""SegmentStore: what is written is read, what is dropped stays away, what is damaged is a miss."""
+"""SegmentStore: written blocks are readable, dropped ones never return, corrupt ones are misses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SHAPES = [
 
 @pytest.mark.parametrize("is_direct", [True, False])
 @pytest.mark.parametrize("sizes", SHAPES, ids=str)
-async def test_a_block_of_any_shape_comes_back(
+async def test_block_of_any_shape_is_read_back(
     tmp_path: Path, sizes: tuple[tuple[int, ...], ...], is_direct: bool
 ) -> None:
     shop = await open_shop(tmp_path, is_direct=is_direct)
@@ -64,7 +64,7 @@ async def test_memory_that_is_not_aligned_is_copied(tmp_path: Path, shift: int) 
 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
-async def test_a_start_offers_all_that_was_written(tmp_path: Path, how: str) -> None:
+async def test_restart_restores_all_written_blocks(tmp_path: Path, how: str) -> None:
     shop = await open_shop(tmp_path)
     handles = await shop.write(*range(100))
     await (shop.store.close() if how == "close" else shop.store.sync())
@@ -82,7 +82,7 @@ async def test_a_start_offers_all_that_was_written(tmp_path: Path, how: str) -> 
 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
-async def test_what_was_dropped_stays_away(tmp_path: Path, how: str) -> None:
+async def test_dropped_blocks_are_not_restored(tmp_path: Path, how: str) -> None:
     shop = await open_shop(tmp_path)
     handles = await shop.write(*range(40))
     for handle in handles[::2]:
@@ -101,7 +101,7 @@ async def test_what_was_dropped_stays_away(tmp_path: Path, how: str) -> None:
     await third.store.close()
 
 
-async def test_a_damaged_tombstone_costs_the_segment(tmp_path: Path) -> None:
+async def test_corrupt_tombstone_discards_its_segment(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path)
     handles = await shop.write(*range(10))
     shop.store.drop(handles[3])
@@ -113,7 +113,7 @@ async def test_a_damaged_tombstone_costs_the_segment(tmp_path: Path) -> None:
     await again.store.close()
 
 
-async def test_a_tombstone_that_cannot_be_written_costs_the_segment(
+async def test_failed_tombstone_write_discards_its_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = await open_shop(tmp_path, segment_bytes=MIB)
@@ -153,7 +153,7 @@ async def test_a_flipped_bit_is_found_and_the_record_is_gone(tmp_path: Path) -> 
 
 @pytest.mark.slow
 async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
-    """Method: damage each stretch of a closed file in turn; whatever is offered reads whole."""
+    """Method: corrupt each region of a closed file in turn; every successful read is intact."""
     shop = await open_shop(tmp_path)
     handles = await shop.write(*range(3), size=9_000)
     await shop.store.close()
@@ -175,7 +175,7 @@ async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
             stale.unlink()
 
 
-async def test_a_torn_end_is_cut_wherever_it_is_torn(tmp_path: Path) -> None:
+async def test_torn_segment_keeps_its_complete_records(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path)
     await shop.write(*range(4), size=9_000)
     crash(shop)
@@ -202,7 +202,7 @@ async def test_payload_that_looks_like_a_record_is_never_taken_for_one(tmp_path:
     made, parts = block(1, ((len(forged) + 8_192,),))
     parts[0][: len(forged)] = forged
     answers = await shop.store.write([(made, parts)])
-    assert isinstance(answers[0], ChecksumError)  # and nothing of it stays
+    assert isinstance(answers[0], ChecksumError)  # and none of it is kept
     await shop.write(2)
     crash(shop)
     [path] = (tmp_path / "outer").glob("*.seg")
@@ -211,8 +211,8 @@ async def test_payload_that_looks_like_a_record_is_never_taken_for_one(tmp_path:
     await again.store.close()
 
 
-async def test_what_a_failed_copy_wrote_is_never_taken_for_a_record(tmp_path: Path) -> None:
-    """Method: payload made of records; its last frame is damaged, so that compaction gives up."""
+async def test_bytes_of_a_failed_compaction_are_never_parsed_as_records(tmp_path: Path) -> None:
+    """Method: a payload made of records, with a corrupt last frame so that compaction aborts."""
     inner = await open_shop(tmp_path / "inner")
     await inner.write(5, size=100)
     await inner.store.close()
@@ -236,7 +236,7 @@ async def test_what_a_failed_copy_wrote_is_never_taken_for_a_record(tmp_path: Pa
     await again.store.close()
 
 
-async def test_another_block_than_asked_for_is_never_served(tmp_path: Path) -> None:
+async def test_read_with_another_blocks_handle_raises_checksum_error(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path)
     [first, _] = await shop.write(1, 2)
     with pytest.raises(ChecksumError):
@@ -244,7 +244,9 @@ async def test_another_block_than_asked_for_is_never_served(tmp_path: Path) -> N
     await shop.store.close()
 
 
-async def test_the_quota_is_hard_and_the_longest_unread_go(tmp_path: Path) -> None:
+async def test_quota_is_never_exceeded_and_least_recently_read_segments_are_dropped(
+    tmp_path: Path,
+) -> None:
     shop = await open_shop(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
     shop.store._now_ms = shop.store._retention._now_ms = iter(range(10_000)).__next__
     [kept] = await shop.write(0)
@@ -259,7 +261,7 @@ async def test_the_quota_is_hard_and_the_longest_unread_go(tmp_path: Path) -> No
     await again.store.close()
 
 
-async def test_compaction_keeps_what_lives_and_frees_the_rest(tmp_path: Path) -> None:
+async def test_compaction_keeps_live_records_and_frees_the_rest(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path, segment_bytes=MIB, compact_bytes_s=1 << 40)
     handles = await shop.write(*range(60))
     live = handles[::4]
@@ -280,7 +282,7 @@ async def test_compaction_keeps_what_lives_and_frees_the_rest(tmp_path: Path) ->
     await again.store.close()
 
 
-async def test_a_block_dropped_while_it_is_copied_stays_away(tmp_path: Path) -> None:
+async def test_block_dropped_during_compaction_is_not_restored(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path, segment_bytes=MIB, batch_delay_s=0.0)
     handles = await shop.write(*range(15))
     await shop.write(*range(15, 30))
@@ -301,7 +303,7 @@ async def test_a_block_dropped_while_it_is_copied_stays_away(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("code", [28, 5])
-async def test_a_disk_that_refuses_costs_the_batch_and_no_more(
+async def test_write_error_fails_its_batch_and_later_writes_succeed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     shop = await open_shop(tmp_path)
@@ -324,7 +326,7 @@ async def test_a_disk_that_refuses_costs_the_batch_and_no_more(
     assert (counters.space_errors, counters.disk_errors) == ((1, 0) if code == 28 else (0, 1))
     crash(shop)
     again = await open_shop(tmp_path)
-    # Without room the oldest file goes, and there is but one.
+    # A full disk drops the oldest file, which is the only one.
     assert set(again.offered) | set(shop.lost) == {before, after}
     assert shop.lost == ([before] if code == 28 else [])
     await again.store.close()
@@ -341,7 +343,9 @@ async def test_a_file_that_vanished_is_a_typed_error(tmp_path: Path) -> None:
     await shop.store.close()
 
 
-async def test_bounds_are_typed_errors(tmp_path: Path) -> None:
+async def test_full_queue_oversized_block_and_locked_directory_raise_typed_errors(
+    tmp_path: Path,
+) -> None:
     shop = await open_shop(tmp_path, queue_bytes_max=200_000)
     answers = await shop.store.write([block(number) for number in range(10)])
     assert {type(one) for one in answers} == {int, OverloadedError}
@@ -384,7 +388,7 @@ def flip(path: Path, position: int) -> None:
         file.write(bytes([value ^ 4]))
 
 
-async def test_a_file_of_many_small_blocks_is_closed_for_its_index(tmp_path: Path) -> None:
+async def test_segment_is_sealed_when_its_index_reaches_the_limit(tmp_path: Path) -> None:
     shop = await open_shop(tmp_path, index_bytes_max=4_096)
     for start in range(0, 40, 10):
         await shop.write(*range(start, start + 10), size=10)
@@ -392,7 +396,7 @@ async def test_a_file_of_many_small_blocks_is_closed_for_its_index(tmp_path: Pat
     await shop.store.close()
 
 
-async def test_a_disk_opens_what_it_wrote(tmp_path: Path) -> None:
+async def test_segment_directory_reopens_a_file_that_it_created(tmp_path: Path) -> None:
     disk = SegmentDirectory(tmp_path, is_direct=False)
     os.close(disk.open(3, is_writer=True))
     os.close(disk.open(3))

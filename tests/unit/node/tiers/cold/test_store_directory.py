@@ -1,4 +1,4 @@
-"""SegmentStore: files in its folder that no store made are neither read nor removed."""
+"""SegmentStore neither reads nor removes foreign files in its directory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.unit.node.tiers.blocks import block, empty_like, open_shop, read_one
 
-STRANGERS = (
+FOREIGN_FILES = (
     "00000000000g.seg",
     "zzz.dead",
     "1.seg",
@@ -16,8 +16,8 @@ STRANGERS = (
 )
 
 
-async def test_strangers_do_not_keep_a_store_from_starting(tmp_path: Path) -> None:
-    for name in STRANGERS:
+async def test_foreign_files_are_left_intact_and_do_not_prevent_startup(tmp_path: Path) -> None:
+    for name in FOREIGN_FILES:
         (tmp_path / name).write_bytes(b"stranger" * 1_000)
     (tmp_path / "0000000000aa.seg").mkdir()
     (tmp_path / "0000000000ab.seg").symlink_to(tmp_path / "zzz.dead")
@@ -30,4 +30,4 @@ async def test_strangers_do_not_keep_a_store_from_starting(tmp_path: Path) -> No
         await read_one(shop.store, handle, made, target)
         assert target == parts
         await shop.store.close()
-    assert all((tmp_path / name).read_bytes() == b"stranger" * 1_000 for name in STRANGERS)
+    assert all((tmp_path / name).read_bytes() == b"stranger" * 1_000 for name in FOREIGN_FILES)

@@ -1,4 +1,4 @@
-"""Opening stores: by URL, lazily, and without repeating what a URL hides."""
+"""Opening remote stores by URL: lazy imports, and no credentials in errors."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from kvorum.node.tiers.stores import open_store
 
 
 @pytest.mark.parametrize("url", ["", "ftp://x", "s4://bucket", "C:\\x"])
-def test_what_is_no_store_is_refused(url: str) -> None:
+def test_unsupported_store_url_is_refused(url: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         open_store(url, RemoteSettings())
     assert caught.value.field == "cold_store"
 
 
-def test_a_bad_url_is_not_repeated() -> None:
+def test_error_for_a_bad_url_does_not_leak_its_password() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         open_store("redis://user:password@host:port:1", RemoteSettings())
     assert "password" not in str(caught.value)
 
 
-def test_a_node_without_such_a_store_imports_none_of_it() -> None:
+def test_tiers_do_not_import_remote_backends_eagerly() -> None:
     code = (
         "import sys, kvorum.node.tiers.host, kvorum.node.tiers.stores\n"
         "heavy = {'google.protobuf', 'grpc', 'obstore', 'redis'} & set(sys.modules)\n"

@@ -1,4 +1,4 @@
-"""RemoteStore: a store that fails or hangs costs its deadline, and soon nothing."""
+"""RemoteStore: retries, deadlines, and the circuit breaker for a backend that fails or hangs."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ SETTINGS = RemoteSettings(backoff_s=0.001, breaker_failures=4, breaker_s=60.0)
 
 
 @dataclass(slots=True)
-class Shelf:
-    """A back end in memory that fails so many times, or hangs."""
+class FakeBackend:
+    """An in-memory backend that fails a given number of times, or hangs."""
 
     values: dict[str, bytes] = field(default_factory=dict)
     failures: int = 0
@@ -59,9 +59,9 @@ def value(number: int = 1) -> ColdValue:
     return ColdValue(*block(number))
 
 
-async def test_a_failure_is_tried_again() -> None:
-    retention = Shelf(failures=2)
-    store = RemoteStore(retention, SETTINGS)
+async def test_failed_request_is_retried() -> None:
+    backend = FakeBackend(failures=2)
+    store = RemoteStore(backend, SETTINGS)
     assert await store.put([value()], 5.0) == [None]
     [found] = await store.get([value().name], 5.0)
     assert isinstance(found, ColdValue)
@@ -69,39 +69,39 @@ async def test_a_failure_is_tried_again() -> None:
     assert store.failures == 2
 
 
-async def test_a_store_that_is_down_is_left_alone_and_says_no_secret() -> None:
-    retention = Shelf(failures=1_000)
-    store = RemoteStore(retention, SETTINGS)
+async def test_circuit_breaker_skips_a_failing_backend_and_errors_leak_no_secret() -> None:
+    backend = FakeBackend(failures=1_000)
+    store = RemoteStore(backend, SETTINGS)
     answers = [(await store.get([value().name], 5.0))[0] for _ in range(10)]
     assert all(isinstance(answer, ColdStoreError) for answer in answers)
     assert "secret" not in "".join(map(str, answers))
-    assert retention.calls == 4
+    assert backend.calls == 4
     assert store.skipped >= 8
 
 
-async def test_a_store_that_hangs_costs_its_deadline() -> None:
-    store = RemoteStore(Shelf(hangs=True), SETTINGS)
+async def test_hanging_backend_fails_at_the_deadline() -> None:
+    store = RemoteStore(FakeBackend(hangs=True), SETTINGS)
     answers = await store.get([value(number).name for number in range(20)], 0.05)
     assert [type(answer) for answer in answers] == [DeadlineError] * 20
 
 
-async def test_damage_is_an_error_of_its_own_and_no_failure_of_the_store() -> None:
-    retention = Shelf()
-    store = RemoteStore(retention, SETTINGS)
+async def test_corrupt_object_is_a_checksum_error_and_not_a_backend_failure() -> None:
+    backend = FakeBackend()
+    store = RemoteStore(backend, SETTINGS)
     await store.put([value()], 5.0)
-    [path] = retention.values
-    retention.values[path] = retention.values[path][:-1] + b"\0"
+    [path] = backend.values
+    backend.values[path] = backend.values[path][:-1] + b"\0"
     [found] = await store.get([value().name], 5.0)
     assert isinstance(found, ChecksumError)
     assert store.failures == 0
 
 
-async def test_names_that_are_none_are_left_out() -> None:
-    retention = Shelf()
-    store = RemoteStore(retention, SETTINGS)
+async def test_listing_skips_paths_that_are_not_block_names() -> None:
+    backend = FakeBackend()
+    store = RemoteStore(backend, SETTINGS)
     await store.put([value(1), value(2)], 5.0)
-    retention.values["t-default/n-ns/not-a-key"] = b""
-    retention.values["t-default/n-ns/AB"] = b""
+    backend.values["t-default/n-ns/not-a-key"] = b""
+    backend.values["t-default/n-ns/AB"] = b""
     names = {name async for name in store.names(SPACE)}
     assert names == {value(1).name, value(2).name}
     assert all(isinstance(name, ColdName) for name in names)

@@ -1,4 +1,4 @@
-"""Envelopes: a block comes back as it was, or not at all."""
+"""Envelopes: a block is parsed back unchanged, or refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.v1 import cold_pb2
 from tests.unit.node.tiers.blocks import block
 
 
-def test_a_block_comes_back() -> None:
+def test_envelope_round_trips_a_block() -> None:
     made, parts = block(3, ((100, 100), (7,), ()), codecs=(1, 0, 0), overwrite=True)
     value = ColdValue(made, parts)
     found = parse_envelope(value.name, pack_envelope(value))
@@ -19,8 +19,8 @@ def test_a_block_comes_back() -> None:
     assert found.parts == parts
 
 
-def test_no_flipped_bit_passes() -> None:
-    """A bit that protobuf does not care for may flip; then the block is the same."""
+def test_flipped_bit_never_yields_a_different_block() -> None:
+    """A flip of a bit that protobuf ignores is accepted, and yields the same block."""
     made, parts = block(3, ((40, 7),))
     value = ColdValue(made, parts)
     whole = pack_envelope(value)
@@ -36,7 +36,7 @@ def test_no_flipped_bit_passes() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 50, -1])
-def test_what_is_cut_off_is_refused(length: int) -> None:
+def test_truncated_envelope_is_refused(length: int) -> None:
     made, parts = block(3)
     value = ColdValue(made, parts)
     with pytest.raises(ChecksumError):
@@ -54,14 +54,14 @@ def test_another_block_or_version_is_refused() -> None:
         parse_envelope(value.name, envelope.SerializeToString())
 
 
-def test_wrong_bytes_are_never_sealed() -> None:
+def test_corrupt_block_is_not_packed() -> None:
     made, parts = block(3)
     parts[0][5] ^= 1
     with pytest.raises(ChecksumError):
         pack_envelope(ColdValue(made, parts))
 
 
-def test_no_namespace_names_another_folder() -> None:
+def test_namespace_names_cannot_escape_their_directory() -> None:
     made, _ = block(1)
     odd = made.namespace._replace(tenant="..", name=".")
     assert path_of(ColdName(odd, b"\xab")) == "t-../n-./ab"

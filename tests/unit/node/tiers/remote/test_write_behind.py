@@ -1,4 +1,4 @@
-"""Persistence: blocks outlive the node in another store, and deletes reach that store, too."""
+"""Write-behind: blocks outlive the node in a remote store, and deletes reach that store too."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ async def test_another_node_finds_blocks_at_the_second_lookup(tmp_path: Path) ->
     await second.tiers.close()
 
 
-async def test_a_deleted_block_goes_everywhere_and_stays_away(tmp_path: Path) -> None:
+async def test_deleted_block_is_removed_from_the_remote_store_and_not_recalled(
+    tmp_path: Path,
+) -> None:
     first = await open_persistent(tmp_path, "first")
     for number in range(4):
         first.put(number)
@@ -68,9 +70,9 @@ async def test_a_deleted_block_goes_everywhere_and_stays_away(tmp_path: Path) ->
     await eventually_async(lambda: first.tiers.status()["remote_deleted"] == 2)
     assert await objects(tmp_path) == {key(2), key(3)}
     assert not first.is_present(0)
-    persistence = first.tiers._remote
-    assert persistence is not None
-    persistence.recall_soon(SPACE, [key(0)])
+    remote = first.tiers._remote
+    assert remote is not None
+    remote.recall_soon(SPACE, [key(0)])
     await eventually_async(lambda: first.tiers.status()["remote_recall_misses"] == 1)
     assert first.ask(0) is Miss.INVALIDATED
     await first.tiers.close()
@@ -91,7 +93,7 @@ async def test_an_overwritten_block_is_replaced(tmp_path: Path) -> None:
     await second.tiers.close()
 
 
-async def test_a_namespace_that_goes_takes_its_objects_along(tmp_path: Path) -> None:
+async def test_deleting_a_namespace_deletes_its_remote_objects(tmp_path: Path) -> None:
     first = await open_persistent(tmp_path, "first")
     for number in range(4):
         first.put(number)
@@ -102,7 +104,7 @@ async def test_a_namespace_that_goes_takes_its_objects_along(tmp_path: Path) -> 
     await first.tiers.close()
 
 
-async def test_what_was_stored_before_lost_deletes_is_not_taken_back(tmp_path: Path) -> None:
+async def test_block_stored_before_lost_deletes_is_not_recalled(tmp_path: Path) -> None:
     """Method: leave the marker that a process leaves when it is killed with deletes waiting."""
     first = await open_persistent(tmp_path, "first")
     first.put(0)
@@ -118,21 +120,21 @@ async def test_what_was_stored_before_lost_deletes_is_not_taken_back(tmp_path: P
     await second.tiers.close()
 
 
-async def test_a_store_that_is_down_delays_nobody_and_catches_up(
+async def test_remote_outage_does_not_block_reads_and_uploads_resume_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvorum.node.tiers.remote.write_behind._PAUSE_S", 0.01)
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._remote
-    assert persistence is not None
-    assert isinstance(persistence._store, RemoteStore)
-    backend = persistence._store._backend
+    remote = first.tiers._remote
+    assert remote is not None
+    assert isinstance(remote._store, RemoteStore)
+    backend = remote._store._backend
 
     async def fail(*_: object) -> None:
         raise ConnectionError
 
     monkeypatch.setattr(backend, "put", fail)
-    monkeypatch.setattr(persistence._store._breakers["put"], "_wait_s", 0.0)
+    monkeypatch.setattr(remote._store._breakers["put"], "_wait_s", 0.0)
     first.put(0)
     await first.copied()
     await eventually_async(lambda: first.tiers.status()["remote_failed"] >= 1)
@@ -142,11 +144,11 @@ async def test_a_store_that_is_down_delays_nobody_and_catches_up(
     await first.tiers.close()
 
 
-async def test_the_queue_is_bounded_and_lets_the_oldest_go(tmp_path: Path) -> None:
+async def test_upload_queue_overflow_drops_the_oldest_blocks(tmp_path: Path) -> None:
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._remote
-    assert persistence is not None
-    object.__setattr__(persistence._settings, "queue_bytes_max", 2 * SIZE)
+    remote = first.tiers._remote
+    assert remote is not None
+    object.__setattr__(remote._settings, "queue_bytes_max", 2 * SIZE)
     for number in range(6):
         first.put(number)
     await eventually_async(lambda: first.tiers.status()["remote_overflowed"] == 4)
@@ -155,7 +157,7 @@ async def test_the_queue_is_bounded_and_lets_the_oldest_go(tmp_path: Path) -> No
     await first.tiers.close()
 
 
-def test_the_floor_stays_after_a_start(tmp_path: Path) -> None:
+def test_delete_watermark_survives_a_restart(tmp_path: Path) -> None:
     floor = DeleteWatermark(tmp_path)
     floor.start(5)
     assert floor.floor_ms == 0
@@ -168,15 +170,15 @@ def test_the_floor_stays_after_a_start(tmp_path: Path) -> None:
     assert third.floor_ms == 7
 
 
-async def test_lost_deletes_raise_the_floor(tmp_path: Path) -> None:
+async def test_lost_deletes_raise_the_watermark(tmp_path: Path) -> None:
     first = await open_persistent(tmp_path, "first")
-    persistence = first.tiers._remote
-    assert persistence is not None
-    object.__setattr__(persistence._settings, "deletes_max", 1)
+    remote = first.tiers._remote
+    assert remote is not None
+    object.__setattr__(remote._settings, "deletes_max", 1)
     for number in range(3):
-        persistence.delete_soon(*ColdName(SPACE, key(number)))
+        remote.delete_soon(*ColdName(SPACE, key(number)))
     assert first.tiers.status()["remote_deletes_lost"] == 2
-    assert persistence.watermark.floor_ms == first.driver.clock.now_ms()
+    assert remote.watermark.floor_ms == first.driver.clock.now_ms()
     await first.tiers.close()
 
 
