@@ -1,4 +1,4 @@
-"""Stand: an engine with a small arena and one namespace, without any server."""
+"""A test engine with a small arena and one namespace, without a server."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ OPAQUE: Final = Fingerprint(
 
 @dataclass(slots=True)
 class Time:
-    """A clock's source that stands still until it is moved."""
+    """A time source that advances only when the test advances it."""
 
     ns: int = 1_700_000_000_000_000_000
 
@@ -65,12 +65,12 @@ class Time:
         return self.ns
 
     def pass_ms(self, ms: int) -> None:
-        """Let time pass."""
+        """Advance the time."""
         self.ns += ms * 1_000_000
 
 
 class Near:
-    """An `AsyncDriver` without a port: it tells the driver at once."""
+    """An `AsyncDriver` without IPC: it calls the driver directly."""
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
@@ -118,7 +118,7 @@ class Near:
 
 @dataclass(slots=True)
 class Stand:
-    """A driver, its arena, its time, and what the engine asked to be carried out.
+    """A driver, its arena, its time source and the effects that the engine emitted.
 
     Attributes:
         near: the driver, as the control process sees it.
@@ -132,7 +132,7 @@ class Stand:
 
     @property
     def open_grants(self) -> int:
-        """Reads and writes that nobody has ended."""
+        """The number of read and write grants that are still open."""
         status = self.driver.engine.status()
         return status.open_reads + status.open_writes
 
@@ -144,7 +144,7 @@ def stand(
     spaces: bool = True,
     **settings: Any,
 ) -> Stand:
-    """Return a new stand, with the namespace if `spaces`; `settings` go to the engine."""
+    """Return a test engine, with the namespace if `spaces`; `settings` go to the engine."""
     time, arena = Time(), Arena(memory)
     engine = Engine(EngineSettings(capacity_bytes=memory, **settings))
     driver = Driver(engine, arena, Clock(time))
@@ -156,7 +156,7 @@ def stand(
 
 
 def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> cache_pb2.PutItem:
-    """Return what announces a block with these bytes; one frame unless sizes are given."""
+    """Return the `PutItem` for these bytes; it has one frame unless sizes are given."""
     key = secrets.token_bytes(limits.KEY_BYTES) if key is None else key
     cut = sizes or (len(data),)
     return cache_pb2.PutItem(
@@ -170,7 +170,7 @@ def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> c
 
 
 def opening(*items: cache_pb2.PutItem) -> cache_pb2.PutOpen:
-    """Return the announcement of a store."""
+    """Return the opening message of a store."""
     return cache_pb2.PutOpen(
         namespace=common_pb2.NamespaceRef(name="ns", fingerprint_digest=OPAQUE.digest()),
         items=items,

@@ -1,4 +1,4 @@
-"""Arena: bounds, sharing of bytes between views, and what happens when the machine is too small."""
+"""Arena: bounds, bytes shared between views, sealing, and invalid capacities."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def test_a_view_beyond_the_arena_is_refused(offset: int, size: int) -> None:
         arena.view(offset, size)
 
 
-def test_blocks_begin_where_they_are_copied_fast_and_disks_take_them() -> None:
-    """Bytes are copied slowly to a place whose page offset is up to 31 bytes greater."""
+def test_arena_start_is_aligned_for_disk_io_and_avoids_slow_copy_offsets() -> None:
+    """A copy is slow if the target's page offset is up to 31 bytes greater than the source's."""
     view = Arena(2 * PAGE).view(0, 1)
     begin = np.frombuffer(view, dtype=np.uint8).ctypes.data
     for target in (0, 16, 64):  # pages, arrays of NumPy, tensors of PyTorch
@@ -41,21 +41,21 @@ def test_blocks_begin_where_they_are_copied_fast_and_disks_take_them() -> None:
     assert is_aligned(view)
 
 
-def test_the_last_byte_is_inside() -> None:
+def test_view_of_the_last_byte_is_allowed() -> None:
     arena = Arena(2 * PAGE)
     assert arena.view(2 * PAGE - 1, 1).nbytes == 1
     assert arena.view(2 * PAGE, 0).nbytes == 0
 
 
 @pytest.mark.parametrize("capacity", [0, -1, 1 << 60])
-def test_more_memory_than_the_machine_has_is_refused(capacity: int) -> None:
+def test_non_positive_or_excessive_capacity_is_refused(capacity: int) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         Arena(capacity)
     assert caught.value.field == "memory"
     assert caught.value.limit
 
 
-def test_memory_is_resident_from_the_start_and_comes_back_after_the_last_view() -> None:
+def test_arena_is_resident_from_the_start_and_unmapped_after_the_last_view() -> None:
     """Method: look the mapping up in the process's own map, by its name."""
     before = arena_mappings()
     arena = Arena(64 * PAGE)
@@ -71,7 +71,7 @@ def test_memory_is_resident_from_the_start_and_comes_back_after_the_last_view() 
     assert mine not in arena_mappings()
 
 
-def test_another_process_may_write_until_the_arena_is_sealed_and_read_afterwards() -> None:
+def test_sealed_arena_allows_new_mappings_only_for_reading() -> None:
     """Method: a second arena over the same memory file, as the data process has it."""
     arena = Arena(2 * PAGE)
     other = Arena.attach(os.dup(arena.file), 2 * PAGE)
@@ -91,7 +91,7 @@ def test_another_process_may_write_until_the_arena_is_sealed_and_read_afterwards
     other.close()
 
 
-def test_a_file_of_another_size_is_no_arena() -> None:
+def test_attaching_a_file_of_another_size_is_refused() -> None:
     arena = Arena(PAGE)
     with pytest.raises(InvalidArgumentError) as caught:
         Arena.attach(os.dup(arena.file), 2 * PAGE)

@@ -1,4 +1,4 @@
-"""Authenticator: tenants, members and operators are told apart by their tokens."""
+"""Authenticator: tokens identify tenants, members and operators."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OPEN = ClusterFile.local(1, 1, [7000], bytes(32), PEER, ADMIN)
 CLOSED = replace(OPEN, tenants=(Tenant("acme", hashlib.sha256(TENANT.encode()).hexdigest()),))
 
 
-def test_each_token_stands_for_one_party() -> None:
+def test_each_token_identifies_one_caller() -> None:
     auth = Authenticator(CLOSED)
     assert auth.caller(credentials(PEER)) == Caller(is_peer=True)
     assert auth.caller(credentials(ADMIN)) == Caller(is_admin=True)
@@ -26,7 +26,7 @@ def test_each_token_stands_for_one_party() -> None:
     auth.require_admin(credentials(ADMIN))
 
 
-def test_in_an_open_cluster_nobody_need_prove_to_be_the_default_tenant() -> None:
+def test_open_cluster_treats_a_caller_without_a_token_as_the_default_tenant() -> None:
     auth = Authenticator(OPEN)
     assert auth.tenant(None) == auth.tenant(()) == auth.tenant([("user-agent", "x")]) == "default"
 
@@ -43,7 +43,7 @@ def test_in_an_open_cluster_nobody_need_prove_to_be_the_default_tenant() -> None
         [("authorization", b"Bearer \xff")],
     ],
 )
-def test_a_token_that_nobody_has_is_refused(
+def test_unknown_or_malformed_token_is_refused(
     cluster: ClusterFile, metadata: list[tuple[str, str | bytes]]
 ) -> None:
     with pytest.raises(UnauthenticatedError) as caught:
@@ -52,30 +52,32 @@ def test_a_token_that_nobody_has_is_refused(
     assert PEER not in str(caught.value)
 
 
-def test_no_token_is_refused_where_there_are_tenants() -> None:
+def test_missing_token_is_refused_when_tenants_are_configured() -> None:
     with pytest.raises(UnauthenticatedError):
         Authenticator(CLOSED).tenant(None)
 
 
 @pytest.mark.parametrize("token", [PEER, ADMIN])
-def test_members_and_operators_own_no_blocks(token: str) -> None:
+def test_peer_and_admin_tokens_are_refused_as_tenant_tokens(token: str) -> None:
     with pytest.raises(PermissionDeniedError):
         Authenticator(CLOSED).tenant(credentials(token))
 
 
 @pytest.mark.parametrize("token", [TENANT, ADMIN])
-def test_only_a_member_is_a_member(token: str) -> None:
+def test_require_peer_refuses_tenant_and_admin_tokens(token: str) -> None:
     with pytest.raises(PermissionDeniedError):
         Authenticator(CLOSED).require_peer(credentials(token))
 
 
 @pytest.mark.parametrize("metadata", [credentials(TENANT), credentials(PEER)])
-def test_only_an_operator_is_an_operator(metadata: tuple[tuple[str, str], ...]) -> None:
+def test_require_admin_refuses_tenant_and_peer_tokens(
+    metadata: tuple[tuple[str, str], ...],
+) -> None:
     with pytest.raises(PermissionDeniedError):
         Authenticator(CLOSED).require_admin(metadata)
 
 
-def test_the_open_tenant_is_no_member_and_no_operator() -> None:
+def test_open_cluster_still_requires_peer_and_admin_tokens() -> None:
     auth = Authenticator(OPEN)
     with pytest.raises(PermissionDeniedError):
         auth.require_peer(None)

@@ -1,4 +1,4 @@
-"""Clock: milliseconds that never go back."""
+"""Clock: monotonic time in milliseconds."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ def test_time_is_in_whole_milliseconds() -> None:
     assert Clock(lambda: 1_999_999).now_ms() == 1
 
 
-def test_time_that_runs_backwards_stands_still() -> None:
+def test_clock_holds_its_value_while_the_source_runs_backwards() -> None:
     times = iter([5_000_000, 3_000_000, 4_000_000, 6_000_000])
     clock = Clock(lambda: next(times))
     assert [clock.now_ms() for _ in range(4)] == [5, 5, 5, 6]
 
 
-def test_a_steady_clock_does_not_follow_the_system_s() -> None:
+def test_steady_clock_ignores_steps_of_the_system_clock() -> None:
     unix, steady = Time(), Time(ns=5)
     clock = Clock(unix, steady)
     begun_ms = clock.now_ms()

@@ -1,4 +1,4 @@
-"""NodeConfig: ranges, and what holds between settings."""
+"""NodeConfig: ranges of settings, and constraints between them."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from kvorum.node.config import UNIX_PATH_BYTES_MAX, NodeConfig
 MIB = 1 << 20
 
 
-def test_the_defaults_hold_together() -> None:
+def test_default_config_is_valid() -> None:
     config = NodeConfig(name="a")
     assert config.part_bytes_max == 64 * MIB
     assert not config.tls
 
 
-def test_the_largest_part_follows_a_small_arena() -> None:
+def test_part_size_limit_scales_down_with_a_small_arena() -> None:
     assert NodeConfig(name="a", memory=8 * MIB).part_bytes_max == 2 * MIB
     assert NodeConfig(name="a", memory=8 * MIB, part_max=MIB).part_bytes_max == MIB
 
 
-def test_an_arena_is_whole_granules() -> None:
+def test_capacity_is_rounded_down_to_whole_granules() -> None:
     assert NodeConfig(name="a", memory=8 * MIB + 4_095).capacity_bytes == 8 * MIB
 
 
@@ -79,15 +79,17 @@ def test_a_configuration_is_frozen() -> None:
         ("offload", {"offload": "e" * 129}),
     ],
 )
-def test_what_does_not_hold_is_refused_and_named(field: str, settings: dict[str, Any]) -> None:
+def test_invalid_setting_is_refused_with_its_field_name(
+    field: str, settings: dict[str, Any]
+) -> None:
     with pytest.raises(KvorumError) as caught:
         NodeConfig(**{"name": "a", **settings})
     assert caught.value.field == field
     assert caught.value.limit or caught.value.hint
 
 
-def test_a_sockets_whole_path_fits() -> None:
-    """Method: the longest folder, and the longest name that the bulk plane makes in it."""
+def test_longest_unix_socket_path_fits_the_limit() -> None:
+    """Method: the longest directory, and the longest name that the bulk plane creates in it."""
     folder = NodeConfig(name="a", unix_dir="/" * 92).unix_dir
     assert len(f"{folder}/a-{2**22}.sock") == UNIX_PATH_BYTES_MAX
 
@@ -97,6 +99,6 @@ def test_loopback_needs_no_tls(host: str) -> None:
     assert NodeConfig(name="a", listen=f"{host}:7000").listen
 
 
-def test_any_address_will_do_with_tls() -> None:
+def test_non_loopback_address_is_allowed_with_tls() -> None:
     config = NodeConfig(name="a", listen="0.0.0.0:7000", tls_cert="c", tls_key="k", tls_ca="a")
     assert config.tls

@@ -1,4 +1,4 @@
-"""Settings: one name in flags, environment and file; the nearest source wins; nothing unknown."""
+"""Loading settings from flags, environment and file: precedence, parsing and unknown keys."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ MIB = 1 << 20
         ("7b", 7),
     ],
 )
-def test_a_size_is_read(text: str, size: int) -> None:
+def test_valid_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize(
     "text", ["", "MiB", "-1", "1e3", "1.5", "0.0001kB", "12 parsecs", "1 2", "\u0661MiB", "1.GB"]
 )
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         parse_size(text, "memory")
     assert caught.value.field == "memory"
     assert caught.value.limit or caught.value.hint
 
 
-def test_a_flag_goes_before_the_environment_and_that_before_the_file() -> None:
+def test_flags_override_the_environment_which_overrides_the_file() -> None:
     text = 'name = "file"\nmemory = "16MiB"\ndrain_s = 3\ntls_ca = ""\n'
     environment = {
         "KVORUM_NODE_NAME": "env",
@@ -52,7 +52,7 @@ def test_a_flag_goes_before_the_environment_and_that_before_the_file() -> None:
     assert (config.name, config.memory, config.drain_s) == ("flag", 32 * MIB, 3)
 
 
-def test_every_kind_of_setting_can_come_as_text() -> None:
+def test_every_setting_type_is_parsed_from_text() -> None:
     environment = {
         "KVORUM_NODE_NAME": "a",
         "KVORUM_NODE_WINDOW": "2MiB",
@@ -80,7 +80,7 @@ def test_every_kind_of_setting_can_come_as_text() -> None:
         ("concurrent_gets_max", {"name": "a", "concurrent_gets_max": "1.5"}, {}, ""),
     ],
 )
-def test_what_is_unknown_missing_or_of_another_type_is_refused(
+def test_unknown_missing_or_mistyped_setting_is_refused(
     field: str, flags: dict[str, object], environment: dict[str, str], text: str
 ) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
@@ -89,7 +89,7 @@ def test_what_is_unknown_missing_or_of_another_type_is_refused(
     assert caught.value.limit or caught.value.hint
 
 
-def test_sizes_and_durations_are_read_as_people_type_them() -> None:
+def test_sizes_and_durations_are_parsed_with_units() -> None:
     text = '\ufeffmemory = "512Mi"\nspread_max = "32MiB"\ndrain_s = "5m"'
     config = load_config({"name": "n", "poll_s": "50us"}, {"KVORUM_NODE_NAME": "m\n"}, text)
     assert (config.memory, config.spread_max) == (512 << 20, 32 << 20)

@@ -1,4 +1,4 @@
-"""The control process loads no more than it needs: every node pays for it in memory."""
+"""The control process avoids heavy imports, which would cost memory on every node."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def test_the_control_process_speaks_of_blocks_without_numpy() -> None:
+def test_control_process_does_not_import_numpy_the_engine_or_the_client() -> None:
     """Goal: no import brings in the engine, `Client` or NumPy, which takes 20 MB alone."""
     code = (
         "import sys, kvorum.node.main, kvorum.node.server\n"

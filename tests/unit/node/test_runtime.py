@@ -1,4 +1,4 @@
-"""The allocator is tuned where that can be done, and left alone where somebody says so."""
+"""Process setup: malloc tuning and its opt-out, the descriptor limit, and thread scheduling."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GLIBC = platform.libc_ver()[0] == "glibc"
 
 
 @pytest.mark.parametrize("switch", [None, "1"])
-def test_glibc_is_tuned_unless_told_otherwise(
+def test_glibc_malloc_is_tuned_by_default(
     monkeypatch: pytest.MonkeyPatch, switch: str | None
 ) -> None:
     monkeypatch.delenv(malloc.SWITCH, raising=False)
@@ -28,7 +28,7 @@ def test_glibc_is_tuned_unless_told_otherwise(
     assert runtime.tune_malloc() is GLIBC
 
 
-def test_the_environment_can_keep_the_allocator_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_disables_malloc_tuning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVORUM_MALLOC_TUNING", "0")
     assert not malloc.set_option(-1, 128 << 20)
     assert not malloc.tune()
@@ -36,11 +36,13 @@ def test_the_environment_can_keep_the_allocator_as_it_is(monkeypatch: pytest.Mon
     assert runtime.malloc_environment() == {}
 
 
-def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: glibc takes the environment: a large allocation that is freed leaves no hole.
+def test_malloc_environment_returns_freed_large_allocations_to_the_system(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Goal: with the tuned environment, freeing a large allocation leaves no hole in the heap.
 
-    Method: one allocation teaches glibc's default to serve large ones from the heap. Then columns
-    go, each with something small behind it that stays.
+    Method: one allocation makes glibc's default serve large ones from the heap. Then large
+    allocations are freed, each followed by a small one that stays.
     """
     monkeypatch.delenv(malloc.SWITCH, raising=False)
     environment = runtime.malloc_environment()
@@ -56,7 +58,7 @@ def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
         "kept = [small for _, small in kept]\n"
         "print(resident() - before)"
     )
-    told = [
+    outputs = [
         subprocess.run(
             [sys.executable, "-c", program],
             env={**os.environ, **more},
@@ -65,7 +67,7 @@ def test_columns_that_grow_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
         ).stdout
         for more in ({}, environment)
     ]
-    plain, tuned = map(int, told)
+    plain, tuned = map(int, outputs)
     assert tuned < plain / 4
 
 
