@@ -1,4 +1,4 @@
-"""A test engine with a small arena and one namespace, without a server."""
+"""FakeNode: a real engine with a small arena and one namespace, without a server."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Time:
         self.ns += ms * 1_000_000
 
 
-class Near:
+class DirectDriver:
     """An `AsyncDriver` without IPC: it calls the driver directly."""
 
     def __init__(self, driver: Driver) -> None:
@@ -117,17 +117,17 @@ class Near:
 
 
 @dataclass(slots=True)
-class Stand:
+class FakeNode:
     """A driver, its arena, its time source and the effects that the engine emitted.
 
     Attributes:
-        near: the driver, as the control process sees it.
+        async_driver: the driver, as the control process sees it.
     """
 
     time: Time
     arena: Arena
     driver: Driver
-    near: Near
+    async_driver: DirectDriver
     effects: list[Effect] = field(default_factory=list)
 
     @property
@@ -137,18 +137,18 @@ class Stand:
         return status.open_reads + status.open_writes
 
 
-def stand(
+def fake_node(
     memory: int = 8 * MIB,
     fingerprint: Fingerprint = OPAQUE,
     *,
     spaces: bool = True,
     **settings: Any,
-) -> Stand:
-    """Return a test engine, with the namespace if `spaces`; `settings` go to the engine."""
+) -> FakeNode:
+    """Return a `FakeNode`, with the namespace if `spaces`; `settings` go to the engine."""
     time, arena = Time(), Arena(memory)
     engine = Engine(EngineSettings(capacity_bytes=memory, **settings))
     driver = Driver(engine, arena, Clock(time))
-    made = Stand(time, arena, driver, Near(driver))
+    made = FakeNode(time, arena, driver, DirectDriver(driver))
     made.driver.on_effect = made.effects.append
     if spaces:
         made.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, fingerprint, Policy(2), 1)))

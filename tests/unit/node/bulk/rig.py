@@ -24,7 +24,7 @@ from kvorum.core.keys import slot_of
 from kvorum.node.bulk import BulkServer, BulkSettings, Role, Sessions, shards_of
 from kvorum.node.bulk.server import Endpoints
 from kvorum.v1 import bulk
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE, Stand, stand
+from tests.unit.node.stand import OPAQUE, ROOT, SPACE, FakeNode, fake_node
 
 ResultT = TypeVar("ResultT")
 
@@ -111,7 +111,9 @@ class Client:
             raise bulk.parse_error(body)
         return Reply(header, body, self._exactly(header.payload_bytes), files)
 
-    def ask(self, opcode: int, body: bytes = b"", payload: bytes = b"", **fields: Any) -> Reply:
+    def round_trip(
+        self, opcode: int, body: bytes = b"", payload: bytes = b"", **fields: Any
+    ) -> Reply:
         """Send a request and return its single-frame response."""
         request_id = self.send(opcode, body, payload, **fields)
         reply = self.receive()
@@ -121,9 +123,9 @@ class Client:
 
     def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> bulk.AuthResult:
         """Authenticate and open the namespace."""
-        reply = self.ask(bulk.Opcode.AUTH, bulk.pack_auth(token, DIGEST))
+        reply = self.round_trip(bulk.Opcode.AUTH, bulk.pack_auth(token, DIGEST))
         self.files = reply.files
-        opened = self.ask(bulk.Opcode.OPEN, bulk.pack_open(OPAQUE.digest(), name))
+        opened = self.round_trip(bulk.Opcode.OPEN, bulk.pack_open(OPAQUE.digest(), name))
         self.handle = opened.header.handle
         return bulk.parse_welcome(reply.body)
 
@@ -131,7 +133,7 @@ class Client:
         self, *items: bulk.PutItem, payload: bytes, condition: int = bulk.IF_ABSENT, **fields: Any
     ) -> list[bulk.PutResult]:
         body = bulk.pack_put(items, "rig", condition)
-        reply = self.ask(bulk.Opcode.PUT, body, payload, count=len(items), **fields)
+        reply = self.round_trip(bulk.Opcode.PUT, body, payload, count=len(items), **fields)
         return bulk.parse_results(reply.header, reply.body)
 
     def get(self, *items: bulk.GetItem, **fields: Any) -> list[tuple[bulk.Part, bytes]]:
@@ -157,12 +159,12 @@ class Client:
 
     def view(self, *items: bulk.GetItem, view_ms: int = 0) -> bulk.Parts:
         body = bulk.pack_read(items, 0, view_ms)
-        reply = self.ask(bulk.Opcode.VIEW, body, count=len(items))
+        reply = self.round_trip(bulk.Opcode.VIEW, body, count=len(items))
         return bulk.parse_parts(reply.header, reply.body)
 
     def lookup(self, *keys: bytes, lease_ms: int = 0) -> bulk.LookupResult:
         body = bulk.pack_lookup(keys, lease_ms)
-        reply = self.ask(bulk.Opcode.LOOKUP, body, count=len(keys), flags=bulk.DESCRIBE)
+        reply = self.round_trip(bulk.Opcode.LOOKUP, body, count=len(keys), flags=bulk.DESCRIBE)
         return bulk.parse_found(reply.header, reply.body)
 
     def close(self) -> None:
@@ -199,7 +201,7 @@ class Client:
 class Rig:
     """A running server."""
 
-    stand: Stand
+    fake_node: FakeNode
     sessions: Sessions
     role: Role
     server: BulkServer
@@ -231,14 +233,14 @@ class Rig:
         for _ in range(400):
             status = self.server.status()
             held = ("granted_bytes", "staged_bytes", "views")
-            if not any(status[name] for name in held) and not self.stand.open_grants:
+            if not any(status[name] for name in held) and not self.fake_node.open_grants:
                 return
             await asyncio.sleep(0.01)
-        raise AssertionError((self.server.status(), self.stand.open_grants))
+        raise AssertionError((self.server.status(), self.fake_node.open_grants))
 
     def flip(self, data: bytes) -> None:
         """Flip a bit of these bytes in the arena."""
-        arena = self.stand.arena
+        arena = self.fake_node.arena
         at = bytes(arena.view(0, arena.capacity)).index(data)
         arena.view(at + len(data) // 2, 1)[0] ^= 1
 
@@ -248,7 +250,7 @@ async def running(
     memory: int = 16 * MIB, promote: Any = None, forwarder: Any = None, **settings: Any
 ) -> AsyncIterator[Rig]:
     """Run a server with one session and one namespace."""
-    made = stand(memory)
+    made = fake_node(memory)
     sessions = Sessions(made.driver.clock.now_ms)
     sessions.open(hashlib.sha256(TOKEN).digest(), SPACE.tenant, made.driver.clock.now_ms() + 60_000)
     owners = shards_of([0] * limits.SLOTS)

@@ -154,7 +154,7 @@ async def test_unauthenticated_connection_times_out_and_an_idle_one_does_not() -
         silent = await rig.client(opened=False)
         with pytest.raises(ConnectionError):
             await rig.call(silent.receive)
-        assert (await rig.call(idle.ask, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(idle.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_connections_are_bounded_and_the_refusal_is_typed() -> None:
@@ -226,7 +226,7 @@ async def test_a_read_ends_at_its_deadline_between_two_frames() -> None:
 
         with pytest.raises(DeadlineError):
             await rig.call(drain)
-        assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_a_read_can_be_cancelled() -> None:
@@ -250,7 +250,7 @@ async def test_a_read_can_be_cancelled() -> None:
             raise AssertionError("the read went on to its end")
 
         assert await rig.call(drain) < 13
-        assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection() -> None:
@@ -259,14 +259,14 @@ async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection
         body = bulk.pack_put([item(DATA[:MIB])], "rig")
         client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=50)
         await rig.call(client.socket.sendall, DATA[: MIB // 2])
-        await eventually_async(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.fake_node.open_grants == 1)
         await asyncio.sleep(0.1)
         await rig.call(client.socket.sendall, DATA[MIB // 2 : MIB - 1])
-        await eventually_async(lambda: rig.stand.open_grants == 0)
+        await eventually_async(lambda: rig.fake_node.open_grants == 0)
         await rig.call(client.socket.sendall, DATA[MIB - 1 : MIB])
         with pytest.raises(DeadlineError):
             await rig.call(client.receive)
-        assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_unread_responses_apply_backpressure_to_requests() -> None:

@@ -134,14 +134,16 @@ async def test_bad_request_is_refused_and_keeps_the_connection(
     async with running() as rig:
         client = await rig.client()
         with pytest.raises(kind):
-            await rig.call(client.ask, opcode, body, **fields)
-        assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
+            await rig.call(client.round_trip, opcode, body, **fields)
+        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_matching_epoch_and_incarnation_are_accepted() -> None:
     async with running() as rig:
         client = await rig.client()
-        reply = await rig.call(client.ask, bulk.Opcode.PING, epoch=epoch_of(DIGEST), incarnation=7)
+        reply = await rig.call(
+            client.round_trip, bulk.Opcode.PING, epoch=epoch_of(DIGEST), incarnation=7
+        )
         assert (reply.header.epoch, reply.header.incarnation) == (epoch_of(DIGEST), 7)
 
 
@@ -152,11 +154,15 @@ async def test_payload_of_a_refused_request_is_discarded() -> None:
         for fields in ({"handle": 3}, {"count": 3}):
             with pytest.raises(InvalidArgumentError):
                 await rig.call(
-                    client.ask, bulk.Opcode.PUT, body, b"x" * 1_000_000, **{"count": 1} | fields
+                    client.round_trip,
+                    bulk.Opcode.PUT,
+                    body,
+                    b"x" * 1_000_000,
+                    **{"count": 1} | fields,
                 )
         with pytest.raises(InvalidArgumentError):
-            await rig.call(client.ask, bulk.Opcode.PING, b"", b"payload")
-        assert (await rig.call(client.ask, bulk.Opcode.PING, b"on")).body == b"on"
+            await rig.call(client.round_trip, bulk.Opcode.PING, b"", b"payload")
+        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
 async def test_unknown_namespace_raises_namespace_not_found() -> None:
@@ -174,17 +180,17 @@ async def test_handles_are_bounded() -> None:
         client = await rig.client()
         body = bulk.pack_open(OPAQUE.digest(), "ns")
         for _ in range(2):
-            await rig.call(client.ask, bulk.Opcode.OPEN, body)
+            await rig.call(client.round_trip, bulk.Opcode.OPEN, body)
         with pytest.raises(OverloadedError):
-            await rig.call(client.ask, bulk.Opcode.OPEN, body)
+            await rig.call(client.round_trip, bulk.Opcode.OPEN, body)
 
 
 async def test_expired_session_closes_its_connections() -> None:
     async with running() as rig:
         first, second = await rig.client(), await rig.client()
-        rig.stand.time.pass_ms(60_001)
+        rig.fake_node.time.pass_ms(60_001)
         with pytest.raises(UnauthenticatedError):
-            await rig.call(first.ask, bulk.Opcode.PING)
+            await rig.call(first.round_trip, bulk.Opcode.PING)
         with pytest.raises(UnauthenticatedError):
             await rig.call(second.receive)  # without sending a request
         await eventually_async(lambda: rig.server.status()["connections"] == 0)

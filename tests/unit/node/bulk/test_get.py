@@ -21,7 +21,7 @@ DATA = random.Random(11).randbytes(4 * MIB)
 
 
 def reported(client: Client, *items: bulk.GetItem) -> list[bool]:
-    reply = client.ask(bulk.Opcode.REPORT, bulk.pack_read(items), count=len(items))
+    reply = client.round_trip(bulk.Opcode.REPORT, bulk.pack_read(items), count=len(items))
     return bulk.parse_verdicts(reply.header, reply.body)
 
 
@@ -39,7 +39,7 @@ async def test_corruption_report_drops_only_corrupt_blocks() -> None:
         assert [part.miss for part, _ in got] == [Miss.CHECKSUM, 0, 0]
         status = rig.server.status()
         assert (status["reports"], status["reports_confirmed"]) == (4, 1)
-        assert rig.stand.driver.engine.status().counters["corrupt_blocks"] == 1
+        assert rig.fake_node.driver.engine.status().counters["corrupt_blocks"] == 1
 
 
 async def test_flipped_bit_reaches_the_reader_as_a_checksum_mismatch() -> None:
@@ -62,7 +62,7 @@ class ColdEngine:
         self.promoted: list[list[bytes]] = []
         self.error: Exception | None = None
         self.comes_back = True
-        self._send: Any = rig.stand.driver.tell
+        self._send: Any = rig.fake_node.driver.tell
         monkeypatch.setattr(Driver, "tell", lambda _, event: self.tell(event))
 
     def tell(self, event: object) -> object:

@@ -95,7 +95,7 @@ async def test_memory_is_released_only_after_the_thread_that_writes_to_it(monkey
         def run():
             started.set()
             go_on.wait(20)
-            held.append(rig.stand.open_grants)
+            held.append(rig.fake_node.open_grants)
             return transfer()
 
         return start(threads, run, on_done)
@@ -109,7 +109,7 @@ async def test_memory_is_released_only_after_the_thread_that_writes_to_it(monkey
         threading.Timer(0.05, go_on.set).start()
         (connection,) = rig.server._connections
         connection.close()
-        assert (held, rig.stand.open_grants) == ([1], 0)
+        assert (held, rig.fake_node.open_grants) == ([1], 0)
 
 
 @pytest.mark.usefixtures("always")
@@ -152,7 +152,7 @@ async def test_closing_a_connection_ends_the_wait_of_its_thread(monkeypatch, opc
         (connection,) = rig.server._connections
         await eventually_async(lambda: connection._transfer)
         connection.close()
-        assert rig.stand.open_grants == 0
+        assert rig.fake_node.open_grants == 0
 
 
 @pytest.mark.usefixtures("always")

@@ -16,7 +16,7 @@ OTHER = b"\5" * 32
 
 async def test_a_tenant_gets_no_more_than_seven_of_eight_connections() -> None:
     async with running(connections_max=8) as rig:
-        session_ms = rig.stand.driver.clock.now_ms() + 60_000
+        session_ms = rig.fake_node.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(OTHER).digest(), "other", session_ms)
         first, *_ = [await rig.client() for _ in range(7)]
         third = await rig.client(opened=False)
@@ -24,8 +24,10 @@ async def test_a_tenant_gets_no_more_than_seven_of_eight_connections() -> None:
             await rig.call(third.open)
         assert caught.value.field == "bulk.connections_max"
         body = bulk.pack_auth(OTHER, DIGEST)
-        await rig.call(third.ask, bulk.Opcode.AUTH, body)
-        await rig.call(third.ask, bulk.Opcode.AUTH, body)  # authenticated twice, counted once
+        await rig.call(third.round_trip, bulk.Opcode.AUTH, body)
+        await rig.call(
+            third.round_trip, bulk.Opcode.AUTH, body
+        )  # authenticated twice, counted once
         first.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 7)
         await rig.client()

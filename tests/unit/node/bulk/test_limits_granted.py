@@ -42,10 +42,10 @@ def test_tenant_is_limited_to_seven_eighths_except_for_a_single_large_part() -> 
 async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
     """Method: views on four connections reach one tenant's limit; then another tenant stores."""
     async with running(granted_bytes_max=800 * KIB, share_arena_across_tenants=True) as rig:
-        session_ms = rig.stand.driver.clock.now_ms() + 60_000
+        session_ms = rig.fake_node.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(OTHER).digest(), "other", session_ms)
         record = NamespaceRecord(NamespaceId("other", "ns"), OPAQUE, Policy(1), 1)
-        rig.stand.driver.tell(ApplyNamespace(record))
+        rig.fake_node.driver.tell(ApplyNamespace(record))
         other = await rig.client(opened=False)
         await rig.call(other.open, OTHER)
         items = [item(bytes([number]) * (175 * KIB)) for number in range(5)]

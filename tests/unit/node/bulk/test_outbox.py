@@ -112,7 +112,7 @@ async def test_grant_is_held_until_the_reader_consumes_the_bytes() -> None:
         client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
         await eventually_async(lambda: rig.server.status()["frames_out"] == 4)
         await asyncio.sleep(0.1)
-        assert rig.stand.open_grants == 1
+        assert rig.fake_node.open_grants == 1
         reply = await rig.call(client.receive)
         assert reply.payload == DATA
         await rig.settled()

@@ -84,7 +84,7 @@ async def test_failed_put_releases_its_memory_immediately() -> None:
         assert rig.server.status()["granted_bytes"] == len(DATA)
         straight.fail(OverloadedError("enough"))
         assert rig.server.status()["granted_bytes"] == 0
-        assert rig.stand.open_grants == 0
+        assert rig.fake_node.open_grants == 0
         while straight.left:
             straight.arrived(sum(map(len, straight.targets(1 << 20)[0])))
         straight.abort()
@@ -110,7 +110,7 @@ async def test_trailer_is_verified_however_it_is_split(flaw: int | None, frame: 
             (result,) = store.results()
             assert refused([result]) == [None if flaw is None else ChecksumError]
             assert flaw is None or f"frame {frame} of 2" in str(result.error)
-        assert rig.server.status()["granted_bytes"] == rig.stand.open_grants == 0
+        assert rig.server.status()["granted_bytes"] == rig.fake_node.open_grants == 0
 
 
 async def test_one_receive_takes_a_block_and_its_trailer() -> None:

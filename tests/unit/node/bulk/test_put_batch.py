@@ -45,7 +45,7 @@ async def test_corrupt_item_is_refused_without_affecting_the_others() -> None:
             b"" if i in (3, 99) else piece for i, piece in enumerate(pieces)
         ]
         assert rig.server.status()["crc_failures"] == 2
-        assert rig.stand.driver.engine.status().counters["corrupt_writes"] == 2
+        assert rig.fake_node.driver.engine.status().counters["corrupt_writes"] == 2
 
 
 async def test_items_refused_for_different_reasons_do_not_affect_the_others() -> None:
@@ -85,7 +85,7 @@ async def test_another_fingerprint_is_refused() -> None:
         client = await rig.client()
         digest = bytes(reversed(OPAQUE.digest()))
         body = bulk.pack_open(digest, SPACE.name)
-        client.handle = (await rig.call(client.ask, bulk.Opcode.OPEN, body)).header.handle
+        client.handle = (await rig.call(client.round_trip, bulk.Opcode.OPEN, body)).header.handle
         results = await rig.call(client.put, item(DATA[:100]), payload=DATA[:100])
         assert refused(results) == [FingerprintError]
 
@@ -128,7 +128,7 @@ async def test_payload_length_mismatch_is_refused_and_keeps_the_connection() -> 
             with pytest.raises(InvalidArgumentError) as caught:
                 await rig.call(client.put, item(DATA[:100]), payload=sent)
             assert caught.value.field == "header.payload_bytes"
-        reply = await rig.call(client.ask, bulk.Opcode.PING, b"alive")
+        reply = await rig.call(client.round_trip, bulk.Opcode.PING, b"alive")
         assert reply.body == b"alive"
 
 

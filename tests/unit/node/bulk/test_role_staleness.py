@@ -13,7 +13,7 @@ from tests.unit.node.bulk.rig import Client, running
 
 def staleness_ms(client: Client) -> int:
     body = bulk.pack_lookup([bytes(64)], 0)
-    reply = client.ask(bulk.Opcode.LOOKUP, body, count=1, flags=bulk.DESCRIBE)
+    reply = client.round_trip(bulk.Opcode.LOOKUP, body, count=1, flags=bulk.DESCRIBE)
     bulk.parse_found(reply.header, reply.body)
     return reply.header.deadline_ms
 
@@ -22,7 +22,7 @@ def staleness_ms(client: Client) -> int:
 async def test_lookup_reports_replica_staleness(lag_ms: int, told_ms: int) -> None:
     async with running() as rig:
         client = await rig.client()
-        now_ms = rig.stand.driver.clock.now_ms()
+        now_ms = rig.fake_node.driver.clock.now_ms()
         rig.role.behind_since_ms = max(now_ms - lag_ms, 1) if lag_ms else 0
         reported = await rig.call(staleness_ms, client)
         if told_ms < 0:

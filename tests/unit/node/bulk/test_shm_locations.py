@@ -26,7 +26,7 @@ class Board:
 
     def __init__(self, rig: Rig, client: Client, slots: int) -> None:
         arena, board = client.files
-        self._arena = map_arena(arena, rig.stand.arena.capacity)
+        self._arena = map_arena(arena, rig.fake_node.arena.capacity)
         self._board = map_file(board, 4 * slots)
 
     def holds(self, known: Known) -> bool:
@@ -42,7 +42,9 @@ class Board:
 def located(client: Client, *keys: bytes) -> bulk.LookupResult:
     """Look blocks up and request their locations."""
     flags = bulk.DESCRIBE | bulk.LOCATE
-    reply = client.ask(bulk.Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=flags)
+    reply = client.round_trip(
+        bulk.Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=flags
+    )
     return bulk.parse_found(reply.header, reply.body)
 
 
@@ -68,7 +70,7 @@ async def test_location_holds_its_bytes_while_its_board_entry_is_unchanged() -> 
             known.append(Known(data, places.slots[0], places.generations[0], places.offsets[0]))
             if turn % 5 == 0:
                 gone = stored.pop(draw.randrange(len(stored)))
-                rig.stand.driver.tell(Delete(SPACE, OPAQUE.digest(), (gone.key,), (gone.slot,)))
+                rig.fake_node.driver.tell(Delete(SPACE, OPAQUE.digest(), (gone.key,), (gone.slot,)))
             if turn % 10 == 0:
                 still = [each for each in known if board.holds(each)]
                 assert all(map(board.is_right, still))

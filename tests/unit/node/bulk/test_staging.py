@@ -25,7 +25,7 @@ DATA = random.Random(9).randbytes(6 * MIB)
 
 def staged(client: Client, size: int) -> memoryview:
     """Request a staging area and map it."""
-    reply = client.ask(bulk.Opcode.STAGE, bulk.pack_stage(size))
+    reply = client.round_trip(bulk.Opcode.STAGE, bulk.pack_stage(size))
     assert bulk.parse_stage(reply.body) == size
     (fd,) = reply.files
     area = map_file(fd, size, writable=True)
@@ -37,7 +37,7 @@ def staged(client: Client, size: int) -> memoryview:
 
 def committed(client: Client, *items: bulk.PutItem, **fields: Any) -> list[bulk.PutResult]:
     body = bulk.pack_put(items, "rig")
-    reply = client.ask(bulk.Opcode.COMMIT, body, count=len(items), **fields)
+    reply = client.round_trip(bulk.Opcode.COMMIT, body, count=len(items), **fields)
     return bulk.parse_results(reply.header, reply.body)
 
 
@@ -143,10 +143,10 @@ async def test_disconnect_during_the_copy_releases_all_memory(
         monkeypatch.setattr(FrameSums, "copy", slow)
         body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
         client.send(bulk.Opcode.COMMIT, body, count=1)
-        await eventually_async(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.fake_node.open_grants == 1)
         client.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
-        assert rig.stand.open_grants == 1
+        assert rig.fake_node.open_grants == 1
         go_on.set()
         await rig.settled()
 
@@ -186,7 +186,7 @@ async def test_memory_counts_as_staged_until_its_last_copy_ends(
 
         monkeypatch.setattr(FrameSums, "copy", slow)
         client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
-        await eventually_async(lambda: rig.stand.open_grants == 1)
+        await eventually_async(lambda: rig.fake_node.open_grants == 1)
         client.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 1)
         assert rig.server.status()["staged_bytes"] == 3 * MIB

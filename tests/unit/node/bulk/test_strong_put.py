@@ -48,7 +48,9 @@ async def strong(**settings: Any) -> AsyncIterator[tuple[Rig, Control, Client]]:
     control = Control()
     async with running(forwarder=control.forwarder, **settings) as rig:
         space = NamespaceId(SPACE.tenant, "strong")
-        rig.stand.driver.tell(ApplyNamespace(NamespaceRecord(space, OPAQUE, Policy(2, tier=2), 1)))
+        rig.fake_node.driver.tell(
+            ApplyNamespace(NamespaceRecord(space, OPAQUE, Policy(2, tier=2), 1))
+        )
         client = await rig.client("unix", opened=False)
         await rig.call(client.open, name="strong")
         yield rig, control, client
@@ -103,7 +105,7 @@ async def test_forwarded_puts_in_flight_are_bounded(monkeypatch: pytest.MonkeyPa
         client.send(bulk.Opcode.COMMIT, body, count=1)
         forwarded = await control.store()
         with pytest.raises(OverloadedError):
-            await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
+            await rig.call(client.round_trip, bulk.Opcode.COMMIT, body, count=1)
         control.forwarder.complete(ForwardedPutResult(forwarded.number, (STORED,)))
         assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
 
@@ -114,13 +116,13 @@ async def test_forwarded_bytes_in_flight_are_bounded_by_the_staging_limit() -> N
         await rig.call(staged, client, len(DATA))
         many = bulk.pack_put([item(DATA), item(DATA)], "rig")
         with pytest.raises(TooLargeError):
-            await rig.call(client.ask, bulk.Opcode.COMMIT, many, count=2)
+            await rig.call(client.round_trip, bulk.Opcode.COMMIT, many, count=2)
         body = bulk.pack_put([item(DATA)], "rig")
         for _ in range(2):
             client.send(bulk.Opcode.COMMIT, body, count=1)
         forwarded = [await control.store() for _ in range(2)]
         with pytest.raises(OverloadedError):
-            await rig.call(client.ask, bulk.Opcode.COMMIT, body, count=1)
+            await rig.call(client.round_trip, bulk.Opcode.COMMIT, body, count=1)
         for one in forwarded:
             control.forwarder.complete(ForwardedPutResult(one.number, (STORED,)))
             assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT

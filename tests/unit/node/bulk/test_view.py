@@ -22,7 +22,7 @@ class Shared:
 
     def __init__(self, rig: Rig, client: Client) -> None:
         arena, board = client.files
-        self.arena = map_arena(arena, rig.stand.arena.capacity)
+        self.arena = map_arena(arena, rig.fake_node.arena.capacity)
         self.board = map_file(board, 4 * 4_096)
 
     def valid(self, answer: bulk.Parts) -> bool:
@@ -59,14 +59,14 @@ async def test_a_view_outlives_its_block_but_not_its_lease() -> None:
         await rig.call(client.put, one, payload=DATA[:5_000])
         shown = await rig.call(client.view, wanted(one), view_ms=10_000)
         assert shown.lease_ms == 10_000
-        rig.stand.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
+        rig.fake_node.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
         others = [item(DATA[i : i + MIB]) for i in range(32)]
         for other in others:
             at = others.index(other)
             await rig.call(client.put, other, payload=DATA[at : at + MIB])
         assert shared.valid(shown)
         assert shared.bytes_of(shown.parts[0]) == DATA[:5_000]
-        rig.stand.time.pass_ms(10_001)
+        rig.fake_node.time.pass_ms(10_001)
         await eventually_async(lambda: not shared.valid(shown))
         await rig.settled()
         assert rig.server.status()["lease_expiries"] == 1
@@ -83,14 +83,14 @@ async def test_board_generation_changes_before_the_grant_is_released(
         shown = await rig.call(client.view, wanted(one), view_ms=1_000)
         assert rig.server._context is not None
         seen = []
-        tell = rig.stand.driver.tell
+        tell = rig.fake_node.driver.tell
 
         def watch(event: object) -> object:
             seen.append((type(event).__name__, shared.valid(shown)))
             return tell(event)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(rig.stand.driver, "tell", watch)
-        rig.stand.time.pass_ms(1_001)
+        monkeypatch.setattr(rig.fake_node.driver, "tell", watch)
+        rig.fake_node.time.pass_ms(1_001)
         await eventually_async(lambda: bool(seen))
         assert seen == [("EndRead", False)]
 
@@ -105,7 +105,7 @@ async def test_disconnect_ends_only_that_clients_views() -> None:
         living = await rig.call(second.view, wanted(one))
         lease = bulk.ViewLease(living.slot, living.generation)
         first.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)  # not its own
-        await rig.call(first.ask, bulk.Opcode.PING)
+        await rig.call(first.round_trip, bulk.Opcode.PING)
         assert shared.valid(living)
         first.close()
         await eventually_async(lambda: not shared.valid(dying))
@@ -122,7 +122,7 @@ async def test_stale_release_does_not_end_a_newer_view_in_the_same_slot() -> Non
             shown = await rig.call(client.view, wanted(one))
             lease = bulk.ViewLease(shown.slot, shown.generation - 1)
             client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
-            await rig.call(client.ask, bulk.Opcode.PING)
+            await rig.call(client.round_trip, bulk.Opcode.PING)
             assert rig.server.status()["views"] == 1
             right = lease._replace(generation=shown.generation)
             client.send(bulk.Opcode.RELEASE, bulk.pack_release([right]), count=1)
@@ -151,7 +151,7 @@ async def test_views_are_bounded() -> None:
 async def test_shared_arena_and_board_cannot_be_mapped_writable() -> None:
     async with running() as rig:
         client = await rig.client("unix")
-        for fd, size in zip(client.files, (rig.stand.arena.capacity, 4 * 4_096), strict=True):
+        for fd, size in zip(client.files, (rig.fake_node.arena.capacity, 4 * 4_096), strict=True):
             with pytest.raises(PermissionError):
                 map_file(fd, size, writable=True)
         assert len(client.files) == 2
@@ -167,7 +167,7 @@ async def test_tcp_shares_no_memory(opcode: str) -> None:
             "RELEASE": bulk.pack_release([bulk.ViewLease(0, 1)]),
         }
         with pytest.raises(InvalidArgumentError) as caught:
-            await rig.call(client.ask, bulk.Opcode[opcode], bodies[opcode], count=1)
+            await rig.call(client.round_trip, bulk.Opcode[opcode], bodies[opcode], count=1)
         assert caught.value.hint == "connect to the Unix socket of a node that shares its arena"
 
 

@@ -58,7 +58,7 @@ async def test_only_the_requested_items_are_written(tmp_path, wanted):
             assert not any(await copied.durable)
         control.forwarder.complete(ForwardedPutResult(number, (STORED,) * 4))
         assert await put == [STORED] * 4
-        await rig.call(client.ask, bulk.Opcode.PING)
+        await rig.call(client.round_trip, bulk.Opcode.PING)
         assert len(store) == len(VALUES[wanted])
         for payload, value in zip(PAYLOADS[wanted], VALUES[wanted], strict=True):
             header, data = await store.load(payload.id)
@@ -101,7 +101,10 @@ async def test_a_tenant_cannot_pull_files():
     async with strong() as (rig, _, client):
         with pytest.raises(PermissionDeniedError):
             await rig.call(
-                client.ask, bulk.Opcode.PULL_FILE, pack_file_pull([FileRange(1, 0, 9)]), count=1
+                client.round_trip,
+                bulk.Opcode.PULL_FILE,
+                pack_file_pull([FileRange(1, 0, 9)]),
+                count=1,
             )
 
 

@@ -25,12 +25,12 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, running
 from tests.unit.node.data.test_process import process_of
 from tests.unit.node.service.test_replication_stream import Wire
-from tests.unit.node.stand import OPAQUE, SPACE, Near, stand
+from tests.unit.node.stand import OPAQUE, SPACE, DirectDriver, fake_node
 
 PEER_TOKEN = b"p" * 32
 
 
-class PullingDriver(Near):
+class PullingDriver(DirectDriver):
     def __init__(self, target):
         super().__init__(target.driver)
         self.peers = PeerReader(lambda: None)
@@ -44,7 +44,7 @@ class PullingDriver(Near):
 
 class Link:
     def __init__(self, rig, client, target):
-        self.rig, self.client, self.source, self.target = rig, client, rig.stand, target
+        self.rig, self.client, self.source, self.target = rig, client, rig.fake_node, target
         source = PullSource(rig.role.name, ((rig.endpoints.tcp_address, ""),), PEER_TOKEN)
         self.peer = SimpleNamespace(pull_source=lambda: source, pause_pulls=Mock())
         self.driver = PullingDriver(target)
@@ -66,7 +66,7 @@ class Link:
             self.queue.push(effect, 0)
         self.source.effects.clear()
         wire = Wire()
-        encoder = ReplicationEncoder(self.source.near, wire.write, Mock(), TrafficStats())
+        encoder = ReplicationEncoder(self.source.async_driver, wire.write, Mock(), TrafficStats())
         encoder.may_pull = True
         for entry in self.queue.take():
             await encoder.send(entry)
@@ -91,9 +91,9 @@ class Link:
 @asynccontextmanager
 async def linked(target_bytes=128 * MIB):
     async with running(64 * MIB) as rig:
-        expires_ms = rig.stand.driver.clock.now_ms() + 60_000
+        expires_ms = rig.fake_node.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(PEER_TOKEN).digest(), PEER, expires_ms)
-        link = Link(rig, await rig.client(), stand(target_bytes))
+        link = Link(rig, await rig.client(), fake_node(target_bytes))
         try:
             yield link
         finally:
@@ -211,9 +211,11 @@ async def test_pull_needs_a_members_session_and_a_valid_body():
         one, _ = await link.store(MIB)
         body = pack_pull(PullArgs(*SPACE, [PullItem(one.key, 0, MIB)]))
         with pytest.raises(PermissionDeniedError):
-            await link.rig.call(link.client.ask, bulk.Opcode.PULL, body, count=1)
+            await link.rig.call(link.client.round_trip, bulk.Opcode.PULL, body, count=1)
         member = await link.rig.client(opened=False)
-        await link.rig.call(member.ask, bulk.Opcode.AUTH, bulk.pack_auth(PEER_TOKEN, bytes(32)))
+        await link.rig.call(
+            member.round_trip, bulk.Opcode.AUTH, bulk.pack_auth(PEER_TOKEN, bytes(32))
+        )
         for bad, count in (
             (body, 0),
             (body, 2),
@@ -222,4 +224,4 @@ async def test_pull_needs_a_members_session_and_a_valid_body():
             (body[:-1] + b"\xff", 1),
         ):
             with pytest.raises(InvalidArgumentError):
-                await link.rig.call(member.ask, bulk.Opcode.PULL, bad, count=count)
+                await link.rig.call(member.round_trip, bulk.Opcode.PULL, bad, count=count)

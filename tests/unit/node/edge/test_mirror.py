@@ -36,18 +36,18 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.service.test_replication_stream import stored
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Near, stand
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, DirectDriver, fake_node
 
 DIGEST = OPAQUE.digest()
 MAP = ClusterMap("test", 1, (Member("core", "a", 0, "127.0.0.1:1"),), SlotMap.even(1))
 
 
-class Core(Near):
+class Core(DirectDriver):
     """A core node's engine, log and service. Fills wait for `open` after they were read."""
 
     def __init__(self) -> None:
-        self.stand = stand()
-        super().__init__(self.stand.driver)
+        self.fake_node = fake_node()
+        super().__init__(self.fake_node.driver)
         self.log = invalidations.InvalidationLog(self._driver)
         self._driver.on_effect = self.log.apply_effect
         self.identity = SimpleNamespace(incarnation=1)
@@ -92,7 +92,7 @@ class Core(Near):
         return type("Call", (), {"__aiter__": lambda _: stream(), "cancel": lambda _: None})()
 
 
-class Edge(Near):
+class Edge(DirectDriver):
     """An edge's engine and mirror."""
 
     def __init__(self, core: Core) -> None:
@@ -132,14 +132,14 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edg
 
 
 async def filled(core: Core, edge: Edge) -> cache_pb2.PutItem:
-    item = await stored(core.stand, b"payload")
+    item = await stored(core.fake_node, b"payload")
     await eventually_async(lambda: edge.has(item))
     return item
 
 
 async def test_a_fill_that_was_read_before_a_delete_is_not_stored(pair: tuple[Core, Edge]) -> None:
     core, edge = pair
-    doomed = await stored(core.stand, b"payload")
+    doomed = await stored(core.fake_node, b"payload")
     core.open.clear()
     assert not edge.has(doomed)
     await eventually_async(lambda: core.fills)
@@ -159,7 +159,7 @@ async def test_shards_blocks_are_dropped_if_a_delete_may_have_been_missed(
     if cause == "restart":
         core.identity.incarnation += 1
     elif cause == "overflow":
-        other = await stored(core.stand, b"other")
+        other = await stored(core.fake_node, b"other")
         for _ in range(5):
             core.delete(other)
     elif cause == "cut off":

@@ -34,7 +34,7 @@ from kvorum.placement import Batch, Member, SlotMap
 from tests.unit.consensus.machines.manual_commands import (
     set_slots,
 )
-from tests.unit.node.stand import OPAQUE, Stand, stand
+from tests.unit.node.stand import OPAQUE, FakeNode, fake_node
 
 TIMEOUT_S = 30.0
 CANONICAL = OPAQUE.canonical()
@@ -66,13 +66,13 @@ class Follower:
     """A node that follows a replica."""
 
     def __init__(self, control: Control) -> None:
-        self.stand: Stand = stand()
+        self.fake_node: FakeNode = fake_node()
         self.feeding = ControlFeed(cast("Any", control))
         self.cut = False
         self.maps: list[tuple[int, SlotMap]] = []
         self.fail_next = False
         self.moves: dict[int, MoveEntry | None] = {}
-        self.view = ControlView(self._source, self.stand.near, self, self._on_move)
+        self.view = ControlView(self._source, self.fake_node.async_driver, self, self._on_move)
 
     async def adopt_credentials(self, _revision, _changed) -> None:
         pass
@@ -97,7 +97,7 @@ class Follower:
             await self.view.wait_applied(control.machine.revision)
 
     def names(self) -> set[str]:
-        records = self.stand.near.records()
+        records = self.fake_node.async_driver.records()
         return {r.id.name for r in records if not r.deleted and r.id.tenant == "t"}
 
 
@@ -142,7 +142,7 @@ async def test_view_applies_changes_from_before_and_after_it_started() -> None:
         control.create("three")
         await follower.catch_up(control)
     assert follower.names() == {"one", "three"}
-    record = follower.stand.near.record(NamespaceId("t", "one"))
+    record = follower.fake_node.async_driver.record(NamespaceId("t", "one"))
     assert record is not None
     assert (record.revision, record.policy.ttl_ms) == (2, 77)
     assert {one.name for one in follower.view.namespaces.values()} == {"one", "three"}
@@ -154,18 +154,18 @@ async def test_set_synced_is_sent_once_after_the_initial_state_is_applied() -> N
         control.create(f"n{number}")
     follower = Follower(control)
     known: list[int] = []
-    near = follower.stand.near
-    tell = near.tell
+    async_driver = follower.fake_node.async_driver
+    tell = async_driver.tell
 
     async def watched(event: Any) -> Any:  # any event has any reply
         if isinstance(event, SetSynced):
             known.append(len(follower.names()))
         return await tell(event)
 
-    near.tell = watched  # type: ignore[method-assign]
+    async_driver.tell = watched  # type: ignore[method-assign]
     with following(follower):
         await follower.catch_up(control)
-        assert near.informed
+        assert async_driver.informed
         control.create("later")
         await follower.catch_up(control)
     assert known == [5]
@@ -180,14 +180,14 @@ async def test_invalidation_gives_the_namespace_a_new_creation_number() -> None:
     with following(follower):
         for _ in range(3):
             await follower.catch_up(control)
-            record = follower.stand.near.record(NamespaceId("t", "ns"))
+            record = follower.fake_node.async_driver.record(NamespaceId("t", "ns"))
             assert record is not None
             numbers.append(record.created)
             control.tell(Kind.BUMP_GENERATION, bump_generation("t", "ns"))
         control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "ns"))
         control.create("ns")
         await follower.catch_up(control)
-        again = follower.stand.near.record(NamespaceId("t", "ns"))
+        again = follower.fake_node.async_driver.record(NamespaceId("t", "ns"))
         assert again is not None
         numbers.append(again.created)
     assert numbers == sorted(set(numbers))
@@ -257,14 +257,14 @@ async def test_quotas_are_applied_and_cleared_when_removed() -> None:
     control.tell(Kind.SET_QUOTA, set_quota("gone", 2_000))
     follower = Follower(control)
     quotas_set: list[tuple[str, int]] = []
-    tell = follower.stand.near.tell
+    tell = follower.fake_node.async_driver.tell
 
     async def watched(event: Any) -> Any:  # any event has any reply
         if isinstance(event, SetQuota):
             quotas_set.append((event.tenant, event.quota_bytes))
         return await tell(event)
 
-    follower.stand.near.tell = watched  # type: ignore[method-assign]
+    follower.fake_node.async_driver.tell = watched  # type: ignore[method-assign]
     with following(follower):
         await follower.catch_up(control)
         assert follower.view.quotas == {"t": 1_000, "gone": 2_000}

@@ -22,7 +22,7 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.edge.test_mirror import DIGEST, Core
 from tests.unit.node.service.test_replication_stream import stored
-from tests.unit.node.stand import MIB, SPACE, Near
+from tests.unit.node.stand import MIB, SPACE, DirectDriver
 
 MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))
 
@@ -31,7 +31,7 @@ def owned_by(shard, epoch=1):
     return ClusterMap("test", epoch, MEMBERS, SlotMap((shard,) * limits.SLOTS))
 
 
-class Node(Near):
+class Node(DirectDriver):
     """The member of shard 1, which owns no slot."""
 
     def __init__(self, owner):
@@ -66,7 +66,7 @@ async def mirrored(monkeypatch):
     monkeypatch.setattr(mirror, "fill_frames", lambda owner: owner.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
     owner = Core()
-    node, item = Node(owner), await stored(owner.stand, b"payload")
+    node, item = Node(owner), await stored(owner.fake_node, b"payload")
     assert item.block.slot == slot_of(item.block.key)
     task = asyncio.create_task(node.mirror.run())
     await node.mirror.assign([item.block.slot])
@@ -87,7 +87,7 @@ async def test_mirror_miss_is_stale_epoch_and_is_not_counted(mirrored):
 
 async def test_only_assigned_slots_are_copied(mirrored):
     owner, node, item = mirrored
-    other, fills = await stored(owner.stand, b"other"), owner.fills
+    other, fills = await stored(owner.fake_node, b"other"), owner.fills
     assert [node.miss(other) for _ in range(3)] == [Miss.STALE_EPOCH] * 3
     await node.mirror.assign([other.block.slot])
     await eventually_async(lambda: node.miss(other) is None)
@@ -116,7 +116,11 @@ async def test_copies_of_a_moved_slot_stay_only_on_its_new_owner(mirrored, new_o
 
 async def test_a_delete_in_a_slot_assigned_during_a_poll_is_not_skipped(mirrored, monkeypatch):
     owner, node, item = mirrored
-    other, polling, released = await stored(owner.stand, b"other"), asyncio.Event(), asyncio.Event()
+    other, polling, released = (
+        await stored(owner.fake_node, b"other"),
+        asyncio.Event(),
+        asyncio.Event(),
+    )
     tell = owner.tell
 
     async def delayed(event):
@@ -137,7 +141,7 @@ async def test_a_delete_in_a_slot_assigned_during_a_poll_is_not_skipped(mirrored
 
 async def test_the_log_leaves_out_other_slots(mirrored):
     owner, _, item = mirrored
-    other = await stored(owner.stand, b"other")
+    other = await stored(owner.fake_node, b"other")
     request = ReadInvalidations(None, (item.block.slot,))
     request = replace(request, position=(await owner.log.read(request)).position)
     owner.delete(other)

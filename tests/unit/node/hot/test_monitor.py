@@ -16,7 +16,7 @@ from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import mirror_messages
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import stand
+from tests.unit.node.stand import fake_node
 
 FILE = ClusterFile.local(3, 2, range(7000, 7006), bytes(32), "p" * 16, "a" * 16)
 FIRST, SECOND = (FILE.map.slots.owners.index(shard) for shard in (0, 1))
@@ -27,13 +27,13 @@ class Node:
     """A monitor, which is its own fake mirror and its own stub of the planner."""
 
     def __init__(self, name, hot):
-        self.stand, self.hot, self.assigned, self.plan = stand(), hot, set(), PLAN
-        member, clock = FILE.map.member(name), self.stand.driver.clock
+        self.fake_node, self.hot, self.assigned, self.plan = fake_node(), hot, set(), PLAN
+        member, clock = FILE.map.member(name), self.fake_node.driver.clock
         self.membership = Membership(FILE.map, name, clock, 3_000, hot)
         self.monitor = monitor.HotSlotMonitor(
             self.membership,
             ServedSlots(member.shard, FILE.map, None),
-            self.stand.near,
+            self.fake_node.async_driver,
             SimpleNamespace(open=lambda _: self, metadata=()),
             Lifecycle(NodeIdentity(member, 1, FILE.digest()), clock),
             self,
@@ -77,10 +77,10 @@ async def test_reported_slots_are_hot_until_their_reporter_is_down(start):
     node.record_heartbeat("kvorum-b-0")
     node.hot.record_report("kvorum-b-0", (FIRST, SECOND))
     await eventually_async(lambda: node.hot.served == (FIRST,))
-    assert node.stand.driver.engine._state.hot_misses.slots == {FIRST}
-    node.stand.time.pass_ms(3_001)
+    assert node.fake_node.driver.engine._state.hot_misses.slots == {FIRST}
+    node.fake_node.time.pass_ms(3_001)
     await eventually_async(lambda: node.hot.served == ())
-    assert node.hot.slots == node.stand.driver.engine._state.hot_misses.slots == set()
+    assert node.hot.slots == node.fake_node.driver.engine._state.hot_misses.slots == set()
 
 
 async def test_a_plan_is_applied_until_the_planner_has_failed_for_long(start, monkeypatch):

@@ -12,14 +12,14 @@ from kvorum.node.engine.events import Effect
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import GetStatus
 from kvorum.node.ipc.server import Handlers, IpcServer
-from tests.unit.node.stand import Stand, stand
+from tests.unit.node.stand import FakeNode, fake_node
 
 
 @dataclass(slots=True)
 class Connected:
     """A test engine, both ends of its IPC channel, and the effects that were received."""
 
-    made: Stand
+    made: FakeNode
     server: IpcServer
     driver: RemoteDriver
     effects: list[Effect] = field(default_factory=list)
@@ -29,7 +29,7 @@ class Connected:
 @asynccontextmanager
 async def connected(handlers: Handlers | None = None) -> AsyncIterator[Connected]:
     """Connect both ends until the end of the context."""
-    made = stand()
+    made = fake_node()
     own: Handlers = {GetStatus: lambda _: made.driver.engine.status(), **(handlers or {})}
     loop = asyncio.get_running_loop()
     near, far = socket.socketpair()

@@ -16,7 +16,7 @@ from kvorum.node.migration.executor import BackfillRequest, BackfillResult, Orph
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from tests.unit.node.engine.prompts import fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put
-from tests.unit.node.stand import Stand, stand
+from tests.unit.node.stand import FakeNode, fake_node
 
 MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in range(2))
 OURS, THEIRS, MOVING = slot("a"), slot("b"), slot("c")
@@ -47,9 +47,9 @@ async def tell(_: SlotMap) -> None:
     """Stand in for the data process."""
 
 
-async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, Stand]:
+async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, FakeNode]:
     """Return a node of shard 0 with a block in three slots, of which it owns one."""
-    made = stand()
+    made = fake_node()
     define(made.driver.engine, "chat")
     for word in "abc":
         put(made.driver.engine, "chat", word)
@@ -61,7 +61,7 @@ async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, Stand]:
         config=SimpleNamespace(repair_s=1.0, repair_max=1),
         groups=SimpleNamespace(view=None),
         standing=served_slots,
-        driver=made.near,
+        driver=made.async_driver,
         lifecycle=None,
     )
     return OrphanCleanup(cast("Any", context), cast("Any", backfill)), made

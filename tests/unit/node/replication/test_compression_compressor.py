@@ -26,7 +26,7 @@ from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request
 from kvorum.v1.frames import encode as encode_message
 from tests.unit.core.codecs.frames import normal
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, put_frame, stand
+from tests.unit.node.stand import MIB, OPAQUE, SPACE, FakeNode, fake_node, item, put_frame
 from tests.unit.node.stand import take as put
 
 TENSORS = replace(
@@ -58,20 +58,20 @@ class Sent:
 
 
 async def store(
-    made: Stand, data: bytes, *sizes: int, fingerprint: Fingerprint = OPAQUE, codec: int = 0
+    made: FakeNode, data: bytes, *sizes: int, fingerprint: Fingerprint = OPAQUE, codec: int = 0
 ) -> bytes:
     """Store a block; return its key."""
     one = item(data, *sizes, codec=codec)
     name = common_pb2.NamespaceRef(name="ns", fingerprint_digest=fingerprint.digest())
     opening = cache_pb2.PutOpen(namespace=name, items=[one], writer="stand")
-    stream = PutStream(made.near, SPACE, opening, [True])
+    stream = PutStream(made.async_driver, SPACE, opening, [True])
     for offset in range(0, len(data), MIB):
         run = data[offset : offset + MIB]
         await put(stream, put_frame((0, offset, len(run)), payload=run))
     return one.block.key
 
 
-async def send(made: Stand, compressor: Compressor) -> Sent:
+async def send(made: FakeNode, compressor: Compressor) -> Sent:
     """Send all of a node's pending blocks, compressed where that pays."""
     sent, queue = Sent(), ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
@@ -82,7 +82,7 @@ async def send(made: Stand, compressor: Compressor) -> Sent:
     async def write(frame: Frame[replication_pb2.ReplicateRequest]) -> None:
         sent.messages.append(decode_replicate_request(encode_message(frame)))
 
-    writer = ReplicationEncoder(made.near, write, lambda: None, sent.traffic)
+    writer = ReplicationEncoder(made.async_driver, write, lambda: None, sent.traffic)
     writer.compressor = compressor
     entries = queue.take()
     await writer.open(entries)
@@ -93,23 +93,25 @@ async def send(made: Stand, compressor: Compressor) -> Sent:
     return sent
 
 
-async def take(made: Stand, messages: Messages) -> list[int]:
+async def take(made: FakeNode, messages: Messages) -> list[int]:
     """Receive messages; return the sequence numbers that were rejected."""
-    stream = ReplicaStream(made.near)
+    stream = ReplicaStream(made.async_driver)
     for message in messages:
         await stream.receive(message)
     assert made.open_grants == 0
     return stream.pop_rejected()
 
 
-def held(made: Stand, fingerprint: Fingerprint, *keys: bytes) -> list[tuple[Miss | None, int, int]]:
+def held(
+    made: FakeNode, fingerprint: Fingerprint, *keys: bytes
+) -> list[tuple[Miss | None, int, int]]:
     """Return each block's miss reason, group and checksum digest."""
     infos = made.driver.tell(Stat(SPACE, fingerprint.digest(), keys))
     return [(info.miss, info.group, info.digest) for info in infos]
 
 
 async def test_tensors_are_compressed_and_arrive_unchanged() -> None:
-    source, target = stand(16 * MIB, TENSORS), stand(16 * MIB, TENSORS)
+    source, target = fake_node(16 * MIB, TENSORS), fake_node(16 * MIB, TENSORS)
     frame = len(KV) // 6
     keys = [
         await store(source, KV[: count * frame], *[frame] * count, fingerprint=TENSORS)
@@ -130,7 +132,7 @@ async def test_tensors_are_compressed_and_arrive_unchanged() -> None:
 
 
 async def test_text_is_compressed_but_noise_and_small_blocks_are_not() -> None:
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     compressor = Compressor("on")
     text = await store(source, TEXT, 100, len(TEXT) - 100)
     assert (await send_to(source, target, compressor)).ratio > 4
@@ -140,7 +142,7 @@ async def test_text_is_compressed_but_noise_and_small_blocks_are_not() -> None:
     await compressor.close()
 
 
-async def send_to(source: Stand, target: Stand, compressor: Compressor) -> Sent:
+async def send_to(source: FakeNode, target: FakeNode, compressor: Compressor) -> Sent:
     sent = await send(source, compressor)
     assert await take(target, sent.messages) == []
     return sent
@@ -148,7 +150,7 @@ async def send_to(source: Stand, target: Stand, compressor: Compressor) -> Sent:
 
 async def test_flipped_bit_in_compressed_payload_rejects_only_that_block() -> None:
     """Method: a message with two compressed blocks, in which one bit is changed each time."""
-    source, compressor = stand(), Compressor("on")
+    source, compressor = fake_node(), Compressor("on")
     keys = [await store(source, TEXT[:50_000]), await store(source, TEXT[50_000:90_000])]
     [message] = (await send(source, compressor)).messages
     first = sum(message.head.entries[0].parts[0].wire_sizes)
@@ -156,7 +158,7 @@ async def test_flipped_bit_in_compressed_payload_rejects_only_that_block() -> No
     for at in range(0, first, first // 40):
         wrong = bytearray(message.payload)
         wrong[at] ^= 1 << at % 8
-        target = stand()
+        target = fake_node()
         assert await take(target, [Frame(message.head, memoryview(wrong))]) == [1]
         other = held(source, OPAQUE, keys[1])
         assert held(target, OPAQUE, *keys) == [(Miss.NEVER_STORED, 0, 0), *other]
@@ -204,26 +206,26 @@ def announced(
 async def test_invalid_wire_sizes_and_codecs_are_rejected(
     message: Frame[replication_pb2.ReplicateRequest],
 ) -> None:
-    target = stand()
+    target = fake_node()
     assert await take(target, [message]) == [1]
     assert target.driver.engine.status().used_bytes == 0
 
 
 async def test_frame_that_expands_beyond_its_declared_size_is_rejected() -> None:
     """Goal: a peer cannot force a large allocation. Method: the frame of a larger block."""
-    source, compressor = stand(), Compressor("on")
+    source, compressor = fake_node(), Compressor("on")
     await store(source, bytes(2 * MIB))
     [message] = (await send(source, compressor)).messages
     part = message.head.entries[0].parts[0]
     small = item(bytes(MIB))
     part.frame_sizes[:], part.frame_crc32c[:] = small.frame_sizes, small.frame_crc32c
-    assert await take(stand(), [message]) == [1]
+    assert await take(fake_node(), [message]) == [1]
     await compressor.close()
 
 
 async def test_decompression_yields_to_the_event_loop() -> None:
     """Goal: heartbeats are answered, however much a small message expands."""
-    source, compressor = stand(16 * MIB), Compressor("on")
+    source, compressor = fake_node(16 * MIB), Compressor("on")
     for _ in range(7):
         await store(source, bytes(MIB))
     [message] = (await send(source, compressor)).messages
@@ -236,7 +238,7 @@ async def test_decompression_yields_to_the_event_loop() -> None:
             await asyncio.sleep(0)
 
     beating = asyncio.ensure_future(beat())
-    assert await take(stand(16 * MIB), [message]) == []
+    assert await take(fake_node(16 * MIB), [message]) == []
     beating.cancel()
     assert turns >= 7
     await compressor.close()
@@ -244,7 +246,7 @@ async def test_decompression_yields_to_the_event_loop() -> None:
 
 async def test_codecs_are_imported_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: the first compressed block delays no heartbeat; importing takes half a second."""
-    source, compressor = stand(), Compressor("on")
+    source, compressor = fake_node(), Compressor("on")
     await store(source, TEXT)
     messages = (await send(source, compressor)).messages
     load, threads = importlib.import_module, list[int]()
@@ -254,7 +256,7 @@ async def test_codecs_are_imported_off_the_event_loop(monkeypatch: pytest.Monkey
         return load(name)
 
     monkeypatch.setattr(importlib, "import_module", noted)
-    assert await take(stand(), messages) == []
+    assert await take(fake_node(), messages) == []
     assert threads
     assert threading.get_ident() not in threads
     await compressor.close()
@@ -262,11 +264,11 @@ async def test_codecs_are_imported_off_the_event_loop(monkeypatch: pytest.Monkey
 
 async def test_time_of_a_cancelled_compression_is_counted() -> None:
     """Goal: a stream that breaks because compression is too slow eventually stops compressing."""
-    source, traffic = stand(), TrafficStats()
+    source, traffic = fake_node(), TrafficStats()
     await store(source, TEXT)
     [effect] = source.effects
     assert isinstance(effect, Replicate)
-    writer = ReplicationEncoder(source.near, AsyncMock(), lambda: None, traffic)
+    writer = ReplicationEncoder(source.async_driver, AsyncMock(), lambda: None, traffic)
     writer.compressor = AsyncMock(Compressor)
     writer.compressor.compress.side_effect = asyncio.CancelledError
     with pytest.raises(asyncio.CancelledError):
@@ -278,7 +280,7 @@ async def test_time_of_a_cancelled_compression_is_counted() -> None:
 
 async def test_compression_of_an_incompressible_namespace_is_suspended_and_retried() -> None:
     now_s = [0.0]
-    source, compressor = stand(16 * MIB), Compressor("on", lambda: now_s[0])
+    source, compressor = fake_node(16 * MIB), Compressor("on", lambda: now_s[0])
     for _ in range(4):
         await store(source, NOISE)
     await send(source, compressor)
@@ -291,7 +293,7 @@ async def test_compression_of_an_incompressible_namespace_is_suspended_and_retri
 
 
 async def test_already_encoded_blocks_are_not_compressed() -> None:
-    source, compressor = stand(16 * MIB, TENSORS), Compressor("on")
+    source, compressor = fake_node(16 * MIB, TENSORS), Compressor("on")
     frames = [bytes(encode(normal(SHAPE, seed), SHAPE, dense=False)) for seed in range(6)]
     sizes = map(len, frames)
     await store(source, b"".join(frames), *sizes, fingerprint=TENSORS, codec=Codec.LOSSLESS)

@@ -28,7 +28,7 @@ from kvorum.placement import ClusterFile
 from kvorum.v1 import replication_pb2
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.steps import WriteGrant, write_answers
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE, Stand, stand
+from tests.unit.node.stand import OPAQUE, ROOT, SPACE, FakeNode, fake_node
 
 FILE = ClusterFile.local(3, 1, [7000, 7001, 7002], bytes(32), "p" * 16, "a" * 16)
 Answer = Callable[[list[bytes]], list[bytes]]
@@ -38,7 +38,7 @@ def lost(number: int) -> Refetch:
     return Refetch(SPACE, bytes([number + 10]) * 64, 0, 3, 10)
 
 
-def deliver(made: Stand, key: bytes) -> None:
+def deliver(made: FakeNode, key: bytes) -> None:
     """Store a block as if replication had delivered it."""
     item = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (10,), (1,))
     event = BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
@@ -48,14 +48,14 @@ def deliver(made: Stand, key: bytes) -> None:
 
 
 @asynccontextmanager
-async def refetching(made: Stand, *answers: Answer) -> AsyncIterator[Refetcher]:
+async def refetching(made: FakeNode, *answers: Answer) -> AsyncIterator[Refetcher]:
     """Run a `Refetcher` whose peers respond with `answers`, in order."""
     own, *peers = FILE.map.members
     channels = PeerChannels(NodeConfig(name=own.name), FILE.peer_token)
     clock = made.driver.clock
     membership = Membership(FILE.map, own.name, clock, 3_000)
     lifecycle = Lifecycle(NodeIdentity(own, 1, FILE.digest()), clock)
-    one = Refetcher(peers, channels, made.near, lifecycle, membership)
+    one = Refetcher(peers, channels, made.async_driver, lifecycle, membership)
     stubs: dict[str, Any] = {}
     for peer, answer in zip(peers, answers, strict=True):
         membership.record_response(peer.name, 1, draining=False)
@@ -83,7 +83,7 @@ async def settled(one: Refetcher, count: int) -> tuple[int, int]:
 
 
 async def test_blocks_that_one_peer_lacks_are_requested_from_the_next() -> None:
-    made, requested = stand(), []
+    made, requested = fake_node(), []
 
     def first(keys: list[bytes]) -> list[bytes]:
         deliver(made, keys[0])
@@ -105,7 +105,7 @@ async def test_block_that_does_not_arrive_in_time_is_requested_from_the_next_pee
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "ARRIVAL_TIMEOUT_S", 0.01)
-    made = stand()
+    made = fake_node()
 
     def second(keys: list[bytes]) -> list[bytes]:
         deliver(made, keys[0])
@@ -122,14 +122,14 @@ async def test_unavailable_peer_is_skipped() -> None:
             grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata()
         )
 
-    async with refetching(stand(), broken, lambda _: []) as one:
+    async with refetching(fake_node(), broken, lambda _: []) as one:
         one.offer(lost(1))
         assert await settled(one, 1) == (0, 1)
 
 
 async def test_refetch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUEUE_MAX", 2)
-    async with refetching(stand(), lambda _: [], lambda _: []) as one:
+    async with refetching(fake_node(), lambda _: [], lambda _: []) as one:
         for number in range(5):
             one.offer(lost(number))
         assert one.unavailable == 3

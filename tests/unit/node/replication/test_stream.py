@@ -20,7 +20,7 @@ from kvorum.node.replication import stream as module
 from kvorum.node.replication.stream import ReplicationStream, read_batches
 from kvorum.placement import ClusterFile
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import SPACE, Time, stand
+from tests.unit.node.stand import SPACE, Time, fake_node
 
 FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 
@@ -34,7 +34,12 @@ async def stream() -> AsyncIterator[ReplicationStream]:
     membership = Membership(FILE.map, own.name, clock, 3_000)
     lifecycle = Lifecycle(NodeIdentity(own, 1, FILE.digest()), clock)
     made = ReplicationStream(
-        peer, ReplicationQueue(100, 1 << 20), channels, stand().near, lifecycle, membership
+        peer,
+        ReplicationQueue(100, 1 << 20),
+        channels,
+        fake_node().async_driver,
+        lifecycle,
+        membership,
     )
     for number in range(6):
         made.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))

@@ -16,7 +16,7 @@ from kvorum.node.service import replication
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import common_pb2, replication_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.node.stand import stand
+from tests.unit.node.stand import fake_node
 
 TIMEOUT_S: Final = 20.0
 
@@ -34,7 +34,7 @@ async def nothing(*_: object) -> list[bytes]:
 
 def serve(view: AppliedIndex) -> replication.ReplicationService:
     """Return the service of a node that has applied the control group's state up to `view`."""
-    driver = stand().near
+    driver = fake_node().async_driver
     members = tuple(
         Member(f"n-{zone}-0", zone, 0, f"127.0.0.1:{port}") for port, zone in enumerate("ab", 1)
     )

@@ -11,12 +11,12 @@ import pytest
 from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
 from kvorum.node.service.replication import ReplicaStream
 from tests.unit.node.service.test_replication_stream import DATA, blocks, history, stored
-from tests.unit.node.stand import OPAQUE, SPACE, stand
+from tests.unit.node.stand import OPAQUE, SPACE, fake_node
 
 
 async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() -> None:
     """Goal: replication revives nothing. Method: the target's namespace was created later."""
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     one = await stored(source, DATA[:100])
     frames = await history(source)
     assert [entry.created for frame in frames for entry in frame.head.entries] == [1]
@@ -24,22 +24,22 @@ async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() 
     assert known is not None
     target.driver.tell(ApplyNamespace(replace(known, created=2)))
     for frame in frames:
-        await ReplicaStream(target.near).receive(frame)
+        await ReplicaStream(target.async_driver).receive(frame)
     assert [miss for miss, _, _ in blocks(target, one)] == [Miss.NEVER_STORED]
 
 
 async def test_replicated_delete_is_synced_before_it_is_acknowledged() -> None:
     """Goal: a power loss at a replica does not undo a delete that it has acknowledged."""
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     one = await stored(source, DATA[:100])
     seen: list[int] = []
-    target.near.on_settle = lambda: seen.append(target.driver.engine.status().blocks)
+    target.async_driver.on_settle = lambda: seen.append(target.driver.engine.status().blocks)
     for frame in await history(source):
-        await ReplicaStream(target.near).receive(frame)
+        await ReplicaStream(target.async_driver).receive(frame)
     assert seen == [], "nothing was deleted"
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.block.key,), (one.block.slot,)))
     for frame in await history(source):
-        await ReplicaStream(target.near).receive(frame)
+        await ReplicaStream(target.async_driver).receive(frame)
     assert seen == [0]
 
 
@@ -50,7 +50,7 @@ async def test_deletes_between_blocks_do_not_break_up_engine_batches(
 
     Method: one message with sixty blocks, and two deletes among them.
     """
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     items = []
     for number in range(60):
         items.append(await stored(source, DATA[number * 10 : number * 10 + 10]))
@@ -58,15 +58,15 @@ async def test_deletes_between_blocks_do_not_break_up_engine_batches(
             doomed = items.pop(number // 2).block
             source.driver.tell(Delete(SPACE, OPAQUE.digest(), (doomed.key,), (doomed.slot,)))
     turns: list[int] = []
-    tell_all = target.near.tell_all
+    tell_all = target.async_driver.tell_all
 
     async def counted(events: Sequence[Event[Any]]) -> list[Any]:
         turns.append(len(events))
         return await tell_all(events)
 
-    monkeypatch.setattr(target.near, "tell_all", counted)
+    monkeypatch.setattr(target.async_driver, "tell_all", counted)
     [message] = await history(source, skipped=2)
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     await stream.receive(message)
     assert (stream.acknowledged, stream.pop_rejected()) == (62, [])
     assert blocks(target, *items) == blocks(source, *items)

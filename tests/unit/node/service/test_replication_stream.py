@@ -28,7 +28,17 @@ from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand, take
+from tests.unit.node.stand import (
+    MIB,
+    OPAQUE,
+    SPACE,
+    FakeNode,
+    fake_node,
+    item,
+    opening,
+    put_frame,
+    take,
+)
 
 DATA = random.Random(8).randbytes(3 * MIB)
 Messages = list[Frame[replication_pb2.ReplicateRequest]]
@@ -44,16 +54,16 @@ class Wire:
         self.frames.append(decode_replicate_request(encode(frame)))
 
 
-async def stored(made: Stand, data: bytes, *sizes: int) -> cache_pb2.PutItem:
+async def stored(made: FakeNode, data: bytes, *sizes: int) -> cache_pb2.PutItem:
     one = item(data, *sizes)
-    stream = PutStream(made.near, SPACE, opening(one), [True])
+    stream = PutStream(made.async_driver, SPACE, opening(one), [True])
     for offset in range(0, len(data), MIB):
         run = data[offset : offset + MIB]
         await take(stream, put_frame((0, offset, len(run)), payload=run))
     return one
 
 
-async def history(made: Stand, *, skipped: int = 0, lost: int = 0) -> Messages:
+async def history(made: FakeNode, *, skipped: int = 0, lost: int = 0) -> Messages:
     """Return the engine's pending replication as messages, and check the traffic counts."""
     queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
     for effect in made.effects:
@@ -63,7 +73,7 @@ async def history(made: Stand, *, skipped: int = 0, lost: int = 0) -> Messages:
     wire = Wire()
     losses: list[None] = []
     traffic = TrafficStats()
-    writer = ReplicationEncoder(made.near, wire.write, lambda: losses.append(None), traffic)
+    writer = ReplicationEncoder(made.async_driver, wire.write, lambda: losses.append(None), traffic)
     sent = [await writer.send(entry) for entry in queue.take()]
     await writer.flush()
     assert (sent.count(False), len(losses)) == (skipped, lost)
@@ -72,17 +82,17 @@ async def history(made: Stand, *, skipped: int = 0, lost: int = 0) -> Messages:
     return wire.frames
 
 
-def blocks(made: Stand, *items: cache_pb2.PutItem) -> list[tuple[Miss | None, int, int]]:
+def blocks(made: FakeNode, *items: cache_pb2.PutItem) -> list[tuple[Miss | None, int, int]]:
     keys = tuple(one.block.key for one in items)
     infos = made.driver.tell(Stat(SPACE, OPAQUE.digest(), keys))
     return [(info.miss, info.group, info.digest) for info in infos]
 
 
 async def test_blocks_and_deletes_are_replicated_unchanged() -> None:
-    source, target = stand(memory=16 * MIB), stand(memory=16 * MIB)
+    source, target = fake_node(memory=16 * MIB), fake_node(memory=16 * MIB)
     large, small = await stored(source, DATA, MIB, 2 * MIB), await stored(source, DATA[:100])
     doomed = await stored(source, DATA[100:200])
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     for frame in await history(source):
         assert frame.payload.nbytes <= MIB
         await stream.receive(frame)
@@ -92,19 +102,19 @@ async def test_blocks_and_deletes_are_replicated_unchanged() -> None:
     assert blocks(target, large, small, doomed) == blocks(source, large, small, doomed)
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (doomed.block.key,), (doomed.block.slot,)))
     [frame] = await history(source)
-    await ReplicaStream(target.near).receive(frame)
+    await ReplicaStream(target.async_driver).receive(frame)
     assert blocks(target, doomed) == [(Miss.INVALIDATED, 0, 0)]
     assert all(isinstance(one, PersistTombstone) for one in target.effects), "it replicates nothing"
 
 
 async def test_deleted_or_corrupt_block_is_skipped_by_the_sender() -> None:
-    source = stand()
+    source = fake_node()
     gone, broken, kept = [await stored(source, DATA[i * 99 : i * 99 + 99]) for i in range(3)]
     source.driver.tell(Delete(SPACE, OPAQUE.digest(), (gone.block.key,), (gone.block.slot,)))
     at = bytes(source.arena.view(0, source.arena.capacity)).index(DATA[99:198])
     source.arena.view(at, 1)[0] ^= 1
-    target = stand()
-    stream = ReplicaStream(target.near)
+    target = fake_node()
+    stream = ReplicaStream(target.async_driver)
     for frame in await history(source, skipped=2, lost=1):
         await stream.receive(frame)
     assert blocks(target, kept) == blocks(source, kept)
@@ -112,11 +122,11 @@ async def test_deleted_or_corrupt_block_is_skipped_by_the_sender() -> None:
 
 
 async def test_aborted_stream_releases_its_memory_and_can_be_resent() -> None:
-    source, target = stand(memory=16 * MIB), stand(memory=16 * MIB)
+    source, target = fake_node(memory=16 * MIB), fake_node(memory=16 * MIB)
     one = await stored(source, DATA)
     messages = await history(source)
     assert len(messages) == 3
-    broken = ReplicaStream(target.near)
+    broken = ReplicaStream(target.async_driver)
     await broken.receive(messages[0])
     await broken.receive(messages[1])
     assert broken.acknowledged == 0
@@ -124,7 +134,7 @@ async def test_aborted_stream_releases_its_memory_and_can_be_resent() -> None:
     broken.abort()
     assert target.open_grants == 0
     assert target.driver.engine.status().used_bytes == 0
-    again = ReplicaStream(target.near)
+    again = ReplicaStream(target.async_driver)
     for message in messages:
         await again.receive(message)
     assert again.acknowledged == 1
@@ -132,12 +142,12 @@ async def test_aborted_stream_releases_its_memory_and_can_be_resent() -> None:
 
 
 async def test_a_flipped_bit_refuses_the_entry_and_the_next_one_arrives() -> None:
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     first, second = await stored(source, DATA[:1_000]), await stored(source, DATA[1_000:2_000])
     [message] = await history(source)
     wrong = bytearray(message.payload)
     wrong[999] ^= 1
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     await stream.receive(Frame(message.head, memoryview(wrong)))
     assert stream.pop_rejected() == [1]
     assert stream.pop_rejected() == []
@@ -147,10 +157,10 @@ async def test_a_flipped_bit_refuses_the_entry_and_the_next_one_arrives() -> Non
 
 
 async def test_block_that_does_not_fit_is_rejected_and_its_bytes_are_skipped() -> None:
-    source, target = stand(memory=16 * MIB), stand(memory=MIB)
+    source, target = fake_node(memory=16 * MIB), fake_node(memory=MIB)
     await stored(source, DATA)
     small = await stored(source, DATA[:100])
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     for frame in await history(source):
         await stream.receive(frame)
     assert stream.pop_rejected() == [1]
@@ -163,14 +173,14 @@ async def test_rejection_is_reported_with_the_acknowledgement() -> None:
 
     Method: the block is rejected at its first message, and the queue receives every response.
     """
-    source, target = stand(memory=16 * MIB), stand(memory=MIB)
+    source, target = fake_node(memory=16 * MIB), fake_node(memory=MIB)
     await stored(source, DATA)
     queue = ReplicationQueue(10, 1 << 30)
     [effect] = source.effects
     assert isinstance(effect, Replicate)
     queue.push(effect, 0)
     queue.take()
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     messages = await history(source)
     assert len(messages) == 3
     for frame in messages:
@@ -180,11 +190,11 @@ async def test_rejection_is_reported_with_the_acknowledgement() -> None:
 
 
 async def test_entry_of_an_unknown_namespace_is_rejected() -> None:
-    source, target = stand(), stand()
+    source, target = fake_node(), fake_node()
     await stored(source, DATA[:100])
     [message] = await history(source)
     message.head.entries[0].namespace = "another"
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     await stream.receive(message)
     assert stream.pop_rejected() == [1]
     assert stream.acknowledged == 1
@@ -235,8 +245,8 @@ def message(
 async def test_invalid_message_ends_the_replica_stream(
     field: str, frame: Frame[replication_pb2.ReplicateRequest]
 ) -> None:
-    made = stand()
-    stream = ReplicaStream(made.near)
+    made = fake_node()
+    stream = ReplicaStream(made.async_driver)
     await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
     with pytest.raises(InvalidArgumentError) as caught:
         await stream.receive(frame)
@@ -264,14 +274,14 @@ async def test_invalid_message_ends_the_replica_stream(
 async def test_malformed_entry_is_rejected_and_the_stream_continues(
     field: str, value: object
 ) -> None:
-    made = stand()
+    made = fake_node()
     wrong = entry(1)
     wrong.ClearField(field)  # type: ignore[arg-type]  # a field's name
     if isinstance(value, common_pb2.BlockRef):
         wrong.block.CopyFrom(value)
     else:
         setattr(wrong, field, value)
-    stream = ReplicaStream(made.near)
+    stream = ReplicaStream(made.async_driver)
     await stream.receive(message(wrong, runs=[(1, 0, 0, 1)], payload=b"x"))
     assert stream.pop_rejected() == [1]
     await stream.receive(message(entry(2), runs=[(2, 0, 0, 1)], payload=b"x"))
@@ -281,8 +291,8 @@ async def test_malformed_entry_is_rejected_and_the_stream_continues(
 
 
 async def test_repeated_chunk_rejects_the_entry() -> None:
-    made = stand()
-    stream = ReplicaStream(made.near)
+    made = fake_node()
+    stream = ReplicaStream(made.async_driver)
     runs = [(1, 0, 0, 1), (1, 0, 0, 1)]
     await stream.receive(message(entry(1, b"xy"), runs=runs, payload=b"xx"))
     assert stream.pop_rejected() == [1]
@@ -290,7 +300,7 @@ async def test_repeated_chunk_rejects_the_entry() -> None:
 
 
 async def test_store_emits_one_replicate_effect_with_its_size() -> None:
-    made = stand()
+    made = fake_node()
     await stored(made, DATA[:10])
     [effect] = made.effects
     assert isinstance(effect, Replicate)
@@ -302,7 +312,7 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
 
     Method: one message stores a block, deletes it, and stores it again with another group.
     """
-    target = stand()
+    target = fake_node()
     first, last = entry(1), entry(3)
     last.block.CopyFrom(first.block)
     last.group, last.clock = 8, first.clock + 2
@@ -314,7 +324,7 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
         clock=first.clock + 1,
         tombstone=True,
     )
-    stream = ReplicaStream(target.near)
+    stream = ReplicaStream(target.async_driver)
     runs = [(1, 0, 0, 1), (3, 0, 0, 1)]
     await stream.receive(message(first, tombstone, last, runs=runs, payload=b"xx"))
     assert (stream.acknowledged, stream.pop_rejected()) == (3, [])
@@ -325,8 +335,8 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
 
 async def test_abort_releases_grants_that_were_acquired_ahead() -> None:
     """Method: announce three blocks, then send a chunk of one that was not announced."""
-    target = stand()
-    stream = ReplicaStream(target.near)
+    target = fake_node()
+    stream = ReplicaStream(target.async_driver)
     with pytest.raises(InvalidArgumentError):
         await stream.receive(
             message(entry(1), entry(2), entry(3), runs=[(1, 0, 0, 1), (9, 0, 0, 1)], payload=b"xx")
@@ -340,16 +350,16 @@ async def test_overloaded_commit_leaks_no_grant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Method: the engine grants memory for a block, and then refuses the commit as overloaded."""
-    target = stand()
-    tell_all = target.near.tell_all
+    target = fake_node()
+    tell_all = target.async_driver.tell_all
 
     async def busy(events: Sequence[Event[Any]]) -> list[Any]:
         if any(isinstance(event, CommitReplica) for event in events):
             raise OverloadedError("busy")
         return await tell_all(events)
 
-    monkeypatch.setattr(target.near, "tell_all", busy)
-    stream = ReplicaStream(target.near)
+    monkeypatch.setattr(target.async_driver, "tell_all", busy)
+    stream = ReplicaStream(target.async_driver)
     with pytest.raises(OverloadedError):
         await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))
     stream.abort()
@@ -357,8 +367,8 @@ async def test_overloaded_commit_leaks_no_grant(
 
 
 async def test_block_continues_in_the_next_message_alongside_new_entries() -> None:
-    target = stand()
-    stream = ReplicaStream(target.near)
+    target = fake_node()
+    stream = ReplicaStream(target.async_driver)
     one, other = entry(1, b"xy"), entry(2)
     await stream.receive(message(one, runs=[(1, 0, 0, 1)], payload=b"x"))
     assert stream.acknowledged == 0

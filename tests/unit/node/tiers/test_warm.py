@@ -41,7 +41,7 @@ from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
 from tests.unit.node.service.blocks.test_get_stream import Reader
-from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Near, Time
+from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, DirectDriver, Time
 from tests.unit.offload import engines
 
 LAYERS = 4
@@ -285,7 +285,7 @@ async def test_grpc_readers_of_a_raw_namespace_get_raw_frames(layers: tuple[int,
     async def read(*, is_compacted: bool = True) -> tuple[Any, bytes]:
         reader = Reader()
         stream = GetStream(
-            Near(driver),
+            DirectDriver(driver),
             SPACE,
             SHAPED.digest(),
             reader.send,

@@ -14,14 +14,24 @@ from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Stand, item, opening, put_frame, stand, take
+from tests.unit.node.stand import (
+    MIB,
+    OPAQUE,
+    SPACE,
+    FakeNode,
+    fake_node,
+    item,
+    opening,
+    put_frame,
+    take,
+)
 
 DATA = random.Random(7).randbytes(3 * MIB)
 
 
-async def stored(made: Stand, *items: cache_pb2.PutItem, payload: bytes) -> None:
+async def stored(made: FakeNode, *items: cache_pb2.PutItem, payload: bytes) -> None:
     """Store items whose bytes are `payload`, one after the other."""
-    stream = PutStream(made.near, SPACE, opening(*items), [True] * len(items))
+    stream = PutStream(made.async_driver, SPACE, opening(*items), [True] * len(items))
     start = 0
     for index, one in enumerate(items):
         size = sum(one.frame_sizes)
@@ -64,14 +74,16 @@ class Reader:
 
 
 async def read(
-    made: Stand,
+    made: FakeNode,
     reader: Reader,
     items: Sequence[cache_pb2.GetItem],
     owned: Sequence[bool] | None = None,
     *,
     lease_broken: bool = False,
 ) -> dict[int, tuple[int, bytes]]:
-    stream = GetStream(made.near, SPACE, OPAQUE.digest(), reader.send, lease_broken=lease_broken)
+    stream = GetStream(
+        made.async_driver, SPACE, OPAQUE.digest(), reader.send, lease_broken=lease_broken
+    )
     await stream.run(items, owned or [True] * len(items))
     return reader.items()
 
@@ -82,7 +94,7 @@ def whole(one: cache_pb2.PutItem) -> cache_pb2.GetItem:
 
 async def test_small_items_share_frames() -> None:
     """Goal: 300 items of 10,000 bytes travel in as few frames as their bytes need."""
-    made = stand()
+    made = fake_node()
     items = [item(DATA[i * 10_000 : (i + 1) * 10_000]) for i in range(300)]
     await stored(made, *items, payload=DATA)
     reader = Reader()
@@ -93,7 +105,7 @@ async def test_small_items_share_frames() -> None:
 
 
 async def test_large_item_is_split_and_its_tail_shares_a_frame() -> None:
-    made = stand(memory=16 * MIB)
+    made = fake_node(memory=16 * MIB)
     large, small = item(DATA[: 2 * MIB + 5]), item(DATA[2 * MIB + 5 : 2 * MIB + 9])
     await stored(made, large, small, payload=DATA)
     reader = Reader()
@@ -105,7 +117,7 @@ async def test_large_item_is_split_and_its_tail_shares_a_frame() -> None:
 @pytest.mark.slow
 async def test_message_head_stays_bounded_with_many_one_byte_frames() -> None:
     """Goal: the head of a message stays within the message limit, however fine the frames are."""
-    made = stand()
+    made = fake_node()
     items = [item(DATA[i * 1_024 : (i + 1) * 1_024], *[1] * 1_024) for i in range(800)]
     await stored(made, *items, payload=DATA)
     reader = Reader()
@@ -121,7 +133,7 @@ async def test_message_head_stays_bounded_with_many_one_byte_frames() -> None:
 async def test_a_range_of_frames_can_be_read_alone(
     begin: int, end: int, first: int, last: int
 ) -> None:
-    made = stand()
+    made = fake_node()
     one = item(DATA[:600], 100, 200, 300)
     await stored(made, one, payload=DATA)
     reader = Reader()
@@ -135,7 +147,7 @@ async def test_a_range_of_frames_can_be_read_alone(
 
 @pytest.mark.parametrize(("begin", "end"), [(3, 0), (3, 4), (0, 4)])
 async def test_a_range_beyond_the_part_is_refused_and_grants_end(begin: int, end: int) -> None:
-    made = stand()
+    made = fake_node()
     one = item(DATA[:600], 100, 200, 300)
     await stored(made, one, payload=DATA)
     with pytest.raises(InvalidArgumentError) as caught:
@@ -148,7 +160,7 @@ async def test_a_range_beyond_the_part_is_refused_and_grants_end(begin: int, end
 
 
 async def test_flipped_bit_drops_the_block_and_misses_only_that_item() -> None:
-    made = stand()
+    made = fake_node()
     items = [item(DATA[i * 1_000 : (i + 1) * 1_000]) for i in range(8)]
     await stored(made, *items, payload=DATA)
     at = bytes(made.arena.view(0, made.arena.capacity)).index(DATA[3_000:4_000])
@@ -163,7 +175,7 @@ async def test_flipped_bit_drops_the_block_and_misses_only_that_item() -> None:
 
 
 async def test_each_miss_carries_its_reason() -> None:
-    made = stand()
+    made = fake_node()
     here, never, elsewhere = item(DATA[:10]), item(DATA[:10]), item(DATA[:10])
     await stored(made, here, payload=DATA)
     requested = [whole(here), whole(never), whole(elsewhere)]
@@ -172,7 +184,7 @@ async def test_each_miss_carries_its_reason() -> None:
 
 
 async def test_miss_under_a_broken_lease_is_stale_epoch() -> None:
-    made = stand()
+    made = fake_node()
     here, never = item(DATA[:10]), item(DATA[:10])
     await stored(made, here, payload=DATA)
     got = await read(made, Reader(), [whole(here), whole(never)], lease_broken=True)
@@ -181,7 +193,7 @@ async def test_miss_under_a_broken_lease_is_stale_epoch() -> None:
 
 @pytest.mark.parametrize("frames", [0, 1, 2])
 async def test_disconnected_reader_leaks_no_grant(frames: int) -> None:
-    made = stand(memory=16 * MIB)
+    made = fake_node(memory=16 * MIB)
     items = [item(DATA[:MIB]), item(DATA[MIB : 2 * MIB]), item(DATA[2 * MIB :])]
     await stored(made, *items, payload=DATA)
     with pytest.raises(ConnectionError):
@@ -191,7 +203,7 @@ async def test_disconnected_reader_leaks_no_grant(frames: int) -> None:
 
 async def test_a_slow_reader_holds_little_of_the_arena() -> None:
     """Method: look at the open grants while each frame is being sent, with 3 MiB in 300 items."""
-    made = stand()
+    made = fake_node()
     items = [item(DATA[i * 10_000 : (i + 1) * 10_000]) for i in range(300)]
     await stored(made, *items, payload=DATA)
     held = []
@@ -205,7 +217,7 @@ async def test_a_slow_reader_holds_little_of_the_arena() -> None:
     assert 0 < max(held) <= 128 + 64
 
 
-async def cold(made: Stand) -> cache_pb2.PutItem:
+async def cold(made: FakeNode) -> cache_pb2.PutItem:
     """Store a block of 200,000 bytes and evict it from a 1 MiB arena, leaving its cold copy."""
     one = item(DATA[:200_000])
     await stored(made, one, payload=DATA)
@@ -218,7 +230,7 @@ async def cold(made: Stand) -> cache_pb2.PutItem:
 
 
 async def test_a_cold_block_is_fetched_and_read() -> None:
-    made = stand(memory=MIB)
+    made = fake_node(memory=MIB)
     one = await cold(made)
 
     def fetch(requested: PromoteCold) -> None:
@@ -228,7 +240,7 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
         made.driver.view(grant.extents[0])[:] = DATA[:200_000]
         assert made.driver.tell(CommitPromote(grant.id))
 
-    made.near.on_fetch = fetch
+    made.async_driver.on_fetch = fetch
     assert await read(made, Reader(), [whole(one)]) == {0: (0, DATA[:200_000])}
     assert made.open_grants == 0
 
@@ -239,9 +251,9 @@ async def test_a_block_that_stays_cold_is_a_miss() -> None:
     def busy(_: PromoteCold) -> None:
         raise OverloadedError("busy")
 
-    made = stand(memory=MIB)
+    made = fake_node(memory=MIB)
     one = await cold(made)
     for fetch in (lambda _: None, busy):
-        made.near.on_fetch = fetch
+        made.async_driver.on_fetch = fetch
         assert await read(made, Reader(), [whole(one)]) == {0: (Miss.OFFLOADED, b"")}
     assert made.open_grants == 0

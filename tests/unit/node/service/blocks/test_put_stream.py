@@ -26,13 +26,13 @@ from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.node.service.interceptor import Context
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.node.stand import MIB, SPACE, Stand, item, opening, put_frame, stand, take
+from tests.unit.node.stand import MIB, SPACE, FakeNode, fake_node, item, opening, put_frame, take
 
 DATA = random.Random(6).randbytes(3_000)
 
 
-def begun(made: Stand, *items: cache_pb2.PutItem, owned: list[bool] | None = None) -> PutStream:
-    return PutStream(made.near, SPACE, opening(*items), owned or [True] * len(items))
+def begun(made: FakeNode, *items: cache_pb2.PutItem, owned: list[bool] | None = None) -> PutStream:
+    return PutStream(made.async_driver, SPACE, opening(*items), owned or [True] * len(items))
 
 
 def outcomes(stream: PutStream) -> list[Outcome | ErrorCode]:
@@ -41,7 +41,7 @@ def outcomes(stream: PutStream) -> list[Outcome | ErrorCode]:
 
 
 async def test_items_packed_into_one_message_are_stored() -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:], 500, 1_500))
     await take(stream, put_frame((0, 0, 1_000), (1, 0, 2_000), payload=DATA))
     assert outcomes(stream) == [Outcome.STORED, Outcome.STORED]
@@ -53,9 +53,11 @@ async def test_items_packed_into_one_message_are_stored() -> None:
 async def test_overloaded_engine_leaks_no_grant_or_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA))
-    monkeypatch.setattr(made.near, "tell_all", AsyncMock(side_effect=OverloadedError("busy")))
+    monkeypatch.setattr(
+        made.async_driver, "tell_all", AsyncMock(side_effect=OverloadedError("busy"))
+    )
     with pytest.raises(OverloadedError):
         await take(stream, put_frame((0, 0, len(DATA)), payload=DATA))
     stream.abort()
@@ -64,7 +66,7 @@ async def test_overloaded_engine_leaks_no_grant_or_memory(
 
 
 async def test_interleaved_items_are_stored() -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:2_000]), item(DATA[2_000:]))
     await take(
         stream, put_frame((0, 0, 1_000), (1, 0, 500), payload=DATA[:1_000] + DATA[2_000:2_500])
@@ -78,7 +80,7 @@ async def test_interleaved_items_are_stored() -> None:
 
 async def test_memory_is_reserved_only_when_an_items_first_bytes_arrive() -> None:
     """Goal: items that are announced but not sent hold no memory."""
-    made = stand()
+    made = fake_node()
     stream = begun(made, *(item(bytes(MIB)) for _ in range(100)))
     await take(stream, put_frame((5, 0, 0), payload=b""))
     assert made.driver.engine.status().used_bytes == 0
@@ -90,7 +92,7 @@ async def test_memory_is_reserved_only_when_an_items_first_bytes_arrive() -> Non
 
 @pytest.mark.parametrize("sent", [0, 1, 999, 1_000, 1_001, 2_999])
 async def test_truncated_stream_refuses_its_incomplete_items(sent: int) -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:]))
     first, second = DATA[:1_000][:sent], DATA[1_000:][: max(sent - 1_000, 0)]
     await take(stream, put_frame((0, 0, len(first)), (1, 0, len(second)), payload=first + second))
@@ -105,7 +107,7 @@ async def test_truncated_stream_refuses_its_incomplete_items(sent: int) -> None:
 
 
 async def test_a_wrong_checksum_refuses_one_item_and_no_other() -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]), item(DATA[2_000:]))
     wrong = DATA[:1_000] + b"x" * 1_000 + DATA[2_000:]
     await take(stream, put_frame((0, 0, 1_000), (1, 0, 1_000), (2, 0, 1_000), payload=wrong))
@@ -115,7 +117,7 @@ async def test_a_wrong_checksum_refuses_one_item_and_no_other() -> None:
 
 
 async def test_out_of_order_chunk_refuses_its_item_and_later_chunks_are_skipped() -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]))
     await take(stream, put_frame((0, 500, 500), (1, 0, 1_000), payload=DATA[500:2_000]))
     await take(stream, put_frame((0, 0, 500), payload=DATA[:500]))
@@ -123,7 +125,7 @@ async def test_out_of_order_chunk_refuses_its_item_and_later_chunks_are_skipped(
 
 
 async def test_duplicate_block_is_reported_as_already_stored_and_its_bytes_are_skipped() -> None:
-    made = stand()
+    made = fake_node()
     one = item(DATA)
     for expected in (Outcome.STORED, Outcome.ALREADY_STORED):
         stream = begun(made, one)
@@ -133,7 +135,7 @@ async def test_duplicate_block_is_reported_as_already_stored_and_its_bytes_are_s
 
 
 async def test_item_of_another_shard_is_refused_without_affecting_the_others() -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA[:1_000]), item(DATA[1_000:2_000]), owned=[False, True])
     await take(stream, put_frame((0, 0, 1_000), (1, 0, 1_000), payload=DATA[:2_000]))
     assert outcomes(stream) == [ErrorCode.NOT_OWNER, Outcome.STORED]
@@ -142,7 +144,7 @@ async def test_item_of_another_shard_is_refused_without_affecting_the_others() -
 
 async def test_item_that_does_not_fit_is_refused_without_affecting_the_others() -> None:
     """Method: the first item is larger than the arena; the second fits."""
-    made = stand(memory=MIB)
+    made = fake_node(memory=MIB)
     stream = begun(made, item(bytes(2 * MIB)), item(DATA))
     await take(stream, put_frame((0, 0, 10), (1, 0, 3_000), payload=bytes(10) + DATA))
     results = outcomes(stream)
@@ -165,7 +167,7 @@ async def test_item_that_does_not_fit_is_refused_without_affecting_the_others() 
 async def test_invalid_message_ends_the_put_stream(
     field: str, frame: Frame[cache_pb2.PutRequest]
 ) -> None:
-    made = stand()
+    made = fake_node()
     stream = begun(made, item(DATA), item(DATA))
     await take(stream, put_frame((0, 0, 100), payload=DATA[:100]))
     with pytest.raises(InvalidArgumentError) as caught:
@@ -218,7 +220,7 @@ async def test_message_iterator_keeps_no_reference_to_a_yielded_message() -> Non
 
 async def test_message_is_freed_before_the_next_one_is_read() -> None:
     """Goal: each of many stores at once takes the memory of one message, not of two."""
-    stream = begun(stand(), item(DATA))
+    stream = begun(fake_node(), item(DATA))
     sender = Sender([1_000, 1_500, 500])
     await stream.receive(messages(cast("Context", sender)))
     assert outcomes(stream) == [Outcome.STORED]
