@@ -1,4 +1,4 @@
-"""One replica whose peers are played by the test, frame by frame."""
+"""One replica whose peers are scripted by the test, frame by frame."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.unit.consensus.embedded.world import STEP_S, Kv, MemoryDisk, World
 
 
 class Rig:
-    """Replica n0 of a group whose other members are the test."""
+    """Replica n0 of a group whose other members the test simulates."""
 
     def __init__(self, count: int = 3, **settings: object) -> None:
         self.world = World(count, settings=settings)
         self.peers = self.world.names[1:]
         self.world.boot("n0")
-        self.heard: list[tuple[str, Message]] = []
+        self.sent: list[tuple[str, Message]] = []
         self.epoch = 0
         for peer in self.peers:
             self.connect(peer)
@@ -49,34 +49,34 @@ class Rig:
         self.replica.connected(peer, self.epoch)
         number = incarnation or 1000 + int(peer[1:])
         voters = tuple(self.world.names)
-        self.say(peer, Hello(FORMAT_VERSION, "c", "g", peer, voters, number, readmitted))
-        self.say(peer, Welcome(ready=True))
+        self.receive(peer, Hello(FORMAT_VERSION, "c", "g", peer, voters, number, readmitted))
+        self.receive(peer, Welcome(ready=True))
 
-    def say(self, peer: str, message: Message) -> None:
+    def receive(self, peer: str, message: Message) -> None:
         epoch = self.world.epochs[frozenset(("n0", peer))]
         self.replica.received(peer, epoch, encode(message))
 
     def settle(self, seconds: float = 8 * STEP_S) -> None:
         """Let the replica work and its disk sync."""
         self.world.run(seconds)
-        self.heard += [(peer, decode(frame)) for _, peer, frame in self.world.sent]
+        self.sent += [(peer, decode(frame)) for _, peer, frame in self.world.sent]
         self.world.sent.clear()
 
     def take(self, kind: type[Message]) -> list[Message]:
-        """What was said of one kind since the last call."""
+        """Return the messages of one type that were sent since the last call."""
         self.settle()
-        found = [message for _, message in self.heard if isinstance(message, kind)]
-        self.heard = [each for each in self.heard if not isinstance(each[1], kind)]
+        found = [message for _, message in self.sent if isinstance(message, kind)]
+        self.sent = [each for each in self.sent if not isinstance(each[1], kind)]
         return found
 
     def lead(self) -> None:
         """Let the replica be elected by all its peers."""
         self.world.run(1.05)
         for peer in self.peers:
-            self.say(peer, PreVoteReply(self.term, self.term, granted=True))
+            self.receive(peer, PreVoteReply(self.term, self.term, granted=True))
         self.settle()
         for peer in self.peers:
-            self.say(peer, VoteReply(self.term, granted=True))
+            self.receive(peer, VoteReply(self.term, granted=True))
         self.settle()
         assert self.replica.raft.is_leader
 
@@ -89,7 +89,7 @@ class Rig:
     ) -> None:
         """Let `peer` lead and send entries of these terms."""
         entries = [(entry_term, NO_OP) for entry_term in terms]
-        self.say(peer, AppendEntries(term, 1, commit, prev[0], prev[1], entries))
+        self.receive(peer, AppendEntries(term, 1, commit, prev[0], prev[1], entries))
         self.settle()
 
     def terms(self) -> list[int]:

@@ -1,7 +1,6 @@
-"""pysyncobj as it comes, with a transport that only writes down what is sent.
+"""Unmodified pysyncobj, with a transport that only records sent messages.
 
-Each test of a cure stages its defect here first: a defect that the stock engine doesn't show
-would be no reason to override anything.
+The test of each fix first reproduces the defect here, which shows that the override is needed.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ replicated: Any = pysyncobj.replicated
 NO_OP = b"\x01"
 
 
-class Wire(pysyncobj.Transport):  # type: ignore[misc]
+class RecordingTransport(pysyncobj.Transport):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__(None, None, [])
         self.sent: list[tuple[str, dict[str, Any]]] = []
@@ -30,7 +29,7 @@ class Stock(pysyncobj.SyncObj):  # type: ignore[misc]
     """One stock node; its peers are p1, p2, ..."""
 
     def __init__(self, peers: int = 2, folder: Path | None = None, **conf: Any) -> None:
-        self.wire = Wire()
+        self.wire = RecordingTransport()
         self.nodes = {f"p{number}": pysyncobj.Node(f"p{number}") for number in range(1, peers + 1)}
         if folder is not None:
             conf |= {"journalFile": str(folder / "journal"), "fullDumpFile": str(folder / "dump")}

@@ -1,4 +1,4 @@
-"""Coroutines around a replica."""
+"""The async interface around a replica."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from kvorum.consensus.interface import Applied
 from kvorum.core.errors import InvalidArgumentError, NotLeaderError
 
 
-class Fake:
-    """A replica that writes down what it is asked, and whom it owes an answer."""
+class FakeReplica:
+    """A fake replica that records calls and their pending callbacks."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[object, ...]] = []
-        self.owed: list[Callable[[Any], None]] = []
+        self.calls: list[tuple[object, ...]] = []
+        self.callbacks: list[Callable[[Any], None]] = []
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         def ask(*args: Any) -> None:
-            self.asked.append((name, *args[:-1]))
-            self.owed.append(args[-1])
+            self.calls.append((name, *args[:-1]))
+            self.callbacks.append(args[-1])
 
         return ask
 
 
 @pytest.fixture
-def fake() -> Fake:
-    return Fake()
+def fake() -> FakeReplica:
+    return FakeReplica()
 
 
 @pytest.fixture
-def consensus(fake: Fake) -> EmbeddedConsensus:
+def consensus(fake: FakeReplica) -> EmbeddedConsensus:
     return EmbeddedConsensus(cast("Replica", fake))
 
 
-async def test_a_value_is_returned_and_an_error_is_raised(
-    fake: Fake, consensus: EmbeddedConsensus
+async def test_calls_return_the_replicas_result_or_raise_its_error(
+    fake: FakeReplica, consensus: EmbeddedConsensus
 ) -> None:
     good = asyncio.create_task(consensus.propose(b"x", 1.0))
     bad = asyncio.create_task(consensus.read_barrier(2.0))
@@ -50,7 +50,7 @@ async def test_a_value_is_returned_and_an_error_is_raised(
     await asyncio.sleep(0)
     applied = Applied(3, 1, b"r")
     for done, outcome in zip(
-        fake.owed, (applied, NotLeaderError("no"), None, applied), strict=True
+        fake.callbacks, (applied, NotLeaderError("no"), None, applied), strict=True
     ):
         done(outcome)
     assert await good == applied
@@ -58,7 +58,7 @@ async def test_a_value_is_returned_and_an_error_is_raised(
         await bad
     await move
     await back
-    assert fake.asked == [
+    assert fake.calls == [
         ("propose", b"x", 1.0),
         ("read_barrier", 2.0),
         ("transfer", "n1", 3.0),
@@ -66,20 +66,20 @@ async def test_a_value_is_returned_and_an_error_is_raised(
     ]
 
 
-async def test_an_answer_to_whoever_was_cancelled_is_dropped(
-    fake: Fake, consensus: EmbeddedConsensus
+async def test_result_for_a_cancelled_caller_is_dropped(
+    fake: FakeReplica, consensus: EmbeddedConsensus
 ) -> None:
     task = asyncio.create_task(consensus.propose(b"x", 1.0))
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    fake.owed[0](Applied(3, 1, b""))
+    fake.callbacks[0](Applied(3, 1, b""))
 
 
 @pytest.mark.parametrize("deadline_s", [0.0, -1.0, float("nan")])
-async def test_a_deadline_that_is_none_is_refused(
-    fake: Fake, consensus: EmbeddedConsensus, deadline_s: float
+async def test_invalid_deadline_is_refused(
+    fake: FakeReplica, consensus: EmbeddedConsensus, deadline_s: float
 ) -> None:
     for call in (
         consensus.propose(b"x", deadline_s),
@@ -90,9 +90,9 @@ async def test_a_deadline_that_is_none_is_refused(
         with pytest.raises(InvalidArgumentError) as caught:
             await call
         assert caught.value.field == "deadline_s"
-    assert fake.asked == []
+    assert fake.calls == []
 
 
-def test_it_is_a_consensus(consensus: EmbeddedConsensus) -> None:
+def test_backend_implements_the_consensus_interface(consensus: EmbeddedConsensus) -> None:
     narrow: Consensus = consensus
     assert narrow is consensus

@@ -39,7 +39,7 @@ FAST = {
 
 
 @dataclass
-class Site:
+class LocalGroup:
     """Three replicas of one group, each with a server of its own."""
 
     path: Path
@@ -112,8 +112,8 @@ class Site:
 
 
 @pytest.fixture(params=[False, True], ids=["token", "mtls"])
-async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
-    site = Site(tmp_path, request.param)
+async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[LocalGroup]:
+    site = LocalGroup(tmp_path, request.param)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(site.close)
         await site.serve()
@@ -122,7 +122,7 @@ async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
         yield site
 
 
-async def test_three_replicas_agree_over_streams_and_files(site: Site) -> None:
+async def test_three_replicas_agree_over_streams_and_files(site: LocalGroup) -> None:
     leader = await site.leader()
     applied = await asyncio.gather(
         *(leader.propose(f"k{number}=v".encode(), 10.0) for number in range(100))
@@ -134,7 +134,7 @@ async def test_three_replicas_agree_over_streams_and_files(site: Site) -> None:
     )
 
 
-async def test_a_replica_that_stopped_comes_back_with_all_it_had(site: Site) -> None:
+async def test_restarted_replica_recovers_and_catches_up(site: LocalGroup) -> None:
     leader = await site.leader()
     await leader.propose(b"a=1", 10.0)
     name = leader.status().node
@@ -146,7 +146,7 @@ async def test_a_replica_that_stopped_comes_back_with_all_it_had(site: Site) -> 
     await eventually_async(lambda: site.machines[name].values == {"a": "1", "b": "2"})
 
 
-async def test_leadership_moves_to_whom_it_is_sent(site: Site) -> None:
+async def test_transfer_moves_leadership_to_the_target(site: LocalGroup) -> None:
     leader = await site.leader()
     await leader.propose(b"a=1", 10.0)
     target = next(name for name in NAMES if name != leader.status().node)
@@ -158,16 +158,16 @@ async def test_leadership_moves_to_whom_it_is_sent(site: Site) -> None:
         await leader.propose(b"b=2", 0.0)
 
 
-async def test_a_folder_belongs_to_one_replica_at_a_time(site: Site) -> None:
+async def test_directory_in_use_by_another_replica_is_refused(site: LocalGroup) -> None:
     with pytest.raises(DiskFailedError, match="in use"):
         await site.boot("n0")
 
 
 @pytest.mark.parametrize("who", ["no certificate", "another authority", "another node's"])
-async def test_whoever_has_no_certificate_of_a_peer_reaches_nothing(
+async def test_connection_without_the_peers_certificate_is_rejected(
     tmp_path: Path, who: str
 ) -> None:
-    site = Site(tmp_path, tls=True)
+    site = LocalGroup(tmp_path, tls=True)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(site.close)
         await site.serve()
@@ -195,8 +195,8 @@ async def test_whoever_has_no_certificate_of_a_peer_reaches_nothing(
         assert leader.is_leader
 
 
-async def test_without_the_token_nobody_is_let_in(tmp_path: Path) -> None:
-    site = Site(tmp_path)
+async def test_connection_without_the_token_is_unauthenticated(tmp_path: Path) -> None:
+    site = LocalGroup(tmp_path)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(site.close)
         await site.serve()
@@ -214,7 +214,7 @@ async def test_without_the_token_nobody_is_let_in(tmp_path: Path) -> None:
     "address",
     ["10.0.0.1:7000", "kv.example:7000", "0.0.0.0:7000"],
 )
-async def test_without_tls_nothing_leaves_this_machine(tmp_path: Path, address: str) -> None:
+async def test_remote_peer_address_requires_tls(tmp_path: Path, address: str) -> None:
     peers = PeerConfig({"n1": address, "n2": "127.0.0.1:7000"}, None, ())
     settings = EmbeddedSettings("c", "g", "n0", NAMES)
     with pytest.raises(KvorumError, match="TLS is off") as caught:

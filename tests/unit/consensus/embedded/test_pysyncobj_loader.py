@@ -1,4 +1,4 @@
-"""The core is the audited one, is ours alone, and never meets a pickle, a thread or a socket."""
+"""The pysyncobj loader: an audited, private copy that uses no pickle, threads or sockets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_the_installed_files_are_the_audited_ones() -> None:
 
 
 @pytest.mark.parametrize("name", pysyncobj_loader.SHA256)
-def test_one_other_byte_is_refused_by_name(tmp_path: Path, name: str) -> None:
+def test_modified_or_missing_source_file_is_refused(tmp_path: Path, name: str) -> None:
     for each in pysyncobj_loader.SHA256:
         shutil.copy(FOLDER / each, tmp_path / each)
     pysyncobj_loader.verify_sources(tmp_path)
@@ -48,7 +48,7 @@ def test_another_version_is_refused_at_import(monkeypatch: pytest.MonkeyPatch) -
         pysyncobj_loader._load()
 
 
-def test_whoever_else_uses_pysyncobj_sees_nothing_of_ours() -> None:
+def test_stock_pysyncobj_import_is_unaffected() -> None:
     stock: Any = importlib.import_module("pysyncobj.syncobj")
     assert stock.SyncObj is not pysyncobj_loader.SyncObj
     assert stock.pickle.__name__ == "pysyncobj.pickle"
@@ -56,10 +56,10 @@ def test_whoever_else_uses_pysyncobj_sees_nothing_of_ours() -> None:
     assert stock.PIPE_NOTIFIER_ENABLED
 
 
-def test_nothing_is_pickled_timed_drawn_threaded_or_connected(
+def test_core_uses_no_pickle_clock_randomness_threads_or_sockets(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Run all that a group does with everything that it must not reach taken away."""
+    """Exercise a whole group with every forbidden function patched to raise."""
 
     def fail(*_args: object, **_kwargs: object) -> NoReturn:
         raise AssertionError("reached")
@@ -91,14 +91,14 @@ def test_nothing_is_pickled_timed_drawn_threaded_or_connected(
     assert [len(machine.values) for machine in world.machines.values()] == [81] * 3
 
 
-def test_the_core_s_pickle_raises_whatever_is_asked_of_it() -> None:
+def test_pickle_stub_raises_on_every_call() -> None:
     module: Any = pysyncobj_loader._module  # type: ignore[attr-defined]
     for name in ("loads", "dumps", "to_bytes"):
         with pytest.raises(AssertionError, match="neither pickles"):
             getattr(module.pickle, name)(b"")
 
 
-def test_addresses_can_still_be_read_by_everybody_else() -> None:
+def test_import_leaves_socket_inet_ntop_working() -> None:
     """pysyncobj replaces `socket.inet_ntop` by a function of Windows when it is imported."""
     code = (
         "import kvorum.consensus.embedded.pysyncobj_loader, socket;"
@@ -108,7 +108,7 @@ def test_addresses_can_still_be_read_by_everybody_else() -> None:
     assert ran.stdout == "::1\n"
 
 
-def test_what_the_core_never_uses_is_not_imported() -> None:
+def test_cryptography_is_not_imported() -> None:
     """Goal: a node does not pay for the core's encryption, which would be 7 MB of its memory."""
     code = (
         "import sys, kvorum.consensus.embedded.pysyncobj_loader;"

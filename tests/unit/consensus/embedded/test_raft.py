@@ -1,4 +1,4 @@
-"""What time does to a replica."""
+"""Raft timeouts after an event-loop stall."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from tests.unit.consensus.embedded.rig import Rig
 
 
 def stall(rig: Rig, seconds: float) -> None:
-    """Let time pass without the loop; then its timers come first."""
+    """Advance time without running the loop, so that overdue timers fire first."""
     rig.world.clock.time_s += seconds
     rig.world.run(0.0)
 
 
-def test_a_leader_doesn_t_take_its_own_stall_for_silence() -> None:
+def test_leader_does_not_count_its_own_stall_as_peer_silence() -> None:
     rig = Rig()
     rig.lead()
     stall(rig, 5.0)
@@ -22,18 +22,18 @@ def test_a_leader_doesn_t_take_its_own_stall_for_silence() -> None:
     assert not rig.replica.raft.is_leader
 
 
-def test_a_leader_that_hears_answers_after_a_stall_goes_on() -> None:
+def test_leader_keeps_leading_if_replies_arrive_after_a_stall() -> None:
     rig = Rig()
     rig.lead()
     stall(rig, 0.9)
     for _ in range(10):
         rig.settle(0.2)
         seq = rig.replica.raft.seq
-        rig.say("n1", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
+        rig.receive("n1", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
     assert rig.replica.raft.is_leader
 
 
-def test_a_follower_doesn_t_take_its_own_stall_for_silence() -> None:
+def test_follower_does_not_count_its_own_stall_as_leader_silence() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
     rig.take(PreVote)

@@ -35,30 +35,30 @@ def test_h6_one_voter_counts_once() -> None:
     rig = Rig(5)
     rig.world.run(1.05)
     for peer in ("n1", "n2"):
-        rig.say(peer, PreVoteReply(0, 0, granted=True))
+        rig.receive(peer, PreVoteReply(0, 0, granted=True))
     rig.settle()
     assert rig.term == 1
     for _ in range(3):
-        rig.say("n1", VoteReply(1, granted=True))
+        rig.receive("n1", VoteReply(1, granted=True))
     rig.settle()
     assert not rig.replica.raft.is_leader
-    rig.say("n2", VoteReply(1, granted=True))
+    rig.receive("n2", VoteReply(1, granted=True))
     rig.settle()
     assert rig.replica.raft.is_leader
 
 
-def test_h6_stock_begins_a_term_without_asking() -> None:
+def test_h6_stock_starts_a_term_without_pre_vote() -> None:
     stock = Stock()
     stock.stand()
     assert stock.raftCurrentTerm == 1
 
 
-def test_h6_a_term_begins_only_once_a_quorum_would_vote() -> None:
+def test_h6_term_starts_only_after_a_pre_vote_quorum() -> None:
     rig = Rig()
     rig.settle(5.0)
     assert rig.term == 0
-    assert {type(m) for m in (message for _, message in rig.heard)} >= {PreVote}
-    rig.say("n1", PreVoteReply(0, 0, granted=False))
+    assert {type(m) for m in (message for _, message in rig.sent)} >= {PreVote}
+    rig.receive("n1", PreVoteReply(0, 0, granted=False))
     rig.settle()
     assert rig.term == 0
 
@@ -66,26 +66,26 @@ def test_h6_a_term_begins_only_once_a_quorum_would_vote() -> None:
 @pytest.mark.parametrize(
     "stale", [PreVoteReply(0, 5, granted=True), PreVoteReply(0, 1, granted=True)]
 )
-def test_h6_an_answer_to_another_question_counts_for_nothing(stale: PreVoteReply) -> None:
+def test_h6_stale_pre_vote_reply_is_ignored(stale: PreVoteReply) -> None:
     rig = Rig()
     rig.settle(1.05)
-    rig.say("n1", stale)
+    rig.receive("n1", stale)
     rig.settle()
     assert rig.term == 0
 
 
-def test_h6_stock_deposes_a_leader_that_is_heard() -> None:
+def test_h6_stock_deposes_an_active_leader() -> None:
     stock = Stock()
     stock.receive("p1", type="append_entries", term=1, commit_index=1)
     stock.receive("p2", type="request_vote", term=9, last_log_index=9, last_log_term=1)
     assert (stock.raftCurrentTerm, stock._getLeader()) == (9, None)
 
 
-def test_h6_a_leader_that_is_heard_is_kept() -> None:
+def test_h6_votes_are_denied_while_the_leader_is_active() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
-    rig.say("n2", RequestVote(9, 9, 1, transfer=False))
-    rig.say("n2", PreVote(8, 9, 1))
+    rig.receive("n2", RequestVote(9, 9, 1, transfer=False))
+    rig.receive("n2", PreVote(8, 9, 1))
     (vote,) = rig.take(VoteReply)
     (pre_vote,) = rig.take(PreVoteReply)
     assert isinstance(vote, VoteReply)
@@ -93,25 +93,25 @@ def test_h6_a_leader_that_is_heard_is_kept() -> None:
     assert (vote.granted, pre_vote.granted, rig.term) == (False, False, 1)
 
 
-def test_a_leader_that_is_not_heard_any_more_is_not_kept() -> None:
+def test_votes_are_granted_once_the_leader_is_silent() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
     rig.settle(0.501)
-    rig.say("n2", PreVote(1, 9, 1))
+    rig.receive("n2", PreVote(1, 9, 1))
     (pre_vote,) = rig.take(PreVoteReply)
-    rig.say("n2", RequestVote(2, 9, 1, transfer=False))
+    rig.receive("n2", RequestVote(2, 9, 1, transfer=False))
     (vote,) = rig.take(VoteReply)
     assert isinstance(vote, VoteReply)
     assert isinstance(pre_vote, PreVoteReply)
     assert (vote.granted, vote.term, pre_vote.granted) == (True, 2, True)
 
 
-def test_nobody_votes_for_whoever_lacks_entries() -> None:
+def test_candidate_with_an_outdated_log_gets_no_vote() -> None:
     rig = Rig()
     rig.append("n1", 2, (1, 0), 1, 2)
     rig.settle(0.501)
-    rig.say("n2", PreVote(2, 9, 1))
-    rig.say("n2", RequestVote(3, 2, 2, transfer=False))
+    rig.receive("n2", PreVote(2, 9, 1))
+    rig.receive("n2", RequestVote(3, 2, 2, transfer=False))
     (pre_vote,) = rig.take(PreVoteReply)
     (vote,) = rig.take(VoteReply)
     assert isinstance(vote, VoteReply)
@@ -119,35 +119,35 @@ def test_nobody_votes_for_whoever_lacks_entries() -> None:
     assert (vote.granted, pre_vote.granted) == (False, False)
 
 
-def test_nobody_votes_twice_in_a_term_whatever_happens_in_between() -> None:
+def test_replica_votes_once_per_term_across_a_restart() -> None:
     rig = Rig()
-    rig.say("n1", RequestVote(3, 9, 1, transfer=False))
+    rig.receive("n1", RequestVote(3, 9, 1, transfer=False))
     (first,) = rig.take(VoteReply)
     rig.world.crash("n0")
     rig.world.boot("n0")
     for peer in rig.peers:
         rig.connect(peer)
     rig.settle()
-    rig.say("n2", RequestVote(3, 9, 1, transfer=False))
+    rig.receive("n2", RequestVote(3, 9, 1, transfer=False))
     (second,) = rig.take(VoteReply)
     assert isinstance(first, VoteReply)
     assert isinstance(second, VoteReply)
     assert (first.granted, second.granted, rig.term) == (True, False, 3)
 
 
-def test_a_vote_leaves_only_once_it_is_on_disk() -> None:
+def test_vote_is_sent_only_after_it_is_durable() -> None:
     rig = Rig()
     rig.disk.sync_s = 0.2
-    rig.say("n1", RequestVote(3, 9, 1, transfer=False))
+    rig.receive("n1", RequestVote(3, 9, 1, transfer=False))
     assert rig.take(VoteReply) == []
     rig.settle(0.25)
     assert len(rig.take(VoteReply)) == 1
 
 
-def test_a_vote_that_was_not_on_disk_was_never_given() -> None:
+def test_vote_lost_in_a_crash_was_never_sent() -> None:
     rig = Rig()
     rig.disk.sync_s = 0.2
-    rig.say("n1", RequestVote(3, 9, 1, transfer=False))
+    rig.receive("n1", RequestVote(3, 9, 1, transfer=False))
     rig.settle(0.1)
     rig.world.crash("n0")
     rig.world.boot("n0")
@@ -171,7 +171,7 @@ def test_a_leader_without_a_quorum_steps_down_in_time() -> None:
     assert world.replicas[leader].raft.leader_name is None
 
 
-def test_a_replica_that_was_alone_doesn_t_disturb_the_group() -> None:
+def test_isolated_replica_does_not_disrupt_the_group_on_return() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -193,7 +193,7 @@ def test_an_idle_group_keeps_its_leader() -> None:
     assert (world.leader(), world.replicas[leader].raft.term) == (leader, 1)
 
 
-def test_leadership_goes_where_it_is_sent_without_a_gap() -> None:
+def test_leadership_transfer_needs_no_election_timeout() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -207,7 +207,7 @@ def test_leadership_goes_where_it_is_sent_without_a_gap() -> None:
     world.write(target, "b=2")
 
 
-def test_nothing_is_proposed_while_leadership_is_on_its_way() -> None:
+def test_proposals_are_refused_during_a_leadership_transfer() -> None:
     rig = Rig()
     rig.lead()
     outcomes: list[object] = []
@@ -220,7 +220,7 @@ def test_nothing_is_proposed_while_leadership_is_on_its_way() -> None:
     assert isinstance(outcomes[0], DeadlineError)
 
 
-def test_leadership_goes_nowhere_it_can_t() -> None:
+def test_invalid_leadership_transfers_are_refused() -> None:
     rig = Rig()
     refusals: list[object] = []
     rig.replica.transfer("n1", 1.0, refusals.append)
@@ -235,37 +235,39 @@ def test_leadership_goes_nowhere_it_can_t() -> None:
     ]
 
 
-def test_only_the_leader_may_call_an_election() -> None:
+def test_timeout_now_is_accepted_only_from_the_leader() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
-    rig.say("n2", TimeoutNow(1))
+    rig.receive("n2", TimeoutNow(1))
     rig.settle()
     assert rig.term == 1
-    rig.say("n1", TimeoutNow(1))
+    rig.receive("n1", TimeoutNow(1))
     (request, _) = rig.take(RequestVote)
     assert isinstance(request, RequestVote)
     assert (request.transfer, request.term) == (True, 2)
 
 
-def test_a_leader_tells_who_leads_when_that_changes() -> None:
+def test_leader_change_is_published_as_an_event() -> None:
     world = World()
     world.boot()
     leader = world.leader()
     world.run(0.2)
-    told = [(type(each).__name__, getattr(each, "leader", "")) for each in world.events[leader]]
-    assert ("LeaderChanged", leader) in told
+    published = [
+        (type(each).__name__, getattr(each, "leader", "")) for each in world.events[leader]
+    ]
+    assert ("LeaderChanged", leader) in published
     assert world.replicas[leader].status().leader == leader
 
 
-def test_two_leaders_in_one_term_stop_the_replica_that_sees_them() -> None:
+def test_two_leaders_in_one_term_halt_the_replica() -> None:
     rig = Rig()
     rig.lead()
     with pytest.raises(AssertionError, match="two leaders in term 1"):
-        rig.say("n1", AppendEntries(1, 1, 1, 1, 0, []))
+        rig.receive("n1", AppendEntries(1, 1, 1, 1, 0, []))
     assert "two leaders in term 1" in rig.replica.halted
 
 
-def test_a_group_of_one_leads_itself_once_its_vote_is_on_disk() -> None:
+def test_single_voter_group_elects_itself_and_recovers() -> None:
     world = World(1)
     world.boot()
     world.write(world.leader(), "a=1")

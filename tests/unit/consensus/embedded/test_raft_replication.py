@@ -1,4 +1,4 @@
-"""H1, H2, H5, H9, H11: how entries come to a follower and from a leader."""
+"""H1, H2, H5, H9, H11: log replication from leader to follower."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.consensus.embedded.stock import Stock
 from tests.unit.consensus.embedded.world import World
 
 
-def test_h1_stock_commits_its_own_tail_because_a_snapshot_comes() -> None:
+def test_h1_stock_commits_an_unchecked_tail_on_a_snapshot_chunk() -> None:
     stock = Stock()
     stock.entries(1, 1, 1)
     stock.receive(
@@ -22,24 +22,24 @@ def test_h1_stock_commits_its_own_tail_because_a_snapshot_comes() -> None:
     assert stock.raftCommitIndex == 4
 
 
-def test_h1_a_piece_of_a_snapshot_commits_nothing() -> None:
+def test_h1_snapshot_chunk_does_not_advance_the_commit_index() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
     before = rig.replica.raft.commit_index
-    rig.say("n2", InstallSnapshot(2, 50, 2, 1000, 0, b"part"))
+    rig.receive("n2", InstallSnapshot(2, 50, 2, 1000, 0, b"part"))
     rig.settle()
     assert rig.replica.raft.commit_index == before == 1
 
 
-def test_h1_a_leader_that_only_wants_to_be_heard_commits_nothing() -> None:
+def test_h1_bare_heartbeat_does_not_advance_the_commit_index() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
-    rig.say("n2", AppendEntries(2, 1, 99, 0, 0, []))
+    rig.receive("n2", AppendEntries(2, 1, 99, 0, 0, []))
     rig.settle()
     assert (rig.replica.raft.commit_index, rig.replica.raft.leader_name) == (1, "n2")
 
 
-def test_h2_stock_takes_back_entries_that_match() -> None:
+def test_h2_stock_truncates_matching_entries() -> None:
     stock = Stock()
     stock.entries(1, 1, 1, 1)
     stock.receive(
@@ -54,7 +54,7 @@ def test_h2_stock_takes_back_entries_that_match() -> None:
     assert stock.log[-1][1] == 3
 
 
-def test_h2_a_late_message_takes_nothing_back() -> None:
+def test_h2_delayed_append_does_not_truncate_the_log() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
     rig.append("n1", 1, (2, 1), 1)
@@ -64,21 +64,21 @@ def test_h2_a_late_message_takes_nothing_back() -> None:
     assert (last.next_index, last.matches) == (4, True)
 
 
-def test_h2_a_heartbeat_takes_nothing_back() -> None:
+def test_h2_heartbeat_does_not_truncate_the_log() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1)
     rig.append("n1", 1, (2, 1))
     assert rig.terms() == [0, 1, 1, 1]
 
 
-def test_entries_that_contradict_take_the_place_of_those_that_were_not_committed() -> None:
+def test_conflicting_entries_replace_uncommitted_ones() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, commit=2)
     rig.append("n2", 2, (2, 1), 2)
     assert rig.terms() == [0, 1, 2]
 
 
-def test_a_follower_stops_rather_than_take_back_what_is_committed() -> None:
+def test_follower_halts_instead_of_truncating_committed_entries() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, commit=4)
     assert rig.replica.raft.commit_index == 4
@@ -90,41 +90,41 @@ def test_a_follower_stops_rather_than_take_back_what_is_committed() -> None:
         raise AssertionError("it went on")
 
 
-def test_h5_stock_counts_an_answer_of_an_earlier_term() -> None:
+def test_h5_stock_counts_a_reply_from_an_earlier_term() -> None:
     stock = Stock()
     stock.lead()
     stock.receive("p1", type="next_node_idx", reset=False, success=True, next_node_idx=3)
     assert stock._SyncObj__raftMatchIndex[stock.nodes["p1"]] == 2
 
 
-def test_h5_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
+def test_h5_reply_from_an_earlier_term_is_ignored() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendEntriesReply(rig.term - 1, 99, 3, matches=True, rejected=False))
+    rig.receive("n1", AppendEntriesReply(rig.term - 1, 99, 3, matches=True, rejected=False))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == 0
     assert rig.replica.raft.commit_index == 1
 
 
-def test_h5_an_answer_of_a_later_term_deposes_a_leader() -> None:
+def test_h5_reply_from_a_later_term_deposes_the_leader() -> None:
     rig = Rig()
     rig.lead()
-    rig.say("n1", AppendEntriesReply(7, 1, 0, matches=False, rejected=False))
+    rig.receive("n1", AppendEntriesReply(7, 1, 0, matches=False, rejected=False))
     rig.settle()
     assert (rig.replica.raft.is_leader, rig.term) == (False, 7)
 
 
-def test_h5_a_leader_of_an_earlier_term_is_told_so() -> None:
+def test_h5_stale_leader_receives_the_current_term() -> None:
     rig = Rig()
     rig.append("n1", 5, (1, 0))
     rig.take(AppendEntriesReply)
     rig.append("n2", 3, (1, 0), 3)
-    (told,) = rig.take(AppendEntriesReply)
-    assert isinstance(told, AppendEntriesReply)
-    assert (told.term, told.matches, rig.terms()) == (5, False, [0])
+    (reply,) = rig.take(AppendEntriesReply)
+    assert isinstance(reply, AppendEntriesReply)
+    assert (reply.term, reply.matches, rig.terms()) == (5, False, [0])
 
 
-def test_h9_stock_goes_back_one_entry_at_a_time() -> None:
+def test_h9_stock_backtracks_one_entry_at_a_time() -> None:
     stock = Stock()
     stock.entries(*[1] * 100)
     stock.receive(
@@ -139,7 +139,7 @@ def test_h9_stock_goes_back_one_entry_at_a_time() -> None:
     assert stock.wire.sent[-1][1]["next_node_idx"] == 101
 
 
-def test_h9_a_follower_hints_past_the_whole_term_that_contradicts() -> None:
+def test_h9_follower_hint_skips_the_conflicting_term() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), *[1] * 100)
     rig.take(AppendEntriesReply)
@@ -149,12 +149,14 @@ def test_h9_a_follower_hints_past_the_whole_term_that_contradicts() -> None:
     assert (reply.rejected, reply.next_index) == (True, 2)
 
 
-def test_h9_no_more_messages_than_allowed_are_on_their_way() -> None:
+def test_h9_inflight_appends_are_limited() -> None:
     rig = Rig(inflight_max=2)
     rig.lead()
     for message in rig.take(AppendEntries):
         assert isinstance(message, AppendEntries)
-        rig.say("n1", AppendEntriesReply(rig.term, message.seq, 3, matches=True, rejected=False))
+        rig.receive(
+            "n1", AppendEntriesReply(rig.term, message.seq, 3, matches=True, rejected=False)
+        )
     rig.settle()
     rig.take(AppendEntries)
     for number in range(10):
@@ -166,23 +168,23 @@ def test_h9_no_more_messages_than_allowed_are_on_their_way() -> None:
 
 def _appends(rig: Rig) -> list[tuple[str, AppendEntries]]:
     rig.settle()
-    return [(peer, m) for peer, m in rig.heard if isinstance(m, AppendEntries)]
+    return [(peer, m) for peer, m in rig.sent if isinstance(m, AppendEntries)]
 
 
-def test_h9_one_contradiction_moves_a_leader_back_once() -> None:
+def test_h9_duplicate_rejections_backtrack_once() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), *[1] * 20)
     rig.lead()
     rig.take(AppendEntries)
     seq = rig.replica.raft.seq
-    for _ in range(3):  # answers to messages that were on their way together
-        rig.say("n1", AppendEntriesReply(rig.term, seq, 5, matches=False, rejected=True))
+    for _ in range(3):  # replies to messages that were in flight together
+        rig.receive("n1", AppendEntriesReply(rig.term, seq, 5, matches=False, rejected=True))
         rig.settle()
     sent = [m for p, m in _appends(rig) if p == "n1" and m.entries]
     assert [m.prev_index for m in sent] == [4]
 
 
-def test_h11_stock_commits_with_its_own_copy_not_on_disk() -> None:
+def test_h11_stock_commits_before_its_own_copy_is_durable() -> None:
     stock = Stock()
     stock.lead()
     stock.receive("p1", type="next_node_idx", reset=False, success=True, next_node_idx=3)
@@ -190,7 +192,7 @@ def test_h11_stock_commits_with_its_own_copy_not_on_disk() -> None:
     assert stock.raftCommitIndex == 2
 
 
-def test_h11_a_leader_counts_itself_only_by_what_is_on_disk() -> None:
+def test_h11_leader_counts_only_its_durable_entries() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -209,7 +211,7 @@ def test_h11_a_leader_counts_itself_only_by_what_is_on_disk() -> None:
     assert len(outcomes) == 1
 
 
-def test_a_follower_answers_only_once_the_entries_are_on_its_disk() -> None:
+def test_follower_acknowledges_only_durable_entries() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1)
     rig.take(AppendEntriesReply)
@@ -224,7 +226,7 @@ def test_a_follower_answers_only_once_the_entries_are_on_its_disk() -> None:
     ][-1:] == [4]
 
 
-def test_two_hundred_entries_reach_a_follower_that_lagged() -> None:
+def test_lagging_follower_catches_up_on_200_entries() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -237,16 +239,16 @@ def test_two_hundred_entries_reach_a_follower_that_lagged() -> None:
     assert len(world.machines[lagging].values) == 200
 
 
-def test_a_follower_that_lost_what_it_had_acknowledged_is_given_up() -> None:
+def test_follower_that_lost_acknowledged_entries_is_disconnected() -> None:
     rig = Rig()
     rig.lead()
     rig.take(AppendEntries)
-    rig.say(
+    rig.receive(
         "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 3, matches=True, rejected=False)
     )
     rig.settle(0.2)
     assert rig.replica.raft.match_index("n1") == 2
-    rig.say(
+    rig.receive(
         "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 2, matches=False, rejected=True)
     )
     rig.settle()
@@ -255,10 +257,10 @@ def test_a_follower_that_lost_what_it_had_acknowledged_is_given_up() -> None:
     assert rig.replica.raft.match_index("n1") == 2
 
 
-def test_a_promise_of_what_nobody_sent_costs_the_connection() -> None:
+def test_follower_that_acknowledges_unsent_entries_is_disconnected() -> None:
     rig = Rig()
     rig.lead()
-    rig.say(
+    rig.receive(
         "n1", AppendEntriesReply(rig.term, rig.replica.raft.seq, 99, matches=True, rejected=False)
     )
     rig.settle()
@@ -266,11 +268,11 @@ def test_a_promise_of_what_nobody_sent_costs_the_connection() -> None:
     assert rig.replica.raft.commit_index == 1
 
 
-def test_followers_hear_of_a_commit_at_once_where_the_leader_spreads_it() -> None:
-    patient: dict[str, object] = {
+def test_broadcast_commit_updates_followers_immediately() -> None:
+    slow_timers: dict[str, object] = {
         "heartbeat_s": 1.0, "election_min_s": 4.0, "election_max_s": 8.0, "quorum_silence_s": 6.0,
     }  # fmt: skip
-    world = World(settings=patient)
+    world = World(settings=slow_timers)
     world.boot()
     world.connect_all()
     leader = world.leader(60.0)
@@ -291,6 +293,6 @@ def test_followers_hear_of_a_commit_at_once_where_the_leader_spreads_it() -> Non
         world.run(0.05)
         assert not behind()
         sent = len(world.sent)
-        world.replicas[leader].raft.broadcast_commit()  # they know
+        world.replicas[leader].raft.broadcast_commit()  # followers are up to date
         assert len(world.sent) == sent
     assert lagged

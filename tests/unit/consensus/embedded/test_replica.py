@@ -1,4 +1,4 @@
-"""A replica as a whole: it stops before it does harm, and says why."""
+"""A whole replica: halting on errors, subscriptions, status and recovery."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.consensus.embedded.world import World
     "error", [DiskFailedError("EIO on the log"), DiskFullError("no space for the log")]
 )
 @pytest.mark.parametrize("at", [Append, Sync])
-def test_a_failed_write_of_the_log_stops_the_replica_and_the_group_goes_on(
+def test_failed_log_write_halts_the_replica_and_the_group_continues(
     error: DiskError, at: type
 ) -> None:
     world = World()
@@ -46,16 +46,16 @@ def test_a_failed_write_of_the_log_stops_the_replica_and_the_group_goes_on(
     assert world.machines[leader].values["d"] == "4"
 
 
-def test_nothing_leaves_a_replica_that_has_halted() -> None:
+def test_halted_replica_sends_nothing() -> None:
     rig = Rig()
     rig.lead()
     rig.disk.fail[Sync] = DiskFailedError("EIO")
     rig.world.propose("n0", "a=1")
     rig.settle()
-    rig.heard.clear()
+    rig.sent.clear()
     rig.settle(5.0)
     assert rig.replica.halted
-    assert rig.heard == []
+    assert rig.sent == []
     assert rig.world.epochs == {}
 
 
@@ -75,7 +75,7 @@ def test_a_subscriber_that_raises_stops_the_replica() -> None:
     assert "internal error" in world.replicas[leader].halted
 
 
-def test_a_subscription_ends_when_told_to() -> None:
+def test_unsubscribe_stops_events() -> None:
     world = World(1)
     world.boot()
     leader = world.leader()
@@ -89,7 +89,7 @@ def test_a_subscription_ends_when_told_to() -> None:
     assert events == before != []
 
 
-def test_a_status_shows_both_sides() -> None:
+def test_status_describes_leader_and_follower() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -106,14 +106,14 @@ def test_a_status_shows_both_sides() -> None:
     assert on_disk <= status.log_bytes <= on_disk + 100
 
 
-def test_settings_that_don_t_go_together_start_nothing() -> None:
+def test_invalid_settings_prevent_startup() -> None:
     world = World()
     with pytest.raises(InvalidArgumentError):
         world.boot("n0", tick_s=9.0)
     assert world.disks["n0"].files == {}
 
 
-def test_a_damaged_log_starts_nothing() -> None:
+def test_corrupt_log_prevents_startup() -> None:
     world = World(1)
     world.boot()
     world.write(world.leader(), "a=1")
@@ -125,7 +125,7 @@ def test_a_damaged_log_starts_nothing() -> None:
         world.boot()
 
 
-def test_a_whole_group_that_lost_power_has_all_that_it_acknowledged() -> None:
+def test_acknowledged_commands_survive_power_loss_of_the_whole_group() -> None:
     world = World(5)
     world.boot()
     acknowledged: list[str] = []

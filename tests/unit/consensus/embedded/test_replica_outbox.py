@@ -1,4 +1,4 @@
-"""What waits to be sent until what it promises is durable."""
+"""The outbox holds each frame until the state that it depends on is durable."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ class Rig:
     def __init__(self) -> None:
         self.durable = 0
         self.sent: list[tuple[str, int, bytes]] = []
-        self.given_up: list[tuple[str, int]] = []
+        self.disconnected: list[tuple[str, int]] = []
         self.outbox = Outbox(
             lambda: self.durable,
             lambda *frame: self.sent.append(frame),
-            lambda *which: self.given_up.append(which),
+            lambda *which: self.disconnected.append(which),
         )
         self.outbox.open("a", 1)
 
 
-def test_what_promises_nothing_leaves_at_once() -> None:
+def test_frame_without_a_durability_dependency_is_sent_immediately() -> None:
     rig = Rig()
     rig.outbox.post("a", b"1", 0)
     assert rig.sent == [("a", 1, b"1")]
 
 
-def test_what_promises_something_waits_and_what_follows_waits_behind_it() -> None:
+def test_frames_wait_for_durability_in_order() -> None:
     rig = Rig()
     rig.outbox.post("a", b"1", 5)
     rig.outbox.post("a", b"2", 0)
@@ -39,7 +39,7 @@ def test_what_promises_something_waits_and_what_follows_waits_behind_it() -> Non
     assert [frame for _, _, frame in rig.sent] == [b"1", b"2", b"3"]
 
 
-def test_another_peer_doesn_t_wait() -> None:
+def test_waiting_frame_does_not_block_other_peers() -> None:
     rig = Rig()
     rig.outbox.open("b", 2)
     rig.outbox.post("a", b"1", 5)
@@ -47,7 +47,7 @@ def test_another_peer_doesn_t_wait() -> None:
     assert rig.sent == [("b", 2, b"2")]
 
 
-def test_a_new_connection_begins_with_nothing() -> None:
+def test_new_connection_discards_waiting_frames() -> None:
     rig = Rig()
     rig.outbox.post("a", b"1", 5)
     rig.outbox.open("a", 2)
@@ -57,7 +57,7 @@ def test_a_new_connection_begins_with_nothing() -> None:
     assert rig.sent == [("a", 2, b"2")]
 
 
-def test_without_a_connection_nothing_is_kept() -> None:
+def test_frames_without_a_connection_are_dropped() -> None:
     rig = Rig()
     rig.outbox.close("a")
     rig.outbox.post("a", b"1", 0)
@@ -65,10 +65,10 @@ def test_without_a_connection_nothing_is_kept() -> None:
     assert rig.sent == []
 
 
-def test_too_much_costs_the_connection() -> None:
+def test_outbox_overflow_closes_the_connection() -> None:
     rig = Rig()
     for _ in range(WAITING_MAX):
         rig.outbox.post("a", b"1", 5)
-    assert rig.given_up == []
+    assert rig.disconnected == []
     rig.outbox.post("a", b"1", 5)
-    assert rig.given_up == [("a", 1)]
+    assert rig.disconnected == [("a", 1)]

@@ -1,4 +1,4 @@
-"""H7, H8: what becomes of a proposal, and a state machine that nothing wedges."""
+"""H7, H8: proposal outcomes, and exceptions in the state machine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.consensus.embedded.transport.test_handshake import lose_disk
 from tests.unit.consensus.embedded.world import World
 
 
-def test_h7_stock_is_wedged_by_one_exception() -> None:
+def test_h7_stock_is_blocked_by_one_exception() -> None:
     stock = Stock(peers=0)
     stock.stand()
     stock.put("poison")
@@ -38,7 +38,7 @@ def test_h7_stock_is_wedged_by_one_exception() -> None:
     assert stock.values == []
 
 
-def test_h7_the_log_goes_on_after_an_exception(caplog: pytest.LogCaptureFixture) -> None:
+def test_h7_log_continues_after_an_exception(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
     world = World()
     world.boot()
@@ -65,7 +65,7 @@ def test_h7_an_unknown_command_halts_rather_than_diverge() -> None:
     assert world.replicas[leader].status().halted
 
 
-def test_nothing_is_applied_twice_and_nothing_out_of_order() -> None:
+def test_commands_are_applied_once_and_in_order() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -76,7 +76,7 @@ def test_nothing_is_applied_twice_and_nothing_out_of_order() -> None:
         assert len(indexes) == 600
 
 
-def test_a_proposal_says_where_it_is_and_what_it_gave() -> None:
+def test_proposal_returns_index_term_and_result() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -86,7 +86,7 @@ def test_a_proposal_says_where_it_is_and_what_it_gave() -> None:
     assert AppliedThrough(3) in world.events[leader]
 
 
-def test_refusals_are_definite() -> None:
+def test_proposals_are_refused_on_followers_and_over_limits() -> None:
     rig = Rig(command_bytes_max=10, proposals_bytes_max=25, proposals_max=3)
     (follower,) = rig.world.propose("n0", "a=1")
     assert isinstance(follower, NotLeaderError)
@@ -111,7 +111,7 @@ def test_refusals_are_definite() -> None:
     assert rig.replica.status().pending == 3
 
 
-def test_an_almost_full_disk_refuses_proposals_and_goes_on_otherwise() -> None:
+def test_almost_full_disk_refuses_proposals_but_serves_reads() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -126,7 +126,7 @@ def test_an_almost_full_disk_refuses_proposals_and_goes_on_otherwise() -> None:
     assert outcomes == [2]
 
 
-def test_what_was_written_since_the_disk_was_last_asked_counts() -> None:
+def test_free_space_estimate_includes_writes_since_the_last_check() -> None:
     rig = Rig(disk_reserve_bytes=1_000)
     rig.disk.free = 3_000
     rig.lead()
@@ -149,7 +149,7 @@ def test_a_log_that_is_full_refuses_proposals() -> None:
     assert "log is full" in refusal.message
 
 
-def test_a_deadline_before_the_log_is_definite_and_after_it_is_not() -> None:
+def test_timeout_is_definite_before_append_and_unknown_after() -> None:
     rig = Rig()
     rig.lead()
     early: list[object] = []
@@ -162,7 +162,7 @@ def test_a_deadline_before_the_log_is_definite_and_after_it_is_not() -> None:
     assert rig.replica.status().pending == 0
 
 
-def test_what_was_answered_is_not_kept_until_its_deadline() -> None:
+def test_deadlines_of_completed_proposals_are_released() -> None:
     world = World(1)
     world.boot()
     leader = world.leader()
@@ -173,7 +173,7 @@ def test_what_was_answered_is_not_kept_until_its_deadline() -> None:
     assert len(world.replicas[leader].raft.proposals._deadlines) < 1_500
 
 
-def test_h8_stock_never_answers_for_what_a_snapshot_took_the_place_of() -> None:
+def test_h8_stock_never_completes_a_proposal_covered_by_a_snapshot() -> None:
     stock = Stock()
     stock.lead()
     outcomes: list[object] = []
@@ -186,7 +186,7 @@ def test_h8_stock_never_answers_for_what_a_snapshot_took_the_place_of() -> None:
     assert outcomes == []
 
 
-def test_h8_what_a_snapshot_took_the_place_of_is_unknown() -> None:
+def test_h8_proposal_covered_by_a_snapshot_has_unknown_outcome() -> None:
     rig = Rig()
     rig.lead()
     outcomes = rig.world.propose("n0", "a=1", 60.0)
@@ -195,7 +195,7 @@ def test_h8_what_a_snapshot_took_the_place_of_is_unknown() -> None:
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
-def test_h8_another_leader_s_entry_in_its_place_is_definite() -> None:
+def test_h8_overwritten_proposal_fails_with_not_leader() -> None:
     rig = Rig()
     rig.lead()
     outcomes = rig.world.propose("n0", "a=1", 60.0)
@@ -204,7 +204,7 @@ def test_h8_another_leader_s_entry_in_its_place_is_definite() -> None:
     assert isinstance(outcomes[0], NotLeaderError)
 
 
-def test_h8_a_deposed_leader_answers_when_its_entry_comes_back() -> None:
+def test_h8_deposed_leader_completes_a_proposal_that_commits_later() -> None:
     rig = Rig()
     rig.lead()
     outcomes = rig.world.propose("n0", "a=1", 60.0)
@@ -213,7 +213,7 @@ def test_h8_a_deposed_leader_answers_when_its_entry_comes_back() -> None:
     assert outcomes == [Applied(3, 1, b"1")]
 
 
-def test_close_answers_whoever_waits() -> None:
+def test_close_fails_all_pending_requests() -> None:
     rig = Rig()
     rig.lead()
     outcomes = rig.world.propose("n0", "a=1", 60.0)
@@ -229,12 +229,12 @@ def test_close_answers_whoever_waits() -> None:
 
 
 SLOW = {"election_min_s": 20.0, "election_max_s": 40.0, "quorum_silence_s": 30.0}
-"""A leader that takes long to notice that it is none, as one does that was stopped."""
+"""Settings under which a deposed leader is slow to step down, as after a pause."""
 
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
-def test_a_readmitted_voter_knows_the_disks_that_it_never_met(*, by_snapshot: bool) -> None:
-    """Else, as a leader of the past, it has a quorum with an empty disk that knows no better."""
+def test_readmitted_voter_learns_the_incarnations_of_unseen_peers(*, by_snapshot: bool) -> None:
+    """Otherwise, as a stale leader, it could form a quorum with an empty disk."""
     often: dict[str, object] = {"snapshot_entries": 20, "keep_entries": 0, "segment_bytes": 500}
     world = World(settings=often if by_snapshot else {})
     world.boot()

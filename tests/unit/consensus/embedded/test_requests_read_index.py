@@ -1,4 +1,4 @@
-"""H10: reads that see all that was acknowledged before them."""
+"""H10: linearizable reads through read barriers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.unit.consensus.embedded.stock import Stock
 from tests.unit.consensus.embedded.world import World
 
 
-def test_h10_stock_has_no_way_to_know_that_a_read_is_current() -> None:
+def test_h10_stock_has_no_read_index() -> None:
     stock = Stock()
     stock.lead()
     assert not [name for name in dir(stock) if "read" in name.lower() and "index" in name.lower()]
-    assert stock._isLeader()  # and goes on to answer, whoever leads by now
+    assert stock._isLeader()  # and keeps serving reads even if deposed
 
 
 def test_h10_a_barrier_waits_for_a_quorum() -> None:
@@ -28,14 +28,16 @@ def test_h10_a_barrier_waits_for_a_quorum() -> None:
 
 
 def answer(rig: Rig, peer: str, index: int) -> None:
-    """Let a peer confirm the last message that it got, and have entries up to `index`."""
+    """Make a peer acknowledge its latest message and the entries up to `index`."""
     rig.settle()
-    last = [m for p, m in rig.heard if p == peer and isinstance(m, AppendEntries)][-1]
-    rig.say(peer, AppendEntriesReply(rig.term, last.seq, index + 1, matches=True, rejected=False))
+    last = [m for p, m in rig.sent if p == peer and isinstance(m, AppendEntries)][-1]
+    rig.receive(
+        peer, AppendEntriesReply(rig.term, last.seq, index + 1, matches=True, rejected=False)
+    )
     rig.settle()
 
 
-def test_h10_an_answer_to_an_earlier_message_confirms_nothing() -> None:
+def test_h10_reply_to_an_earlier_message_does_not_confirm_a_barrier() -> None:
     rig = Rig()
     rig.lead()
     answer(rig, "n1", 2)
@@ -43,14 +45,14 @@ def test_h10_an_answer_to_an_earlier_message_confirms_nothing() -> None:
     outcomes: list[object] = []
     rig.replica.read_barrier(5.0, outcomes.append)
     rig.settle()
-    rig.say("n1", AppendEntriesReply(rig.term, before, 3, matches=True, rejected=False))
+    rig.receive("n1", AppendEntriesReply(rig.term, before, 3, matches=True, rejected=False))
     rig.settle()
     assert outcomes == []
     answer(rig, "n1", 2)
     assert outcomes == [2]
 
 
-def test_h10_a_new_leader_reads_nothing_before_it_has_committed() -> None:
+def test_h10_new_leader_serves_no_read_before_its_first_commit() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1)
     rig.lead()
@@ -63,7 +65,7 @@ def test_h10_a_new_leader_reads_nothing_before_it_has_committed() -> None:
     assert outcomes == [3]
 
 
-def test_h10_a_leader_cut_off_answers_no_read() -> None:
+def test_h10_isolated_leader_serves_no_read() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -93,7 +95,7 @@ def test_many_barriers_share_one_round() -> None:
     assert len([each for each in world.sent if each[0] == leader]) <= 6
 
 
-def test_a_follower_refuses_and_too_many_are_refused() -> None:
+def test_barriers_are_refused_on_followers_and_over_the_limit() -> None:
     rig = Rig(reads_max=2)
     outcomes: list[object] = []
     rig.replica.read_barrier(1.0, outcomes.append)

@@ -1,4 +1,4 @@
-"""Settings: each bound, and how they relate."""
+"""`EmbeddedSettings`: bounds and relations between settings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.core.errors import InvalidArgumentError
 GOOD = EmbeddedSettings("c", "g", "a", ("a", "b", "c"))
 
 
-def test_the_defaults_go_together() -> None:
+def test_defaults_are_valid() -> None:
     GOOD.validate()
     replace(GOOD, voters=("a",)).validate()
     assert (GOOD.quorum, GOOD.peers) == (2, ("b", "c"))
@@ -50,7 +50,9 @@ def test_the_defaults_go_together() -> None:
         ("disk_reserve_bytes", {"disk_reserve_bytes": -1}),
     ],
 )
-def test_what_is_out_of_its_bounds_is_named(field: str, changes: dict[str, object]) -> None:
+def test_invalid_setting_error_names_field_and_limit(
+    field: str, changes: dict[str, object]
+) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         replace(GOOD, **changes).validate()  # type: ignore[arg-type]
     assert caught.value.field == f"consensus.{field}"

@@ -1,4 +1,4 @@
-"""H3, H4: snapshots that are made while the log goes on, and sent to whoever lags too far."""
+"""H3, H4: background snapshots, and their transfer to lagging followers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def commands(count: int, start: int = 0) -> list[str]:
     return [f"k{number}={number}" for number in range(start, start + count)]
 
 
-def test_the_log_is_bounded_and_nothing_is_lost_with_what_goes() -> None:
+def test_compaction_bounds_the_log_without_losing_state() -> None:
     world = World(settings=SMALL)
     world.boot()
     leader = world.leader()
@@ -70,7 +70,7 @@ def test_a_replica_that_lags_behind_the_log_gets_a_snapshot() -> None:
     assert world.machines[lagging].values == world.machines[leader].values
 
 
-def test_a_snapshot_of_many_pieces_arrives_whole() -> None:
+def test_multi_chunk_snapshot_arrives_intact() -> None:
     world = World(settings=SMALL | {"command_bytes_max": 100_000})
     world.boot()
     leader = world.leader()
@@ -86,7 +86,7 @@ def test_a_snapshot_of_many_pieces_arrives_whole() -> None:
     assert max(len(frame) for frame in pieces) < 300_000
 
 
-def test_a_broken_transfer_goes_on_when_the_connection_is_back() -> None:
+def test_interrupted_transfer_completes_after_reconnect() -> None:
     world = World(settings=SMALL | {"command_bytes_max": 100_000})
     world.boot()
     leader = world.leader()
@@ -103,7 +103,7 @@ def test_a_broken_transfer_goes_on_when_the_connection_is_back() -> None:
     assert world.machines[lagging].values == world.machines[leader].values
 
 
-def test_h3_stock_goes_back_to_an_older_snapshot_and_loses_what_lies_behind_it() -> None:
+def test_h3_stock_installs_an_older_snapshot_and_loses_later_entries() -> None:
     leader, follower = Stock(0), Stock()
     leader.stand()
     leader.put("old")
@@ -126,7 +126,7 @@ def test_h3_stock_goes_back_to_an_older_snapshot_and_loses_what_lies_behind_it()
 def test_h3_an_older_snapshot_changes_nothing() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0), 1, 1, 1, commit=4)
-    rig.say("n1", InstallSnapshot(1, 3, 1, 500, 0, b"whatever"))
+    rig.receive("n1", InstallSnapshot(1, 3, 1, 500, 0, b"whatever"))
     (reply,) = rig.take(InstallSnapshotReply)
     assert isinstance(reply, InstallSnapshotReply)
     assert (reply.index, reply.offset) == (3, 500)
@@ -134,10 +134,10 @@ def test_h3_an_older_snapshot_changes_nothing() -> None:
     assert "received.tmp" not in rig.disk.names()
 
 
-def test_h3_a_damaged_snapshot_is_not_installed_and_asked_for_again() -> None:
+def test_h3_corrupt_snapshot_is_discarded_and_requested_again() -> None:
     rig = Rig()
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", InstallSnapshot(1, 60, 1, 200, 0, b"x" * 200))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, 200, 0, b"x" * 200))
     rig.settle(0.5)
     assert rig.take(InstallSnapshotReply) == []
     rig.settle(1.0)
@@ -149,22 +149,22 @@ def test_h3_a_damaged_snapshot_is_not_installed_and_asked_for_again() -> None:
     assert not rig.replica.halted
 
 
-def test_h3_entries_behind_a_snapshot_stay_if_they_match() -> None:
+def test_h3_matching_entries_after_a_snapshot_are_kept() -> None:
     rig = Rig()
     data = snapshot_of(3, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
-    rig.say("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
+    rig.receive("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
     rig.settle(0.5)
     assert rig.machine.values == {"a": "1"}
     journal = rig.replica.raft.journal
     assert (journal.last_index, rig.replica.raft.applied_index) == (5, 3)
 
 
-def test_h3_entries_that_contradict_a_snapshot_go() -> None:
+def test_h3_entries_that_conflict_with_a_snapshot_are_discarded() -> None:
     rig = Rig()
     data = snapshot_of(3, 2, {"a": "1"})
     rig.append("n1", 1, (1, 0), 1, 1, 1, 1)
-    rig.say("n2", InstallSnapshot(2, 3, 2, len(data), 0, data))
+    rig.receive("n2", InstallSnapshot(2, 3, 2, len(data), 0, data))
     rig.settle(0.5)
     journal = rig.replica.raft.journal
     assert journal[:] == [(b"", 3, 2)]
@@ -183,7 +183,7 @@ def snapshot_of(
     return writer.header() + writer.chunk(chunk) + writer.trailer()
 
 
-def test_a_crash_amid_a_snapshot_leaves_the_one_before() -> None:
+def test_crash_during_a_snapshot_keeps_the_previous_one() -> None:
     world = World(1, settings=SMALL)
     world.boot()
     leader = world.leader()
@@ -204,7 +204,7 @@ def test_a_crash_amid_a_snapshot_leaves_the_one_before() -> None:
     assert len(world.machines[leader].values) == 120
 
 
-def test_no_room_for_a_snapshot_is_not_the_end() -> None:
+def test_full_disk_during_a_snapshot_does_not_halt_the_replica() -> None:
     world = World(1, settings=SMALL | {"snapshot_entries": 10_000})
     world.boot()
     leader = world.leader()
@@ -232,7 +232,7 @@ def test_a_failed_sync_of_a_snapshot_halts() -> None:
 
 
 @pytest.mark.parametrize("at", [5, 40, 100, -3])
-def test_a_replica_doesn_t_start_from_a_damaged_snapshot(at: int) -> None:
+def test_corrupt_snapshot_prevents_startup(at: int) -> None:
     world = World(1, settings=SMALL)
     world.boot()
     world.write(world.leader(), *commands(60))
@@ -244,7 +244,7 @@ def test_a_replica_doesn_t_start_from_a_damaged_snapshot(at: int) -> None:
         world.boot()
 
 
-def test_the_log_stays_while_a_snapshot_is_on_its_way() -> None:
+def test_log_is_retained_during_a_snapshot_transfer() -> None:
     world = World(settings=SMALL)
     world.boot()
     leader = world.leader()
@@ -268,7 +268,7 @@ def test_the_log_stays_while_a_snapshot_is_on_its_way() -> None:
     assert len([n for n in world.disks[leader].names() if n.endswith(".snap")]) == 1
 
 
-def test_what_is_kept_for_those_that_lag_is_bounded_in_bytes() -> None:
+def test_entries_kept_for_lagging_followers_are_bounded_in_bytes() -> None:
     """Entries stay in memory, and one of them may have 256 KiB."""
     some = filled_rig(keep_entries=1_000, keep_bytes=30)
     journal, index = some.replica.raft.journal, some.replica.raft.snapshots.latest.index
@@ -277,7 +277,7 @@ def test_what_is_kept_for_those_that_lag_is_bounded_in_bytes() -> None:
 
 
 def leading_rig() -> Rig:
-    """A leader whose log begins behind what n1 has."""
+    """A leader whose log starts after n1's last entry."""
     rig = filled_rig(keep_entries=0)
     assert rig.replica.raft.journal.first_index > 10
     return rig
@@ -295,15 +295,15 @@ def filled_rig(**settings: object) -> Rig:
         reply = AppendEntriesReply(
             rig.term, rig.replica.raft.seq, last, matches=True, rejected=False
         )
-        rig.say("n2", reply)
+        rig.receive("n2", reply)
     rig.settle(0.3)
     return rig
 
 
-def test_a_piece_that_nobody_answers_is_sent_again() -> None:
+def test_unacknowledged_chunk_is_resent() -> None:
     rig = leading_rig()
     seq = rig.replica.raft.seq
-    rig.say("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
+    rig.receive("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
     rig.settle()
     (piece,) = rig.take(InstallSnapshot)
     assert isinstance(piece, InstallSnapshot)
@@ -311,15 +311,15 @@ def test_a_piece_that_nobody_answers_is_sent_again() -> None:
     for _ in range(25):
         rig.settle(0.1)
         seq = rig.replica.raft.seq
-        rig.say("n2", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
+        rig.receive("n2", AppendEntriesReply(rig.term, seq, 0, matches=False, rejected=False))
     again = rig.take(InstallSnapshot)
     assert again == [piece]
 
 
-def test_answers_about_another_snapshot_or_beyond_its_end_change_nothing() -> None:
+def test_stale_or_out_of_range_snapshot_replies_are_ignored() -> None:
     rig = leading_rig()
     seq = rig.replica.raft.seq
-    rig.say("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
+    rig.receive("n1", AppendEntriesReply(rig.term, seq, 2, matches=False, rejected=True))
     (piece,) = rig.take(InstallSnapshot)
     assert isinstance(piece, InstallSnapshot)
     for index, offset in (
@@ -327,19 +327,19 @@ def test_answers_about_another_snapshot_or_beyond_its_end_change_nothing() -> No
         (piece.index, piece.size_bytes + 1),
         (piece.index, 0),
     ):
-        rig.say("n1", InstallSnapshotReply(rig.term, index, offset))
-    rig.say("n1", InstallSnapshotReply(rig.term - 1, piece.index, piece.size_bytes))
+        rig.receive("n1", InstallSnapshotReply(rig.term, index, offset))
+    rig.receive("n1", InstallSnapshotReply(rig.term - 1, piece.index, piece.size_bytes))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == 0
-    rig.say("n1", InstallSnapshotReply(rig.term, piece.index, piece.size_bytes))
+    rig.receive("n1", InstallSnapshotReply(rig.term, piece.index, piece.size_bytes))
     rig.settle()
     assert rig.replica.raft.match_index("n1") == piece.index
-    rig.say("n1", InstallSnapshotReply(rig.term + 5, piece.index, 0))
+    rig.receive("n1", InstallSnapshotReply(rig.term + 5, piece.index, 0))
     rig.settle()
     assert not rig.replica.raft.is_leader
 
 
-def test_a_snapshot_over_its_limit_is_given_up() -> None:
+def test_oversized_snapshot_is_abandoned() -> None:
     world = World(1, settings=SMALL | {"snapshot_bytes_max": 300})
     world.boot()
     world.write(world.leader(), *commands(120))
@@ -349,18 +349,18 @@ def test_a_snapshot_over_its_limit_is_given_up() -> None:
     assert "snapshot.tmp" not in world.disks["n0"].names()
 
 
-def test_a_disk_that_fails_a_snapshot_that_comes_halts_the_replica() -> None:
+def test_disk_failure_while_receiving_a_snapshot_halts_the_replica() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
     rig.disk.fail[Append] = DiskFailedError("EIO")
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(0.5)
     assert "EIO" in rig.replica.halted
     assert rig.machine.values == {}
 
 
-def test_a_replica_that_stops_lets_go_of_the_state_that_it_was_writing() -> None:
+def test_close_releases_the_snapshot_in_progress() -> None:
     world = World(1, settings=SMALL | {"snapshot_entries": 10_000})
     world.boot()
     world.write(world.leader(), *commands(60))

@@ -30,7 +30,7 @@ def entries(*pairs: tuple[int, int]) -> list[tuple[bytes, int, int]]:
 
 # The stock journal leaves a file to the garbage collector, which has to find it in this test.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_h4_stock_clears_a_log_that_goes_beyond_its_snapshot(tmp_path: Path) -> None:
+def test_h4_stock_clears_log_entries_after_its_snapshot(tmp_path: Path) -> None:
     stock = Stock(0, tmp_path)
     stock.stand()
     for number in range(50):
@@ -52,21 +52,21 @@ def test_h4_stock_clears_a_log_that_goes_beyond_its_snapshot(tmp_path: Path) -> 
     gc.collect()
 
 
-def test_h4_what_lies_behind_the_snapshot_stays() -> None:
+def test_h4_entries_after_the_snapshot_are_kept() -> None:
     log = entries((3, 1), (4, 2), (5, 2), (6, 2), (7, 3))
     assert align_log(log, SNAPSHOT) == (log, False)
 
 
-def test_h4_a_log_that_ends_before_the_snapshot_begins_anew() -> None:
+def test_h4_log_that_ends_before_the_snapshot_is_reset() -> None:
     assert align_log(entries((3, 1), (4, 2)), SNAPSHOT) == ([(b"", 5, 2)], True)
     assert align_log([], SNAPSHOT) == ([(b"", 5, 2)], True)
 
 
-def test_h4_a_log_that_contradicts_the_snapshot_begins_anew() -> None:
+def test_h4_log_that_conflicts_with_the_snapshot_is_reset() -> None:
     assert align_log(entries((4, 1), (5, 1), (6, 1)), SNAPSHOT) == ([(b"", 5, 2)], True)
 
 
-def test_a_log_that_begins_right_behind_the_snapshot_gets_its_beginning() -> None:
+def test_log_that_starts_right_after_the_snapshot_gets_a_base_entry() -> None:
     log = entries((6, 2), (7, 2))
     assert align_log(log, SNAPSHOT) == ([(b"", 5, 2), *log], False)
 
@@ -78,13 +78,13 @@ def test_a_gap_between_snapshot_and_log_is_refused() -> None:
         align_log(entries((2, 1)), Snapshot())
 
 
-def test_without_a_snapshot_the_log_begins_at_its_beginning() -> None:
+def test_log_without_a_snapshot_is_unchanged() -> None:
     log = entries((1, 0), (2, 1))
     assert align_log(log, Snapshot()) == (log, False)
     assert align_log([], Snapshot()) == ([], False)
 
 
-def test_the_newest_snapshot_counts_and_what_is_not_whole_goes() -> None:
+def test_find_latest_keeps_the_newest_snapshot_and_removes_partial_files() -> None:
     disk = MemoryDisk(Clock())
     for index, term in ((5, 2), (90, 1), (17, 3)):
         disk.files[Snapshot(index, term).name] = bytearray(index)
@@ -94,34 +94,34 @@ def test_the_newest_snapshot_counts_and_what_is_not_whole_goes() -> None:
     assert disk.names() == [Snapshot(90, 1).name, "snapshot-5-2.snap"]
 
 
-def test_no_room_for_a_snapshot_that_comes_is_not_the_end() -> None:
+def test_full_disk_while_receiving_a_snapshot_restarts_the_transfer() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
     rig.disk.fail[Write] = DiskFullError("full")
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(1.5)
     (reply,) = rig.take(InstallSnapshotReply)
     assert isinstance(reply, InstallSnapshotReply)
     assert (reply.offset, rig.replica.halted) == (0, "")
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 0, data))
     rig.settle(0.5)
     assert rig.machine.values == {"a": "1"}
 
 
-def test_pieces_come_in_order_or_are_asked_for_again() -> None:
+def test_out_of_order_chunks_are_requested_again() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 10, data[10:]))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 10, data[10:]))
     (reply,) = rig.take(InstallSnapshotReply)
     assert isinstance(reply, InstallSnapshotReply)
     assert reply.offset == 0
-    for offset in (0, 20, 20, 10):  # what comes twice or too early changes nothing
-        rig.say("n1", InstallSnapshot(1, 60, 1, len(data), offset, data[offset : offset + 20]))
+    for offset in (0, 20, 20, 10):  # duplicate or out-of-order chunks are ignored
+        rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), offset, data[offset : offset + 20]))
         rig.settle()
     rig.take(InstallSnapshotReply)
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 40, data[40:]))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 40, data[40:]))
     rig.settle(0.5)
     (last,) = rig.take(InstallSnapshotReply)
     assert isinstance(last, InstallSnapshotReply)
@@ -129,36 +129,36 @@ def test_pieces_come_in_order_or_are_asked_for_again() -> None:
     assert (rig.machine.values, rig.replica.raft.applied_index) == ({"a": "1"}, 60)
 
 
-def test_another_leader_s_file_of_the_same_snapshot_is_not_mixed_in() -> None:
+def test_chunks_from_different_leaders_are_not_mixed() -> None:
     rig = Rig()
     data = snapshot_of(60, 1, {"a": "1"})
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, data[:20]))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 0, data[:20]))
     rig.take(InstallSnapshotReply)
-    rig.say("n2", InstallSnapshot(2, 60, 1, len(data), 20, data[20:]))
+    rig.receive("n2", InstallSnapshot(2, 60, 1, len(data), 20, data[20:]))
     (reply,) = rig.take(InstallSnapshotReply)
     assert isinstance(reply, InstallSnapshotReply)
     assert reply.offset == 0
     assert rig.machine.values == {}
 
 
-def test_a_snapshot_over_its_limit_costs_the_connection() -> None:
+def test_oversized_snapshot_closes_the_connection() -> None:
     rig = Rig(snapshot_bytes_max=100)
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", InstallSnapshot(1, 60, 1, 10**12, 0, b"x" * 101))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, 10**12, 0, b"x" * 101))
     rig.settle()
     assert not rig.replica.status().peers["n1"].connected
     assert not rig.replica.halted
 
 
-def test_entries_that_come_before_the_snapshot_is_verified_win() -> None:
+def test_entries_applied_during_verification_supersede_the_snapshot() -> None:
     rig = Rig()
     data = snapshot_of(3, 1, {"a": "snapshot"})
     rig.append("n1", 1, (1, 0))
     rig.disk.sync_s = 0.1
-    rig.say("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
+    rig.receive("n1", InstallSnapshot(1, 3, 1, len(data), 0, data))
     sent = [(1, b"\x00a=1"), (1, b"\x00b=2"), (1, b"\x00c=3")]
-    rig.say("n1", AppendEntries(1, 9, 4, 1, 0, sent))
+    rig.receive("n1", AppendEntries(1, 9, 4, 1, 0, sent))
     rig.settle(1.0)
     assert rig.machine.values == {"a": "1", "b": "2", "c": "3"}
     assert rig.replica.raft.applied_index == 4
@@ -169,7 +169,7 @@ def test_a_snapshot_of_a_later_format_halts() -> None:
     rig = Rig()
     data = bytearray(snapshot_of(60, 1, {"a": "1"}, version=FORMAT_VERSION + 1))
     rig.append("n1", 1, (1, 0))
-    rig.say("n1", InstallSnapshot(1, 60, 1, len(data), 0, bytes(data)))
+    rig.receive("n1", InstallSnapshot(1, 60, 1, len(data), 0, bytes(data)))
     rig.settle(0.5)
     assert f"format {FORMAT_VERSION + 1}" in rig.replica.halted
     assert rig.machine.values == {}

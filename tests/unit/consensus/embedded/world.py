@@ -1,6 +1,7 @@
-"""A world of one process for replicas: virtual time, disks that lose what wasn't synced, links.
+"""An in-process environment for replicas: virtual time, disks that lose unsynced data, links.
 
-Small and without chance: the tests here stage one defect each. `tests/sim` is the storm.
+It is small and deterministic, because each test reproduces one defect. `tests/sim` injects random
+faults.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ STEP_S = 0.0005
 
 
 class Kv:
-    """A state machine: commands are `key=value`, and some that go wrong."""
+    """A state machine whose commands are `key=value`, plus a few that fail."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
@@ -93,7 +94,7 @@ class Timer:
 
 
 class Clock:
-    """Time that passes when told to."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.time_s = 1000.0
@@ -121,7 +122,7 @@ class Clock:
 
 
 class MemoryDisk:
-    """A folder of files. `crash` leaves what was synced, and as much of the rest as told.
+    """An in-memory directory. `crash` keeps synced data, and optionally unsynced data.
 
     Attributes:
         sync_s: seconds that a sync takes; `fail`: raised by the next operation of that type.
@@ -246,7 +247,7 @@ class Links:
 
 @dataclass
 class World:
-    """A group of replicas; `hear` may drop or change frames on their way."""
+    """A group of replicas and the network between them."""
 
     count: int = 3
     settings: dict[str, object] = field(default_factory=dict)
@@ -329,7 +330,7 @@ class World:
 
         self.clock.call_later(STEP_S, arrive)
 
-    # What tests do.
+    # Test actions.
 
     def run(self, seconds: float) -> None:
         self.clock.run(self.clock.time_s + seconds)

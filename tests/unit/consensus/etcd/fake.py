@@ -1,4 +1,4 @@
-"""An etcd in memory, that loses answers when told to, and a replica's parts around it."""
+"""An in-memory etcd that can lose responses, and the replica components that use it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SETTINGS = EtcdSettings(
 
 
 class FakeEtcd:
-    """What transactions do to keys.
+    """Applies transactions to in-memory keys.
 
     Attributes:
         faults: for the next transactions that write: an error, and whether it comes after them.
@@ -65,7 +65,7 @@ class FakeEtcd:
         return [each.response_range.kvs for each in response.responses], response.header.revision
 
     def arrive(self) -> None:
-        """Let the transactions that were on their way take effect now."""
+        """Apply the transactions that are still in flight."""
         for task in self.late:
             self._run(*task)
         self.late.clear()
@@ -94,8 +94,8 @@ class FakeEtcd:
         return self.keys[key].mod_revision if key in self.keys else 0
 
 
-class Bench:
-    """A leader's proposing part on a fake etcd; `follow` is its watch."""
+class ProposerHarness:
+    """A leader's proposer on a fake etcd; `follow` simulates its watch."""
 
     def __init__(self) -> None:
         self.etcd = FakeEtcd()
@@ -115,7 +115,7 @@ class Bench:
         self.state.leader_key = Registration(incarnation, revision, 1)
 
     def depose(self) -> None:
-        """Let another one lead, which this replica hasn't heard of yet."""
+        """Make another replica the leader without notifying this one."""
         self.etcd.put(self.keys.leader, b"another")
 
     def propose(self, command: bytes) -> PendingProposal:
@@ -129,7 +129,7 @@ class Bench:
             self.applier.apply(self.state.applied_index + 1, key, self.etcd.keys[key].value)
 
     async def settle(self, *proposals: PendingProposal) -> list[object]:
-        """Run until these are settled; return what became of them."""
+        """Run until these proposals complete; return their outcomes."""
         running = asyncio.create_task(self.proposer.run())
         outcomes = asyncio.gather(*(each.future for each in proposals), return_exceptions=True)
         try:

@@ -1,4 +1,4 @@
-"""What becomes of a proposal, for each way in which an answer of etcd can go astray."""
+"""Proposal outcomes for each way in which an etcd response can be lost or fail."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvorum.core.errors import (
     ReplicaStoppedError,
     TooLargeError,
 )
-from tests.unit.consensus.etcd.fake import Bench
+from tests.unit.consensus.etcd.fake import ProposerHarness
 
 GONE = (grpc.StatusCode.UNAVAILABLE, "gone")
 FULL = (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
@@ -25,15 +25,15 @@ MANY = (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: too many operations in tx
 LARGE = (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large")
 
 
-async def test_what_waits_together_is_written_together() -> None:
-    bench = Bench()
+async def test_queued_proposals_share_one_transaction() -> None:
+    bench = ProposerHarness()
     outcomes = await bench.settle(*(bench.propose(f"k{n}=v".encode()) for n in range(10)))
     assert [each.index for each in outcomes if isinstance(each, Applied)] == list(range(1, 11))
     assert bench.etcd.writes == 1
 
 
 async def test_batches_are_bounded() -> None:
-    bench = Bench()
+    bench = ProposerHarness()
     await bench.settle(*(bench.propose(f"k{n}=v".encode()) for n in range(121)))
     assert bench.etcd.writes == 2
     await bench.settle(*(bench.propose(b"k=" + bytes(600_000)) for _ in range(3)))
@@ -42,8 +42,8 @@ async def test_batches_are_bounded() -> None:
 
 @pytest.mark.parametrize("is_after", [False, True])
 @pytest.mark.parametrize("times", [1, 3])
-async def test_a_lost_answer_makes_no_second_command(is_after: bool, times: int) -> None:
-    bench = Bench()
+async def test_lost_response_does_not_duplicate_a_command(is_after: bool, times: int) -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*GONE, is_after)] * times
     first = await bench.settle(bench.propose(b"a=1"), bench.propose(b"b=2"))
     bench.etcd.arrive()
@@ -52,16 +52,16 @@ async def test_a_lost_answer_makes_no_second_command(is_after: bool, times: int)
     assert [command for _, command in bench.machine.applied] == [b"a=1", b"b=2", b"c=3"]
 
 
-async def test_who_was_deposed_meanwhile_knows_that_nothing_was_written() -> None:
-    bench = Bench()
+async def test_deposed_leader_fails_with_not_leader_and_writes_nothing() -> None:
+    bench = ProposerHarness()
     bench.depose()
     (outcome,) = await bench.settle(bench.propose(b"a=1"))
     assert isinstance(outcome, NotLeaderError)
     assert bench.machine.applied == []
 
 
-async def test_a_try_that_arrives_after_the_refusal_writes_nothing() -> None:
-    bench = Bench()
+async def test_attempt_that_arrives_after_the_refusal_writes_nothing() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*GONE, False)]
     deposed = iter([False, True])
     bench.etcd.before_write = lambda: bench.depose() if next(deposed, False) else None
@@ -72,8 +72,8 @@ async def test_a_try_that_arrives_after_the_refusal_writes_nothing() -> None:
     assert bench.machine.applied == []
 
 
-async def test_what_was_written_before_the_leader_was_deposed_is_applied() -> None:
-    bench = Bench()
+async def test_command_written_before_losing_leadership_is_applied() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*GONE, True)]
     deposed = iter([False, True])
     bench.etcd.before_write = lambda: bench.depose() if next(deposed, False) else None
@@ -81,8 +81,8 @@ async def test_what_was_written_before_the_leader_was_deposed_is_applied() -> No
     assert isinstance(outcome, Applied)
 
 
-async def test_anothers_command_at_the_index_is_not_taken_for_ones_own() -> None:
-    bench = Bench()
+async def test_another_leaders_entry_at_the_index_is_not_mistaken_for_the_proposal() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*GONE, False)]
     tries = iter([False, True])
     keys = bench.keys
@@ -102,8 +102,8 @@ async def test_anothers_command_at_the_index_is_not_taken_for_ones_own() -> None
     assert bench.machine.values == {"theirs": "1"}
 
 
-async def test_a_command_that_only_a_snapshot_holds_is_unknown() -> None:
-    bench = Bench()
+async def test_proposal_compacted_into_a_snapshot_has_unknown_outcome() -> None:
+    bench = ProposerHarness()
     proposal = bench.propose(b"a=1")
     bench.etcd.faults = [(*GONE, True)]
     tries = iter([False, True])
@@ -118,8 +118,8 @@ async def test_a_command_that_only_a_snapshot_holds_is_unknown() -> None:
     assert isinstance(outcome, OutcomeUnknownError)
 
 
-async def test_a_full_etcd_refuses_unless_it_took_the_command_all_the_same() -> None:
-    bench = Bench()
+async def test_no_space_error_is_a_refusal_unless_the_command_was_written() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*FULL, False)]
     (refused,) = await bench.settle(bench.propose(b"a=1"))
     assert isinstance(refused, OverloadedError)
@@ -130,15 +130,15 @@ async def test_a_full_etcd_refuses_unless_it_took_the_command_all_the_same() -> 
     assert bench.machine.values == {"b": "2"}
 
 
-async def test_a_full_etcd_is_not_believed_while_an_earlier_try_may_still_arrive() -> None:
-    bench = Bench()
+async def test_no_space_error_is_not_final_while_an_earlier_attempt_is_in_flight() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*GONE, False), (*FULL, False)]
     (outcome,) = await bench.settle(bench.propose(b"a=1"))
     assert isinstance(outcome, Applied)
 
 
-async def test_an_etcd_with_lower_limits_gets_less_at_once() -> None:
-    bench = Bench()
+async def test_etcd_request_limits_shrink_batches() -> None:
+    bench = ProposerHarness()
     bench.etcd.faults = [(*MANY, False)]
     first = await bench.settle(*(bench.propose(f"k{n}=v".encode()) for n in range(3)))
     assert {type(each) for each in first} == {OverloadedError}
@@ -148,16 +148,16 @@ async def test_an_etcd_with_lower_limits_gets_less_at_once() -> None:
     assert [type(each) for each in second] == [TooLargeError, Applied, Applied]
 
 
-async def test_whoever_stopped_waiting_before_it_was_sent_proposed_nothing() -> None:
-    bench = Bench()
+async def test_proposal_cancelled_before_sending_is_not_written() -> None:
+    bench = ProposerHarness()
     gone, here = bench.propose(b"a=1"), bench.propose(b"b=2")
     gone.future.cancel()
     await bench.settle(here)
     assert bench.machine.values == {"b": "2"}
 
 
-async def test_the_end_of_a_replica_is_a_refusal_only_for_what_was_not_sent() -> None:
-    bench = Bench()
+async def test_halt_refuses_unsent_proposals_and_leaves_sent_ones_unknown() -> None:
+    bench = ProposerHarness()
     sent, waiting = bench.propose(b"a=1"), PendingProposal(b"y" * 16, b"b=2")
     bench.follow = lambda: None  # type: ignore[method-assign]
     with pytest.raises(TimeoutError):
@@ -169,7 +169,7 @@ async def test_the_end_of_a_replica_is_a_refusal_only_for_what_was_not_sent() ->
     assert isinstance(waiting.future.exception(), ReplicaStoppedError)
 
 
-async def settle_briefly(bench: Bench, proposal: PendingProposal) -> None:
+async def settle_briefly(bench: ProposerHarness, proposal: PendingProposal) -> None:
     running = asyncio.create_task(bench.proposer.run())
     try:
         async with asyncio.timeout(0.1):

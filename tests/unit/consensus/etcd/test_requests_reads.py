@@ -1,4 +1,4 @@
-"""Barriers: they wait for all that is in the log, and only a leader answers them."""
+"""Read barriers wait until the log's head is applied, and only the leader serves them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.requests import ReadBarriers
 from kvorum.core.errors import NotLeaderError
-from tests.unit.consensus.etcd.fake import Bench
+from tests.unit.consensus.etcd.fake import ProposerHarness
 
 if TYPE_CHECKING:
     from kvorum.consensus.etcd.connection import Connection
 
 
 async def test_a_barrier_waits_until_the_head_is_applied() -> None:
-    bench = Bench()
+    bench = ProposerHarness()
     reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
     key = bench.keys.entry(1)
     bench.etcd.put(key, schema.pack_entry(key, schema.Entry(1, bytes(16), b"a=1")))
@@ -31,8 +31,8 @@ async def test_a_barrier_waits_until_the_head_is_applied() -> None:
     running.cancel()
 
 
-async def test_who_was_deposed_unawares_answers_no_barrier() -> None:
-    bench = Bench()
+async def test_barrier_fails_on_a_leader_that_was_deposed_unnoticed() -> None:
+    bench = ProposerHarness()
     reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
     bench.depose()
     assert bench.state.is_leader

@@ -1,4 +1,4 @@
-"""Keys: they sort, they are told apart, and ranges hold exactly what they should."""
+"""etcd keys: ordering, parsing and range boundaries."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def within(key: bytes, span: tuple[bytes, bytes]) -> bool:
     return span[0] <= key < span[1]
 
 
-def test_entries_sort_as_their_indexes_and_are_found_again() -> None:
+def test_entry_keys_sort_by_index_and_round_trip() -> None:
     indexes = [1, 2, 9, 10, 255, 256, 1 << 40]
     keys = [KEYS.entry(index) for index in indexes]
     assert keys == sorted(keys)
@@ -28,20 +28,20 @@ def test_a_range_of_entries_holds_both_ends() -> None:
     assert not within(KEYS.member("n0"), KEYS.entries(2))
 
 
-def test_what_is_watched_is_all_but_chunks_and_other_groups() -> None:
+def test_watched_range_excludes_chunks_and_other_groups() -> None:
     watched = (KEYS.head, KEYS.leader, KEYS.newest, KEYS.entry(1), KEYS.member("n0"))
     assert all(within(key, KEYS.watched) for key in watched)
     others = (KEYS.chunk("a", 0), Keys("kvorum", "g0").head, Keys("kvorum", "f").entry(1))
     assert not any(within(key, KEYS.watched) for key in others)
 
 
-def test_members_have_names() -> None:
+def test_member_key_round_trips_its_name() -> None:
     assert KEYS.member_name(KEYS.member("n0")) == "n0"
     assert KEYS.member_name(KEYS.leader) is None
     assert within(KEYS.member("~"), KEYS.members)
 
 
-def test_all_snapshots_but_those_that_are_kept_are_in_the_ranges() -> None:
+def test_snapshots_except_covers_all_but_the_kept_snapshots() -> None:
     names = [snapshot_name(index, bytes([index] * 8)) for index in (3, 5, 7, 16)]
     ranges = KEYS.snapshots_except(names[3], names[1])
     gone = [any(within(KEYS.chunk(name, 1), span) for span in ranges) for name in names]

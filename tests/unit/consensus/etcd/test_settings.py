@@ -1,4 +1,4 @@
-"""Settings: each bound, and that nothing secret shows."""
+"""`EtcdSettings`: bounds, and redaction of secrets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GOOD = EtcdSettings("c", "g", "a", ("a", "b", "c"), ("127.0.0.1:2379", "localhos
 TLS = EtcdTls(b"authority", b"chain", b"private")
 
 
-def test_the_defaults_go_together() -> None:
+def test_defaults_are_valid() -> None:
     GOOD.validate()
     replace(GOOD, tls=TLS, endpoints=("etcd.example.org:2379",)).validate()
     replace(GOOD, username="u", password="p", prefix="a/b").validate()  # noqa: S106
@@ -58,14 +58,16 @@ def test_the_defaults_go_together() -> None:
         ("snapshot_bytes_max", {"snapshot_bytes_max": 0}),
     ],
 )
-def test_what_is_out_of_its_bounds_is_named(field: str, changes: dict[str, object]) -> None:
+def test_invalid_setting_error_names_field_and_limit(
+    field: str, changes: dict[str, object]
+) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         replace(GOOD, **changes).validate()  # type: ignore[arg-type]
     assert caught.value.field == f"consensus.{field}"
     assert caught.value.limit
 
 
-def test_secrets_do_not_show() -> None:
+def test_repr_hides_secrets() -> None:
     settings = replace(GOOD, tls=TLS, username="u", password="hidden")  # noqa: S106
     assert "hidden" not in repr(settings)
     assert "private" not in repr(settings)

@@ -1,4 +1,4 @@
-"""A log of the control machine, as tests write it."""
+"""A test log for the control machine."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Control(Log):
 
 
 class Created:
-    """The answer about a namespace."""
+    """The result of a namespace command."""
 
     def __init__(self, result: Result) -> None:
         self.outcome = result.outcome

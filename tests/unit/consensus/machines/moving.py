@@ -1,7 +1,7 @@
-"""A cluster in which a slot moves, as tests need it: the real log and two modelled shards.
+"""A model of a slot migration: the real control log and two modelled shards.
 
-What a shard of the model does at an action is what `kvorum.placement.moves` says of it. An action
-is made of messages, and a test may cut it off between any two of them.
+The shards perform each action as `kvorum.placement.moves` specifies. An action consists of
+messages, and a test may interrupt it between any two of them.
 """
 
 from __future__ import annotations
@@ -64,25 +64,25 @@ class Mover(Control):
 
 
 class Message(NamedTuple):
-    """What one message does at the shard that gets it; what it brings was read when it was sent."""
+    """The effect of a message on the receiving shard; its data is read when it is sent."""
 
     to: Shard
     do: Callable[[], object]
 
 
 class Shard:
-    """A shard: what its group agreed on, and its blocks of the eventual tier.
+    """A shard: its replicated state and its blocks of the eventual tier.
 
-    Its members have copies of both: neither goes with one that dies. A member that comes back hears
-    of the present step before it serves.
+    Both are replicated, so they survive the crash of a member. A restarted member learns the
+    current step before it serves.
 
     Attributes:
-        takes: whether it takes strong writes of the slot.
-        answers: whether it answers strong reads of it.
+        takes: whether it accepts strong writes of the slot.
+        answers: whether it serves strong reads of the slot.
         value: the strong tier's last write; None if it has none.
-        blocks: what it holds of the eventual tier.
-        heard: the step that all its members act by.
-        fence: the greatest that it has seen.
+        blocks: its blocks of the eventual tier.
+        heard: the step that all its members have applied.
+        fence: the highest fence that it has seen.
     """
 
     def __init__(self, *, owns: bool) -> None:
@@ -93,7 +93,7 @@ class Shard:
         self.fence = Fence(0, 0)
 
     def get(self, fence: Fence, message: Message) -> bool:
-        """Do what a message says, unless it was overtaken."""
+        """Apply a message, unless its fence is stale."""
         if fence < self.fence:
             return False
         self.fence = fence
@@ -111,12 +111,12 @@ class Shard:
 
 
 class World:
-    """One slot on its way from shard 0 to shard 1, and clients that use it all the time.
+    """One slot migrating from shard 0 to shard 1, and clients that use it continuously.
 
     Attributes:
-        log: of the control group.
-        maps: owners of the slot by all maps that clients may still have.
-        waited: how often in a row a strong write found nobody who took it, at most.
+        log: the control group's log.
+        maps: the slot's owners in all maps that clients may still have.
+        waited: the longest run of strong writes that no shard accepted.
     """
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class World:
     # ------------------------------------------------------------------ clients
 
     def use(self) -> None:
-        """Write, read and store as clients do, by any map that one may have; check the answers."""
+        """Write, read and store with every map that a client may have; check the results."""
         owner, _ = self.owner_and_other()
         self.maps.add(self.log.owner(SLOT))
         asked = [(self.source, self.target)[shard] for shard in sorted(self.maps)]
@@ -163,7 +163,7 @@ class World:
         assert self.source.blocks | self.target.blocks == set(range(self._stored)), "a lost block"
 
     def check_end(self) -> None:
-        """Check that the slot is its owner's alone, with all that was ever stored."""
+        """Check that only the owner has the slot, with everything that was stored."""
         assert self.entry.is_over
         owner, other = self.owner_and_other()
         assert (owner.takes, owner.answers, owner.value) == (True, True, self._written)

@@ -1,4 +1,4 @@
-"""What tests of the machines share: a log that grows by one command after the other."""
+"""Shared by the state machine tests: a log that applies commands one at a time."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def replayed(machine: Machine, commands: Iterable[tuple[int, bytes]]) -> list[by
 
 
 def restored(source: Machine, chunks: Iterable[bytes] | None = None) -> Machine:
-    """A replica that has taken a snapshot."""
+    """Return a replica restored from a snapshot."""
     target = type(source)()
     restoration = target.restore()
     for chunk in source.snapshot() if chunks is None else chunks:

@@ -1,4 +1,4 @@
-"""A log of a shard's machine, as tests write it."""
+"""A test log for a shard's machine."""
 
 from __future__ import annotations
 

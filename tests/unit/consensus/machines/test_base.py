@@ -1,4 +1,4 @@
-"""What all machines share: commands, sessions, the log's clock, and what halts a replica."""
+"""The base of all machines: commands, sessions, the log's clock, and halting."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def opened(log: Log, client: bytes = CLIENT) -> Log:
         Proposal().command(Kind.TICK) + bytes(COMMAND_BYTES_MAX),
     ],
 )
-def test_a_malformed_command_is_a_value_and_changes_nothing(log: Log, command: bytes) -> None:
+def test_malformed_command_returns_an_outcome_and_changes_nothing(log: Log, command: bytes) -> None:
     def state() -> list[bytes]:
         return list(log.machine.snapshot())[2:-1]  # without the index, and the digest over it
 
@@ -83,18 +83,18 @@ def test_a_command_of_a_later_version_or_kind_halts_the_replica(
         check_command(bytes(command))
 
 
-def test_one_byte_of_a_later_version_halts_rather_than_passes_for_malformed(log: Log) -> None:
+def test_one_byte_command_of_a_later_version_halts(log: Log) -> None:
     with pytest.raises(UnknownCommandError):
         log.apply(b"\2")
 
 
-def test_an_index_that_was_applied_before_is_a_defect(log: Log) -> None:
+def test_reapplying_an_index_is_an_internal_error(log: Log) -> None:
     with pytest.raises(InternalError, match="out of order"):
         log.machine.apply(log.machine.applied, Proposal().command(Kind.TICK))
     log.apply(Proposal().command(Kind.TICK), gap=10)  # the engine has entries of its own
 
 
-def test_what_cannot_be_a_command_is_not_made() -> None:
+def test_invalid_command_fails_to_encode() -> None:
     with pytest.raises(TooLargeError, match="262144 bytes"):
         Proposal().command(Kind.COMMIT, bytes(COMMAND_BYTES_MAX))
     with pytest.raises(InvalidArgumentError, match="16 bytes"):
@@ -106,7 +106,7 @@ def test_what_cannot_be_a_command_is_not_made() -> None:
 # ---------------------------------------------------------------- the clock
 
 
-def test_the_clock_never_goes_back_and_leaps_no_further_than_a_step(log: Log) -> None:
+def test_clock_is_monotonic_and_advances_at_most_one_step(log: Log) -> None:
     log.tick(500)
     log.tick(400)
     assert log.machine.clock_ms == 500
@@ -121,18 +121,18 @@ def test_a_command_takes_effect_until_its_deadline_and_not_after(log: Log) -> No
     assert len(log.machine.manifests) == 1  # type: ignore[attr-defined]
 
 
-def test_a_command_that_waited_is_late_by_the_stamp_of_others(log: Log) -> None:
+def test_delayed_command_is_late_by_the_log_clock(log: Log) -> None:
     log.tick(5_000)
     assert log.commit_result([block()], deadline_ms=4_999, stamp_ms=10).outcome is Outcome.LATE
 
 
-def test_a_deadline_beyond_what_a_session_survives_is_refused(log: Log) -> None:
+def test_deadline_beyond_the_maximum_is_refused(log: Log) -> None:
     far = log.commit_result([block()], deadline_ms=DEADLINE_MS_MAX + 1)
     assert far.outcome is Outcome.DEADLINE_FAR
     assert DEADLINE_MS_MAX < SESSION_MS
 
 
-def test_a_leader_may_stamp_what_another_proposed() -> None:
+def test_leader_can_restamp_a_forwarded_command() -> None:
     log = Log(ShardMachine())
     log.apply(restamped(Proposal(stamp_ms=7).command(Kind.TICK), 1_234))
     assert log.machine.clock_ms == 1_234
@@ -143,7 +143,7 @@ def test_a_leader_may_stamp_what_another_proposed() -> None:
     assert timely == Proposal(stamp_ms=3_000, deadline_ms=3_000).command(Kind.TICK)
 
 
-def test_a_stamper_goes_on_from_the_log_by_the_time_that_passed_here() -> None:
+def test_stamper_advances_the_log_clock_by_local_elapsed_time() -> None:
     stamper = Stamper(clock_ms=100, elapsed_ms=9_000)
     assert stamper.now_ms(100, 9_050) == 150
     assert stamper.now_ms(400, 9_060) == 400  # others were ahead
@@ -153,7 +153,7 @@ def test_a_stamper_goes_on_from_the_log_by_the_time_that_passed_here() -> None:
     assert stamper.now_ms(405, 10**9) == 405 + STEP_MS_MAX  # no further than one command goes
 
 
-def test_stamps_keep_pace_with_time_however_long_each_takes_to_be_applied() -> None:
+def test_stamps_track_elapsed_time_despite_apply_latency() -> None:
     log = Log(ShardMachine())
     stamper = Stamper(0, 0)
     for now_ms in range(10, 10_001, 10):
@@ -166,7 +166,7 @@ def test_stamps_keep_pace_with_time_however_long_each_takes_to_be_applied() -> N
 # ---------------------------------------------------------------- sessions
 
 
-def test_a_retry_takes_effect_once_and_is_answered_alike(log: Log) -> None:
+def test_retry_takes_effect_once_and_returns_the_same_result(log: Log) -> None:
     opened(log)
     first = log.commit_result([block()], client=CLIENT, sequence=1)
     version = log.machine.revision
@@ -177,14 +177,14 @@ def test_a_retry_takes_effect_once_and_is_answered_alike(log: Log) -> None:
     assert without_session.outcome is Outcome.ALREADY_STORED
 
 
-def test_a_retry_is_answered_even_past_its_deadline(log: Log) -> None:
+def test_retry_returns_its_result_even_past_its_deadline(log: Log) -> None:
     opened(log)
     first = log.commit_result([block()], client=CLIENT, sequence=1, deadline_ms=1_000)
     log.tick(2_000)
     assert log.commit_result([block()], client=CLIENT, sequence=1, deadline_ms=1_000) == first
 
 
-def test_a_late_command_stays_late_and_its_number_is_free_for_a_later_attempt(log: Log) -> None:
+def test_sequence_number_of_a_late_command_can_be_reused(log: Log) -> None:
     opened(log)
     log.tick(2_000)
     late = log.commit_result([block()], client=CLIENT, sequence=1, deadline_ms=1_999)
@@ -212,7 +212,7 @@ def test_outstanding_commands_may_come_in_any_order(log: Log) -> None:
     assert len(log.machine.manifests) == 3  # type: ignore[attr-defined]
 
 
-def test_a_sequence_below_the_lowest_outstanding_is_refused_for_ever(log: Log) -> None:
+def test_sequence_below_the_lowest_outstanding_is_refused(log: Log) -> None:
     opened(log)
     log.commit_result([block(1)], client=CLIENT, sequence=1, lowest=1)
     log.commit_result([block(5)], client=CLIENT, sequence=5, lowest=4)
@@ -222,7 +222,7 @@ def test_a_sequence_below_the_lowest_outstanding_is_refused_for_ever(log: Log) -
     assert log.commit_result([block(4)], client=CLIENT, sequence=4).outcome is Outcome.OK
 
 
-def test_the_result_of_the_lowest_outstanding_is_kept_when_those_below_go(log: Log) -> None:
+def test_results_from_the_lowest_outstanding_sequence_on_are_kept(log: Log) -> None:
     opened(log)
     results = {
         sequence: log.commit_result([block(sequence)], client=CLIENT, sequence=sequence)
@@ -246,7 +246,7 @@ def test_the_window_of_outstanding_commands_is_bounded(log: Log) -> None:
     assert over.outcome is Outcome.OK
 
 
-def test_a_session_that_nobody_used_ends_and_is_not_begun_anew_by_its_commands(log: Log) -> None:
+def test_idle_session_expires_and_commands_do_not_reopen_it(log: Log) -> None:
     opened(log)
     log.tick(SESSION_MS - 1)
     log.commit_result([block(1)], client=CLIENT, sequence=1)  # used once more
@@ -258,7 +258,7 @@ def test_a_session_that_nobody_used_ends_and_is_not_begun_anew_by_its_commands(l
     assert len(log.machine.sessions) == 0
 
 
-def test_sessions_end_in_the_order_of_their_last_use(log: Log) -> None:
+def test_sessions_expire_in_order_of_last_use(log: Log) -> None:
     opened(log)
     opened(log, b"other-client-002")
     log.tick(SESSION_MS - 1)
@@ -270,14 +270,14 @@ def test_sessions_end_in_the_order_of_their_last_use(log: Log) -> None:
         assert kept.outcome is Outcome.OK
 
 
-def test_a_duplicate_of_an_opening_cannot_open_a_session_that_ended(log: Log) -> None:
+def test_duplicate_open_cannot_reopen_an_expired_session(log: Log) -> None:
     command = Proposal(client=CLIENT, deadline_ms=DEADLINE_MS_MAX).command(Kind.OPEN_SESSION)
     assert log.apply(command).outcome is Outcome.OK
     log.tick(SESSION_MS)
     assert log.apply(command).outcome is Outcome.LATE
 
 
-def test_a_closed_session_is_gone(log: Log) -> None:
+def test_closed_session_refuses_commands(log: Log) -> None:
     opened(log)
     assert log.run(Kind.CLOSE_SESSION, client=CLIENT).outcome is Outcome.OK
     assert log.run(Kind.CLOSE_SESSION, client=CLIENT).outcome is Outcome.OK
@@ -304,7 +304,7 @@ def test_recorded_results_are_bounded(log: Log, monkeypatch: pytest.MonkeyPatch)
     assert outcomes == [Outcome.OK] * 3 + [Outcome.WINDOW] * 2
 
 
-def test_sessions_survive_a_snapshot_as_they_are(log: Log) -> None:
+def test_sessions_survive_a_snapshot(log: Log) -> None:
     opened(log)
     first = log.commit_result([block()], client=CLIENT, sequence=1)
     copy = Log(restored(log.machine))
@@ -314,5 +314,5 @@ def test_sessions_survive_a_snapshot_as_they_are(log: Log) -> None:
     assert len(copy.machine.sessions) == 0
 
 
-def test_a_command_without_end_has_no_deadline() -> None:
+def test_proposal_has_no_deadline_by_default() -> None:
     assert Proposal().deadline_ms == NO_DEADLINE

@@ -1,4 +1,4 @@
-"""A change feed: bounded, in order, and honest about what it has forgotten."""
+"""The change feed: bounded, ordered, and explicit about discarded history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def numbers(changes: list[Change] | None) -> list[int] | None:
     return None if changes is None else [one.revision for one in changes]
 
 
-def test_a_watcher_gets_what_is_new_and_goes_on_from_there() -> None:
+def test_since_returns_newer_changes_in_pages() -> None:
     feed = ChangeFeed()
     for revision in range(1, 6):
         feed.add(change(revision))
@@ -22,23 +22,23 @@ def test_a_watcher_gets_what_is_new_and_goes_on_from_there() -> None:
     assert numbers(feed.since(5, 3)) == []
 
 
-def test_changes_of_one_revision_come_together() -> None:
+def test_changes_of_one_revision_are_not_split() -> None:
     feed = ChangeFeed()
     for revision in (1, 2, 2, 2, 3):
         feed.add(change(revision))
     assert numbers(feed.since(0, 2)) == [1, 2, 2, 2]
 
 
-def test_who_is_too_far_behind_is_told_so() -> None:
+def test_since_returns_none_for_discarded_history() -> None:
     feed = ChangeFeed(changes_max=3)
     for revision in (1, 2, 2, 3, 4):
         feed.add(change(revision))
     assert feed.after == 2
-    assert feed.since(1, 9) is None  # half of what happened at 2 is forgotten
+    assert feed.since(1, 9) is None  # part of revision 2 was discarded
     assert numbers(feed.since(2, 9)) == [3, 4]
 
 
-def test_bytes_are_bounded_too() -> None:
+def test_feed_is_bounded_in_bytes() -> None:
     feed = ChangeFeed(bytes_max=1_000)
     for revision in range(1, 10):
         feed.add(change(revision, value=bytes(300)))

@@ -1,7 +1,7 @@
-"""Whatever bytes are committed, a machine answers with a value, or halts for what is later.
+"""For any committed bytes, a machine returns a result or halts on an unknown command.
 
-Method: hypothesis damages the bodies of well-formed commands of every kind, and applies them to
-machines in the middle of a log; two replicas must agree, and an exception is a defect.
+Method: hypothesis corrupts the bodies of well-formed commands of every kind and applies them to
+machines in the middle of a log. Two replicas must agree, and an exception is a defect.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MACHINES: list[type[Machine]] = [ShardMachine, ControlMachine]
 
 @st.composite
 def damaged(draw: st.DrawFn, command: bytes) -> bytes:
-    """A command with another body, whose length the header still tells."""
+    """A command with a changed body and a matching length in its header."""
     body = bytearray(command[HEADER_BYTES:])
     how = draw(st.sampled_from(["flip", "cut", "more", "numbers", "any"]))
     if how == "flip" and body:
@@ -74,7 +74,7 @@ def test_a_damaged_body_never_raises(kind: type[Machine], data: st.DataObject) -
 
 @settings(max_examples=200, deadline=None)
 @given(st.sampled_from(MACHINES), st.binary(max_size=200))
-def test_any_bytes_are_answered_or_halt(kind: type[Machine], command: bytes) -> None:
+def test_arbitrary_bytes_return_a_result_or_halt(kind: type[Machine], command: bytes) -> None:
     machine = kind()
     before = machine.digest()
     try:
@@ -83,7 +83,7 @@ def test_any_bytes_are_answered_or_halt(kind: type[Machine], command: bytes) -> 
         assert machine.digest() == before
 
 
-def test_the_longest_command_is_answered() -> None:
+def test_largest_commit_batch_is_applied() -> None:
     log = Log(ShardMachine())
     log.own()
     items = [block(number) for number in range(1_024)]

@@ -1,4 +1,4 @@
-"""The logs of `tests/vectors/machines.json`: what replicas of every release must agree on."""
+"""The logs of `tests/vectors/machines.json`, on which replicas of every release must agree."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def maker() -> ModuleType:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=["shard", "control", "retirement", "billing"])
-def test_a_log_gives_the_results_and_the_state_that_it_always_gave(vector: dict[str, Any]) -> None:
+def test_vector_log_yields_the_recorded_results_and_digest(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()
     results = {
         entry["name"]: machine.apply(entry["index"], bytes.fromhex(entry["command"])).hex()
@@ -40,16 +40,16 @@ def test_a_log_gives_the_results_and_the_state_that_it_always_gave(vector: dict[
     assert restored(machine).digest().hex() == vector["digest"]
 
 
-def test_the_encoders_make_the_vectors() -> None:
+def test_encoders_reproduce_the_vectors() -> None:
     assert json.loads(json.dumps(maker().vectors())) == VECTORS
 
 
-def test_every_kind_of_command_is_in_them() -> None:
+def test_vectors_cover_every_command_kind() -> None:
     kinds = {bytes.fromhex(entry["command"])[1] for one in VECTORS for entry in one["log"]}
     assert kinds == {int(kind) for kind in Kind}
 
 
-def test_a_header_is_what_the_document_says() -> None:
+def test_command_header_matches_the_documented_layout() -> None:
     (entry,) = (one for one in VECTORS[0]["log"] if one["name"] == "commit")
     command = bytes.fromhex(entry["command"])
     assert struct.unpack_from("<BBH16sQQQQI", command) == (

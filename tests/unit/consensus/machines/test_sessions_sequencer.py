@@ -1,4 +1,4 @@
-"""A client's numbers: every retry is answered, and nothing is applied twice."""
+"""Client sequence numbers: every retry gets its result, and nothing is applied twice."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_numbers_grow_and_the_lowest_is_the_oldest_outstanding() -> None:
     assert sequencer.begin() == Proposal(client=CLIENT, sequence=4, lowest=4)
 
 
-def test_the_window_is_that_of_the_machine() -> None:
+def test_sequencer_window_matches_the_machines() -> None:
     log = Log(ShardMachine())
     log.own()
     log.run(Kind.OPEN_SESSION, client=CLIENT, deadline_ms=9)
@@ -44,7 +44,7 @@ def test_the_window_is_that_of_the_machine() -> None:
     assert log.apply(sequencer.begin().command(Kind.TICK)).outcome is Outcome.OK
 
 
-def test_whatever_is_proposed_again_in_whatever_order_takes_effect_once() -> None:
+def test_retries_in_any_order_take_effect_once() -> None:
     rng = random.Random(1)
     log = Log(ShardMachine())
     log.own()

@@ -1,7 +1,7 @@
-"""Goal: equal logs make equal states, whatever snapshots are taken, read or restored meanwhile.
+"""Goal: equal logs yield equal states, regardless of snapshots and restores.
 
-Method: hypothesis makes logs of both machines, well-formed and not; replicas apply them with
-snapshots begun, read on, dropped and restored at any point, and are compared by their digests.
+Method: hypothesis generates valid and malformed logs for both machines. Replicas apply them while
+snapshots are started, read, dropped and restored at any point, and their digests are compared.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ def shard_log(rng: random.Random, count: int) -> Iterator[bytes]:
 
 
 def control_log(rng: random.Random, count: int) -> Iterator[bytes]:
-    born = commands.Bootstrap("kvorum", 1, SLOTS, MEMBERS)
-    yield Proposal().command(Kind.BOOTSTRAP, born.encode())
+    bootstrap = commands.Bootstrap("kvorum", 1, SLOTS, MEMBERS)
+    yield Proposal().command(Kind.BOOTSTRAP, bootstrap.encode())
     now_ms = 0
     for turn in range(count):
         now_ms += rng.choice([0, 1, 50])
@@ -153,7 +153,7 @@ LOGS: dict[type[Machine], Callable[[random.Random, int], Iterator[bytes]]] = {
 MACHINES = st.sampled_from(list(LOGS))
 
 
-def made(machine: type[Machine], seed: int, count: int) -> Commands:
+def generate_log(machine: type[Machine], seed: int, count: int) -> Commands:
     rng = random.Random(seed)
     index, log = 0, []
     for command in LOGS[machine](rng, count):
@@ -169,10 +169,10 @@ def state(machine: Machine) -> list[bytes]:
 @pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(MACHINES, st.integers(0, 2**32), st.integers(1, 150), st.data())
-def test_replicas_agree_whatever_snapshots_are_taken_and_restored(
+def test_replicas_agree_regardless_of_snapshots_and_restores(
     kind: type[Machine], seed: int, count: int, data: st.DataObject
 ) -> None:
-    log = made(kind, seed, count)
+    log = generate_log(kind, seed, count)
     plain = kind()
     results = replayed(plain, log)
     disturbed = kind()
@@ -200,12 +200,14 @@ def test_replicas_agree_whatever_snapshots_are_taken_and_restored(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [ControlMachine, ShardMachine])
-def test_most_of_these_logs_take_effect(kind: type[Machine]) -> None:
-    """What the test above is worth: its logs change things, but for an unlucky one."""
+def test_most_generated_logs_change_the_state(kind: type[Machine]) -> None:
+    """Guards the test above against generated logs that have no effect."""
     telling = 0
     for seed in range(20):
         machine = kind()
-        outcomes = {Result.decode(one).outcome for one in replayed(machine, made(kind, seed, 150))}
+        outcomes = {
+            Result.decode(one).outcome for one in replayed(machine, generate_log(kind, seed, 150))
+        }
         telling += machine.revision > 5 and len(outcomes) > 3 and Outcome.OK in outcomes
     assert telling >= 17
 
@@ -217,7 +219,7 @@ def test_a_damaged_snapshot_is_refused_and_nothing_of_it_installed(
     kind: type[Machine], seed: int, data: st.DataObject
 ) -> None:
     source = kind()
-    replayed(source, made(kind, seed, 60))
+    replayed(source, generate_log(kind, seed, 60))
     chunks = state(source)
     how = data.draw(st.sampled_from(["flip", "drop", "swap", "cut", "twice", "short"]))
     at = data.draw(st.integers(0, len(chunks) - 1))
@@ -237,7 +239,7 @@ def test_a_damaged_snapshot_is_refused_and_nothing_of_it_installed(
     else:
         del chunks[at:]
     target = kind()
-    replayed(target, made(kind, seed + 1, 30))
+    replayed(target, generate_log(kind, seed + 1, 30))
     before = target.digest()
     with pytest.raises((CorruptSnapshotError, UnknownCommandError)):
         _restore(target, chunks)
@@ -263,7 +265,7 @@ def test_a_snapshot_of_a_later_format_halts() -> None:
         _restore(ShardMachine(), [later, *rest])
 
 
-def test_a_later_snapshot_ends_an_earlier_one() -> None:
+def test_new_snapshot_invalidates_an_earlier_one() -> None:
     log = Log(ShardMachine())
     log.own()
     log.commit(*(block(number) for number in range(50)))
@@ -290,7 +292,7 @@ def test_a_digest_does_not_disturb_a_snapshot() -> None:
     assert whole[-1].endswith(named)
 
 
-def test_what_is_removed_meanwhile_is_in_the_snapshot() -> None:
+def test_entries_removed_during_a_snapshot_are_still_in_it() -> None:
     log = Log(ShardMachine())
     log.own()
     log.run(Kind.OPEN_SESSION, client=b"c" * 16, deadline_ms=1)
@@ -310,7 +312,7 @@ def test_what_is_removed_meanwhile_is_in_the_snapshot() -> None:
     assert [*read, *reading] == whole
 
 
-def test_a_snapshot_that_nobody_reads_on_holds_nothing() -> None:
+def test_abandoned_snapshot_releases_its_copies() -> None:
     log = Log(ShardMachine())
     log.own()
     log.commit(*(block(number) for number in range(50)))
@@ -326,7 +328,7 @@ def test_a_snapshot_that_nobody_reads_on_holds_nothing() -> None:
     assert not any(records._unread)
 
 
-def test_what_was_applied_before_a_restoration_ends_goes_with_the_old_state() -> None:
+def test_restore_discards_commands_applied_while_it_ran() -> None:
     source, target = Log(ShardMachine()), Log(ShardMachine())
     source.own()
     source.commit(block(1))
@@ -340,7 +342,7 @@ def test_what_was_applied_before_a_restoration_ends_goes_with_the_old_state() ->
     assert target.machine.digest() == source.machine.digest()
 
 
-def test_an_old_state_is_let_go_of_piece_by_piece() -> None:
+def test_old_state_is_released_incrementally() -> None:
     log = Log(ShardMachine())
     log.own()
     _restore(log.machine, state(log.machine))

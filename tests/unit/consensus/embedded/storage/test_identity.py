@@ -1,4 +1,4 @@
-"""Whose disk it is: born once, checked at every start."""
+"""Disk identity: created once and verified at every start."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def establish(disk: MemoryDisk, settings: EmbeddedSettings = SETTINGS) -> identi
     return identity.load_or_create(settings, disk, random.Random(3))
 
 
-def test_a_replica_is_born_once() -> None:
+def test_identity_is_created_once_and_reloaded() -> None:
     disk = MemoryDisk(Clock())
-    born = establish(disk)
-    assert born.incarnation > 0
-    assert identity.load_or_create(SETTINGS, disk, random.Random(4)) == born
-    state, _, _ = wal.recover(disk, born.owner)
+    created = establish(disk)
+    assert created.incarnation > 0
+    assert identity.load_or_create(SETTINGS, disk, random.Random(4)) == created
+    state, _, _ = wal.recover(disk, created.owner)
     assert state.voter_state is VoterState.BOOTSTRAPPING
 
 
@@ -40,7 +40,7 @@ def test_a_replica_is_born_once() -> None:
         {"voters": ("n0",)},
     ],
 )
-def test_another_one_s_disk_is_refused_by_what_differs(wrong: dict[str, object]) -> None:
+def test_foreign_disk_is_refused_with_the_mismatched_field(wrong: dict[str, object]) -> None:
     disk = MemoryDisk(Clock())
     establish(disk)
     with pytest.raises(IdentityError) as caught:
@@ -48,12 +48,12 @@ def test_another_one_s_disk_is_refused_by_what_differs(wrong: dict[str, object])
     assert caught.value.field == f"consensus.{next(iter(wrong))}"
 
 
-def test_the_order_of_voters_is_no_difference() -> None:
+def test_voter_order_does_not_affect_identity() -> None:
     disk = MemoryDisk(Clock())
     assert establish(disk) == establish(disk, replace(SETTINGS, voters=("n2", "n0", "n1")))
 
 
-def test_a_damaged_identity_is_refused_whichever_byte_it_is() -> None:
+def test_corruption_of_any_identity_byte_is_detected() -> None:
     disk = MemoryDisk(Clock())
     establish(disk)
     for at in range(len(disk.files[identity.NAME])):
@@ -66,7 +66,7 @@ def test_a_damaged_identity_is_refused_whichever_byte_it_is() -> None:
         establish(disk)
 
 
-def test_a_log_without_its_identity_is_not_taken_for_an_empty_disk() -> None:
+def test_log_without_identity_is_not_treated_as_an_empty_disk() -> None:
     disk = MemoryDisk(Clock())
     establish(disk)
     head = wal.recover(disk, establish(disk).owner)[2]
@@ -77,7 +77,7 @@ def test_a_log_without_its_identity_is_not_taken_for_an_empty_disk() -> None:
         establish(disk)
 
 
-def test_a_strange_file_is_not_taken_for_an_empty_disk() -> None:
+def test_unknown_file_is_not_treated_as_an_empty_disk() -> None:
     disk = MemoryDisk(Clock())
     disk.files["photos"] = bytearray(b"x")
     with pytest.raises(IdentityError, match="photos"):
@@ -86,13 +86,13 @@ def test_a_strange_file_is_not_taken_for_an_empty_disk() -> None:
 
 def test_an_identity_without_its_log_is_refused() -> None:
     disk = MemoryDisk(Clock())
-    born = establish(disk)
+    created = establish(disk)
     del disk.files[wal.segment_name(1)]
     with pytest.raises(CorruptLogError):
-        wal.recover(disk, born.owner)
+        wal.recover(disk, created.owner)
 
 
-def test_a_crash_at_any_step_of_a_birth_leaves_a_disk_that_can_be_born_on() -> None:
+def test_bootstrap_can_be_repeated_after_a_crash_at_any_step() -> None:
     class StopError(Exception):
         pass
 
@@ -123,13 +123,13 @@ def test_a_crash_at_any_step_of_a_birth_leaves_a_disk_that_can_be_born_on() -> N
     assert steps >= 9
 
 
-def test_a_replica_that_is_born_to_rejoin_has_no_vote() -> None:
+def test_new_replica_with_rejoin_starts_as_joining() -> None:
     disk = MemoryDisk(Clock())
-    born = establish(disk, replace(SETTINGS, rejoin=True))
-    assert wal.recover(disk, born.owner)[0].voter_state is VoterState.JOINING
+    created = establish(disk, replace(SETTINGS, rejoin=True))
+    assert wal.recover(disk, created.owner)[0].voter_state is VoterState.JOINING
 
 
-def test_a_newborn_may_still_be_told_to_rejoin() -> None:
+def test_rejoin_setting_applies_to_a_bootstrapping_replica() -> None:
     world = World()
     world.boot("n0")
     world.crash("n0")
@@ -137,7 +137,7 @@ def test_a_newborn_may_still_be_told_to_rejoin() -> None:
     assert world.replicas["n0"].wal.voter_state is VoterState.JOINING
 
 
-def test_a_member_is_not_made_to_rejoin_by_a_setting() -> None:
+def test_rejoin_setting_does_not_affect_a_member() -> None:
     world = World()
     world.boot()
     world.leader()

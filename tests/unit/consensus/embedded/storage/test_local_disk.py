@@ -1,4 +1,4 @@
-"""A real folder as a disk: order, errors, and who may hold it."""
+"""`LocalDisk` on a real directory: ordering, errors and locking."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def submitted(folder: LocalDisk, lane: Lane, *operations: Operation) -> ob
     return await asyncio.wait_for(future, 5.0)
 
 
-async def test_operations_do_what_they_say(folder: LocalDisk) -> None:
+async def test_append_truncate_rename_and_unlink_take_effect(folder: LocalDisk) -> None:
     assert folder.names() == []
     assert folder.size("a") == 0
     assert (
@@ -70,7 +70,7 @@ async def test_batches_of_a_lane_keep_their_order(folder: LocalDisk) -> None:
     assert folder.read("a", 0, 99) == bytes(range(50))
 
 
-async def test_after_an_error_the_log_takes_nothing_more(
+async def test_log_lane_rejects_writes_after_an_error(
     folder: LocalDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_file: int) -> None:
@@ -87,7 +87,7 @@ async def test_after_an_error_the_log_takes_nothing_more(
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-async def test_no_room_is_told_from_failure(
+async def test_full_disk_is_distinguished_from_failure(
     folder: LocalDisk, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def fail(*_: object) -> int:
@@ -99,7 +99,7 @@ async def test_no_room_is_told_from_failure(
     assert await submitted(folder, Lane.SNAPSHOT, Append("a", b"1")) is None
 
 
-async def test_nothing_is_called_back_after_close(tmp_path: Path) -> None:
+async def test_no_callback_runs_after_close(tmp_path: Path) -> None:
     folder = LocalDisk(tmp_path / "f", asyncio.get_running_loop())
     called: list[object] = []
     folder.submit(Lane.LOG, [Append("a", b"1"), Sync("a")], called.append)
@@ -109,7 +109,7 @@ async def test_nothing_is_called_back_after_close(tmp_path: Path) -> None:
     assert called == []
 
 
-async def test_a_folder_is_held_by_one(folder: LocalDisk, tmp_path: Path) -> None:
+async def test_locked_or_missing_paths_raise_disk_failed(folder: LocalDisk, tmp_path: Path) -> None:
     with pytest.raises(DiskFailedError, match="in use"):
         LocalDisk(tmp_path / "f", asyncio.get_running_loop())
     with pytest.raises(DiskFailedError):
@@ -118,7 +118,7 @@ async def test_a_folder_is_held_by_one(folder: LocalDisk, tmp_path: Path) -> Non
         folder.read("none", 0, 1)
 
 
-async def test_reads_come_back_or_say_why_not(folder: LocalDisk) -> None:
+async def test_read_returns_data_or_an_error(folder: LocalDisk) -> None:
     folder.run([Append("a", b"12345")])
     found = asyncio.get_running_loop().create_future()
     folder.submit_read(Lane.SNAPSHOT, "a", 2, 2, found.set_result)
@@ -129,7 +129,7 @@ async def test_reads_come_back_or_say_why_not(folder: LocalDisk) -> None:
     assert folder.free_bytes() > 0
 
 
-async def test_a_new_folder_s_name_is_durable_before_it_is_used(
+async def test_new_directory_is_synced_in_its_parent_before_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[str] = []

@@ -1,4 +1,4 @@
-"""A snapshot's file: whole and untouched, or refused."""
+"""Snapshot files: intact ones are read, and any corruption is rejected."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def read(data: bytes, step: int = 100) -> list[bytes]:
 
 
 @pytest.mark.parametrize("step", [1, 7, 100, 10**6])
-def test_chunks_come_back_however_they_are_cut(step: int) -> None:
+def test_chunks_round_trip_for_any_read_size(step: int) -> None:
     assert read(written(CHUNKS), step) == CHUNKS
     assert read(written([]), step) == []
 
 
-def test_no_byte_may_differ_and_none_may_be_missing_or_more() -> None:
+def test_changed_missing_or_extra_bytes_are_rejected() -> None:
     data = written(CHUNKS)
     for at in range(0, len(data), 3):
         bad = bytearray(data)
@@ -58,7 +58,7 @@ def test_no_byte_may_differ_and_none_may_be_missing_or_more() -> None:
             read(data + more)
 
 
-def test_blocks_may_not_be_missing_swapped_or_of_another_snapshot() -> None:
+def test_missing_reordered_or_foreign_blocks_are_rejected() -> None:
     writer = SnapshotWriter(HEAD)
     parts = [writer.header(), writer.chunk(b"one"), writer.chunk(b"two"), writer.trailer()]
     other = SnapshotWriter(
@@ -86,19 +86,19 @@ def test_blocks_may_not_be_missing_swapped_or_of_another_snapshot() -> None:
         SnapshotHeader(FORMAT_VERSION, 99, "c", "g", 7, 4, {}),
     ],
 )
-def test_a_snapshot_of_something_else_is_refused(head: SnapshotHeader) -> None:
+def test_snapshot_with_mismatched_header_is_rejected(head: SnapshotHeader) -> None:
     with pytest.raises(CorruptSnapshotError, match="snapshot mismatch"):
         read(written([], head))
 
 
-def test_a_block_that_claims_to_be_huge_is_not_waited_for() -> None:
+def test_oversized_block_length_is_rejected_immediately() -> None:
     data = bytearray(written(CHUNKS))
     data[4:8] = (2**31).to_bytes(4, "little")
     with pytest.raises(CorruptSnapshotError, match="invalid header"):
         SnapshotReader("c", "g", 7, 3).feed(bytes(data))
 
 
-def test_a_chunk_over_its_limit_is_the_state_machine_s_defect() -> None:
+def test_oversized_chunk_is_an_internal_error() -> None:
     writer = SnapshotWriter(HEAD)
     writer.chunk(b"x" * SNAPSHOT_CHUNK_BYTES_MAX)
     with pytest.raises(InternalError) as caught:
@@ -106,12 +106,12 @@ def test_a_chunk_over_its_limit_is_the_state_machine_s_defect() -> None:
     assert caught.value.limit == f"{SNAPSHOT_CHUNK_BYTES_MAX} bytes"
 
 
-def test_a_chunk_of_the_full_size_comes_back() -> None:
+def test_maximum_size_chunk_round_trips() -> None:
     chunk = b"x" * SNAPSHOT_CHUNK_BYTES_MAX
     assert read(written([chunk]), 10**6) == [chunk]
 
 
-def test_names_sort_like_their_indexes_and_only_ours_are_ours() -> None:
+def test_file_names_sort_by_index_and_foreign_names_are_not_parsed() -> None:
     names = [file_name(index, 1) for index in (1, 15, 16, 255, 2**40)]
     assert names == sorted(names)
     assert [parse_name(name) for name in names] == [(i, 1) for i in (1, 15, 16, 255, 2**40)]

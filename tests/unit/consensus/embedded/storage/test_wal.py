@@ -1,4 +1,4 @@
-"""The log on disk: what a crash may do to it, and what damage may not go unseen."""
+"""The write-ahead log: crash recovery and corruption detection."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Rig:
         return self.disk.files[[name for name in self.disk.names() if "log-" in name][-1]]
 
 
-def test_all_that_was_written_comes_back() -> None:
+def test_all_record_types_are_recovered() -> None:
     rig = Rig()
     rig.write(1, 2, 3)
     rig.wal.record_ballot(5, "n2")
@@ -94,7 +94,7 @@ def test_all_that_was_written_comes_back() -> None:
     )
 
 
-def test_a_reset_begins_the_log_anew() -> None:
+def test_reset_discards_earlier_entries() -> None:
     rig = Rig()
     rig.write(1, 2, 3)
     rig.wal.reset(10, 4)
@@ -131,7 +131,7 @@ def test_nothing_counts_as_durable_before_its_sync() -> None:
     assert (rig.wal.durable, rig.wal.durable_index) == (2, 2)
 
 
-def test_what_is_taken_back_while_it_is_written_is_not_durable() -> None:
+def test_entries_truncated_during_a_write_are_not_durable() -> None:
     rig = Rig()
     rig.write(1)
     rig.disk.sync_s = 1.0
@@ -147,7 +147,7 @@ def test_what_is_taken_back_while_it_is_written_is_not_durable() -> None:
 
 
 @pytest.mark.parametrize("keep", range(0, 60, 7))
-def test_a_torn_last_block_is_cut_and_nothing_before_it(keep: int) -> None:
+def test_recovery_truncates_only_the_torn_last_block(keep: int) -> None:
     rig = Rig()
     rig.write(1, 2)
     whole = len(rig.last())
@@ -164,7 +164,7 @@ def test_a_torn_last_block_is_cut_and_nothing_before_it(keep: int) -> None:
     assert rig.state.entries[-1] == (b"command 3", 3, 9)
 
 
-def test_garbage_or_zeros_behind_the_last_block_are_cut() -> None:
+def test_trailing_garbage_or_zeros_are_truncated() -> None:
     for rubbish in (b"\x00" * 500, b"KVLB" * 100, b"\xff" * 33):
         rig = Rig()
         rig.write(1, 2)
@@ -174,7 +174,7 @@ def test_garbage_or_zeros_behind_the_last_block_are_cut() -> None:
         assert rig.indexes() == [1, 2]
 
 
-def test_what_was_in_memory_only_is_synced_before_anybody_relies_on_it() -> None:
+def test_recovery_syncs_unsynced_blocks() -> None:
     rig = Rig()
     rig.write(1)
     rig.disk.files[wal.segment_name(1)].extend(
@@ -188,7 +188,7 @@ def test_what_was_in_memory_only_is_synced_before_anybody_relies_on_it() -> None
     assert rig.indexes() == [1, 2]
 
 
-def test_damage_amid_acknowledged_blocks_is_refused_wherever_it_is() -> None:
+def test_corruption_of_any_byte_of_an_acknowledged_block_is_detected() -> None:
     rig = Rig()
     rig.write(1)
     begin = len(rig.last())
@@ -204,7 +204,7 @@ def test_damage_amid_acknowledged_blocks_is_refused_wherever_it_is() -> None:
     assert rig.indexes() == [1, 2, 3]
 
 
-def test_a_client_can_t_make_a_torn_block_look_like_damage() -> None:
+def test_forged_block_in_a_command_does_not_make_a_torn_write_look_corrupt() -> None:
     rig = Rig()
     rig.write(1)
     forged = wal_format.block(99, 0, wal_format.entry_record(50, 1, b"forged"))
@@ -225,7 +225,7 @@ def full_segments() -> Rig:
     return rig
 
 
-def test_segments_follow_one_another_and_the_old_ones_go() -> None:
+def test_compaction_deletes_old_segments() -> None:
     rig = full_segments()
     before = rig.wal.size_bytes
     assert before == sum(len(data) for data in rig.disk.files.values())
@@ -239,7 +239,7 @@ def test_segments_follow_one_another_and_the_old_ones_go() -> None:
     assert rig.wal.size_bytes == sum(len(data) for data in rig.disk.files.values())
 
 
-def test_each_segment_says_all_that_older_ones_said() -> None:
+def test_ballot_admissions_and_voter_state_survive_compaction() -> None:
     rig = Rig(segment_bytes=400)
     rig.wal.record_ballot(5, "n2")
     rig.wal.record_admission("n1", Admission(99, 5))
@@ -257,7 +257,7 @@ def test_each_segment_says_all_that_older_ones_said() -> None:
     )
 
 
-def test_a_segment_s_head_says_nothing_that_its_first_block_could_lose() -> None:
+def test_segment_header_holds_no_state_from_its_torn_first_block() -> None:
     rig = Rig(segment_bytes=400)
     rig.wal.record_ballot(1, "n1")
     rig.wal.record_voter_state(VoterState.JOINING)
@@ -281,7 +281,7 @@ def test_a_segment_s_head_says_nothing_that_its_first_block_could_lose() -> None
     assert (rig.state.term, rig.state.vote) == (1, "n1")
 
 
-def test_damage_at_the_end_of_a_segment_that_has_a_successor_is_refused() -> None:
+def test_truncated_segment_with_a_successor_is_refused() -> None:
     rig = full_segments()
     name = rig.disk.names()[1]
     del rig.disk.files[name][-5:]
@@ -290,21 +290,21 @@ def test_damage_at_the_end_of_a_segment_that_has_a_successor_is_refused() -> Non
 
 
 @pytest.mark.parametrize("which", [0, 1, -1])
-def test_a_damaged_head_is_refused(which: int) -> None:
+def test_corrupt_segment_header_is_refused(which: int) -> None:
     rig = full_segments()
     rig.disk.files[rig.disk.names()[which]][30] ^= 1
     with pytest.raises(CorruptLogError, match="valid header"):
         rig.open()
 
 
-def test_a_hole_between_segments_is_refused() -> None:
+def test_gap_between_segments_is_refused() -> None:
     rig = full_segments()
     del rig.disk.files[rig.disk.names()[1]]
     with pytest.raises(CorruptLogError, match="gap"):
         rig.open()
 
 
-def test_a_log_that_is_gone_is_refused() -> None:
+def test_missing_log_is_refused() -> None:
     rig = full_segments()
     rig.disk.files.clear()
     with pytest.raises(CorruptLogError, match="log is missing"):
@@ -328,14 +328,14 @@ def test_a_segment_of_another_log_is_refused() -> None:
         rig.open()
 
 
-def test_a_name_that_is_almost_a_segment_s_is_refused() -> None:
+def test_malformed_segment_name_is_refused() -> None:
     rig = Rig()
     rig.disk.files["log-1.wal"] = bytearray()
     with pytest.raises(CorruptLogError):
         rig.open()
 
 
-def test_a_half_begun_segment_is_no_segment() -> None:
+def test_partially_created_segment_is_removed() -> None:
     rig = full_segments()
     rig.disk.files[wal.SCRATCH] = bytearray(b"half a head")
     rig.crash()
@@ -346,7 +346,7 @@ def test_a_half_begun_segment_is_no_segment() -> None:
 
 @pytest.mark.parametrize("error", [DiskFailedError("EIO"), DiskFullError("ENOSPC")])
 @pytest.mark.parametrize("at", [Append, Sync])
-def test_a_failed_write_is_told_once_and_nothing_is_written_after_it(
+def test_failed_write_is_reported_once_and_stops_further_writes(
     error: DiskError, at: Callable[..., object]
 ) -> None:
     rig = Rig()
@@ -363,7 +363,7 @@ def test_a_failed_write_is_told_once_and_nothing_is_written_after_it(
     assert rig.indexes() == [1]
 
 
-def test_a_record_that_makes_no_sense_is_refused() -> None:
+def test_undecodable_record_is_refused() -> None:
     rig = Rig()
     rig.write(1)
     for body in (

@@ -1,4 +1,4 @@
-"""What waits to be sent over a stream, and streams that take one another's place."""
+"""The send queue of a stream, and the replacement of one stream by another."""
 
 from __future__ import annotations
 
@@ -22,29 +22,29 @@ from kvorum.v1 import raft_pb2
 
 @dataclass
 class Handler:
-    """Writes down what its links tell."""
+    """Records the events of its links."""
 
     told: list[tuple[object, ...]] = field(default_factory=list)
 
     def connected(self, peer: str, epoch: int) -> None:
-        self.told.append(("up", peer, epoch))
+        self.events.append(("up", peer, epoch))
 
     def disconnected(self, peer: str, epoch: int) -> None:
-        self.told.append(("down", peer, epoch))
+        self.events.append(("down", peer, epoch))
 
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
-        self.told.append((peer, epoch, frame))
+        self.events.append((peer, epoch, frame))
 
 
 def links() -> tuple[StreamLinks, Handler]:
-    """Links of the last by name, which opens no stream itself."""
+    """Links of the replica whose name sorts last, which opens no stream itself."""
     made = StreamLinks("g", "z", PeerConfig({"a": "127.0.0.1:1"}, None, ()), random.Random(1))
     handler = Handler()
     made.start(handler)
     return made, handler
 
 
-async def test_frames_leave_in_order_and_in_bounded_messages() -> None:
+async def test_frames_are_sent_in_order_in_bounded_batches() -> None:
     connection = Connection(1)
     frames = [bytes([number]) * (FRAME_BYTES_MAX // 2) for number in range(9)]
     for frame in frames:
@@ -58,7 +58,7 @@ async def test_frames_leave_in_order_and_in_bounded_messages() -> None:
     assert max(sum(len(frame) for frame in batch) for batch in batches) <= 2 * FRAME_BYTES_MAX
 
 
-async def test_too_much_that_waits_ends_the_connection() -> None:
+async def test_send_queue_overflow_ends_the_connection() -> None:
     connection = Connection(1)
     frame = bytes(1 << 20)
     ended = []
@@ -69,7 +69,7 @@ async def test_too_much_that_waits_ends_the_connection() -> None:
     assert [batch async for batch in connection.batches()] == []
 
 
-async def test_a_new_stream_takes_the_place_of_the_older_one() -> None:
+async def test_new_stream_replaces_the_older_one() -> None:
     made, handler = links()
     first, second = made.open("a"), made.open("a")
     assert first is not None
@@ -80,7 +80,7 @@ async def test_a_new_stream_takes_the_place_of_the_older_one() -> None:
     made.release("a", first)
     made.send("a", first.epoch, b"to nobody")
     made.release("a", second)
-    assert handler.told == [
+    assert handler.events == [
         ("up", "a", 1),
         ("down", "a", 1),
         ("up", "a", 2),
@@ -90,7 +90,7 @@ async def test_a_new_stream_takes_the_place_of_the_older_one() -> None:
     ]
 
 
-async def test_nothing_is_heard_after_a_connection_was_given_up() -> None:
+async def test_no_frame_is_delivered_after_disconnect() -> None:
     made, handler = links()
     connection = made.open("a")
     assert connection is not None
@@ -98,10 +98,10 @@ async def test_nothing_is_heard_after_a_connection_was_given_up() -> None:
     assert not connection.ended
     made.disconnect("a", connection.epoch)
     made.deliver("a", connection, [b"late"])
-    assert handler.told == [("up", "a", 1)]
+    assert handler.events == [("up", "a", 1)]
 
 
-async def test_strangers_and_closed_links_get_no_connection() -> None:
+async def test_unknown_peers_and_closed_links_get_no_connection() -> None:
     made, handler = links()
     assert made.open("stranger") is None
     open_one = made.open("a")
@@ -109,7 +109,7 @@ async def test_strangers_and_closed_links_get_no_connection() -> None:
     made.close()
     assert open_one.ended
     assert made.open("a") is None
-    assert handler.told == [("up", "a", 1)]
+    assert handler.events == [("up", "a", 1)]
     unstarted = StreamLinks("g", "z", PeerConfig({"a": "127.0.0.1:1"}, None, ()), random.Random(1))
     assert unstarted.open("a") is None
 
@@ -121,7 +121,7 @@ async def messages(*batches: list[bytes], hold: bool) -> AsyncIterator[raft_pb2.
         await asyncio.Event().wait()
 
 
-async def test_a_pump_carries_both_ways_until_one_side_ends() -> None:
+async def test_pump_sends_and_receives_until_one_side_ends() -> None:
     connection = Connection(1)
     written: list[list[bytes]] = []
     taken: list[list[bytes]] = []
@@ -139,7 +139,7 @@ async def test_a_pump_carries_both_ways_until_one_side_ends() -> None:
     assert taken[-1] == [b"4"]
 
 
-async def test_a_pump_ends_though_its_peer_takes_nothing() -> None:
+async def test_pump_ends_while_blocked_by_flow_control() -> None:
     connection = Connection(1)
 
     async def write(_frames: list[bytes]) -> None:
@@ -151,7 +151,7 @@ async def test_a_pump_ends_though_its_peer_takes_nothing() -> None:
         await pump(connection, messages(hold=True), write, lambda _: None)
 
 
-async def test_what_a_pump_meets_is_raised() -> None:
+async def test_pump_propagates_handler_errors() -> None:
     connection = Connection(1)
 
     def fail(_frames: list[bytes]) -> None:

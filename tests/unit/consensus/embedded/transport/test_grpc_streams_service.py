@@ -1,4 +1,4 @@
-"""Who is let in, as far as it needs no connection; `test_driver` has the rest."""
+"""Peer authentication checks that need no connection; `test_backend_start.py` has the rest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvorum.core.errors import InvalidArgumentError
     "address",
     ["ipv4:127.0.0.1:50", "ipv4:127.9.9.9:50", "ipv6:[::1]:50", "ipv6:%5B::1%5D:50", "unix:/x"],
 )
-def test_this_machine_is_local(address: str) -> None:
+def test_loopback_addresses_are_local(address: str) -> None:
     assert is_local(address)
 
 
@@ -36,23 +36,23 @@ def test_this_machine_is_local(address: str) -> None:
         "ipv6:[::]:50",
     ],
 )
-def test_whatever_may_be_another_machine_is_not(address: str) -> None:
+def test_possibly_remote_addresses_are_not_local(address: str) -> None:
     assert not is_local(address)
 
 
-def test_alternative_names_count_and_the_common_name_only_without_them() -> None:
+def test_certificate_common_name_is_used_only_without_alternative_names() -> None:
     both = {"x509_subject_alternative_name": [b"n1", b"n1.local"], "x509_common_name": [b"n2"]}
     assert certificate_names(both) == {"n1", "n1.local"}
     assert certificate_names({"x509_common_name": [b"n2"]}) == {"n2"}
     assert certificate_names({}) == set()
 
 
-def test_an_empty_token_is_no_token() -> None:
+def test_empty_token_is_refused() -> None:
     with pytest.raises(InvalidArgumentError):
         RaftService("")
 
 
-def test_a_group_has_one_replica_in_a_process() -> None:
+def test_service_refuses_a_second_replica_of_a_group() -> None:
     service = RaftService(None)
     links = StreamLinks("g", "n0", PeerConfig({}, None, ()), random.Random(1))
     service.add(links)

@@ -1,4 +1,4 @@
-"""Who may speak: strangers and other incarnations are refused, and a lost disk comes back."""
+"""The handshake: rejection of unknown peers and incarnations, and readmission of lost disks."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def hello(**changes: object) -> Hello:
         ({"incarnation": 5}, RejectReason.INCARNATION),
     ],
 )
-def test_whoever_is_not_a_peer_is_refused_and_told_why(
+def test_mismatched_hello_is_rejected_with_a_reason(
     wrong: dict[str, object], reason: RejectReason
 ) -> None:
     rig = Rig()
@@ -59,19 +59,19 @@ def test_whoever_is_not_a_peer_is_refused_and_told_why(
     rig.epoch += 1
     rig.world.epochs[frozenset(("n0", "n1"))] = rig.epoch
     rig.replica.connected("n1", rig.epoch)
-    rig.say("n1", hello(**wrong))
-    rig.say("n1", Welcome(ready=True))
+    rig.receive("n1", hello(**wrong))
+    rig.receive("n1", Welcome(ready=True))
     (refuse,) = rig.take(Reject)
     assert isinstance(refuse, Reject)
     assert refuse.reason is reason
     assert refuse.text == rig.replica.status().peers["n1"].refused
     assert not rig.replica.status().peers["n1"].connected
-    rig.say("n1", AppendEntries(9, 1, 1, 1, 0, [(9, b"\x01")]))
+    rig.receive("n1", AppendEntries(9, 1, 1, 1, 0, [(9, b"\x01")]))
     rig.settle()
     assert rig.term == 0
 
 
-def test_whoever_tries_again_and_again_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_rejections_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -84,17 +84,17 @@ def test_whoever_tries_again_and_again_is_logged_once(caplog: pytest.LogCaptureF
         assert "lost its disk" in world.replicas[one].status().peers[other].refused
 
 
-def test_a_word_before_the_hello_is_not_heard() -> None:
+def test_message_before_hello_is_ignored() -> None:
     rig = Rig()
     rig.epoch += 1
     rig.world.epochs[frozenset(("n0", "n1"))] = rig.epoch
     rig.replica.connected("n1", rig.epoch)
-    rig.say("n1", RequestVote(9, 9, 9, transfer=True))
+    rig.receive("n1", RequestVote(9, 9, 9, transfer=True))
     assert rig.take(VoteReply) == []
     assert rig.term == 0
 
 
-def test_a_peer_is_welcome_only_once_its_incarnation_is_on_disk() -> None:
+def test_welcome_is_sent_only_after_the_peers_incarnation_is_durable() -> None:
     rig = Rig()
     rig.world.crash("n0")
     rig.world.disks["n0"] = MemoryDisk(rig.world.clock)
@@ -108,7 +108,7 @@ def test_a_peer_is_welcome_only_once_its_incarnation_is_on_disk() -> None:
     assert rig.replica.wal.admissions == {"n1": Admission(1001, 0)}
 
 
-def test_a_newborn_takes_no_part_until_all_have_accepted_it() -> None:
+def test_bootstrap_waits_until_all_voters_have_accepted_each_other() -> None:
     world = World()
     world.boot("n0", "n1")
     world.run(10.0)
@@ -123,7 +123,7 @@ def test_a_newborn_takes_no_part_until_all_have_accepted_it() -> None:
     world.write(world.leader(), "a=1")
 
 
-def test_a_newborn_answers_no_leader() -> None:
+def test_bootstrapping_replica_ignores_append_entries() -> None:
     rig = Rig()
     rig.world.crash("n0")
     rig.world.disks["n0"] = MemoryDisk(rig.world.clock)
@@ -139,7 +139,7 @@ def test_a_newborn_answers_no_leader() -> None:
     assert len(rig.take(AppendEntriesReply)) == 1
 
 
-def test_what_came_over_an_earlier_connection_is_not_heard() -> None:
+def test_events_from_an_earlier_connection_are_ignored() -> None:
     rig = Rig()
     epoch = rig.world.epochs[frozenset(("n0", "n1"))]
     rig.connect("n1")
@@ -203,7 +203,7 @@ def test_two_empty_disks_never_outvote_the_one_that_has_the_data() -> None:
     assert [world.replicas[name].awaits_readmission for name in VOTERS] == [True, True, False]
 
 
-def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:
+def test_readmitted_voter_catches_up_and_counts_toward_the_quorum() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -223,7 +223,7 @@ def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:
     assert not isinstance(outcomes[0], Exception)
     assert world.replicas[lost].status().is_voter
     assert world.machines[lost].values == world.machines[leader].values
-    # From now on it counts: the group goes on with it and without another one.
+    # It now counts toward the quorum: the group survives the loss of another voter.
     world.crash(other)
     world.write(world.leader(), "last=1")
     world.crash(lost)
@@ -232,7 +232,7 @@ def test_a_lost_disk_comes_back_and_votes_only_once_it_has_caught_up() -> None:
     assert world.replicas[lost].status().is_voter
 
 
-def test_a_readmitted_voter_is_told_by_a_snapshot_too() -> None:
+def test_voter_learns_of_its_readmission_from_a_snapshot() -> None:
     world = World(settings={"snapshot_entries": 20, "keep_entries": 0, "segment_bytes": 500})
     world.boot()
     leader = world.leader()
@@ -251,7 +251,7 @@ def test_a_readmitted_voter_is_told_by_a_snapshot_too() -> None:
     assert world.replicas[lost].status().is_voter
 
 
-def test_the_old_disk_is_refused_once_another_one_took_its_place() -> None:
+def test_old_disk_is_refused_after_its_replacement_is_readmitted() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -270,25 +270,25 @@ def test_the_old_disk_is_refused_once_another_one_took_its_place() -> None:
     assert "knows it as" in world.replicas[lost].halted
 
 
-def test_a_replica_that_is_caught_up_gives_no_vote_and_wants_none() -> None:
+def test_joining_replica_neither_votes_nor_campaigns() -> None:
     rig_world = World()
     rig_world.boot("n0", rejoin=True)
     replica = rig_world.replicas["n0"]
     rig_world.run(5.0)
     assert (replica.raft.term, replica.wal.voter_state) == (0, VoterState.JOINING)
     rig = Rig(rejoin=True)
-    rig.say("n1", RequestVote(3, 99, 2, transfer=False))
+    rig.receive("n1", RequestVote(3, 99, 2, transfer=False))
     (vote,) = rig.take(VoteReply)
     assert isinstance(vote, VoteReply)
     assert (vote.granted, vote.term) == (False, 3)
     rig.settle(3.0)
     assert rig.term == 3
-    rig.say("n1", PreVoteReply(3, 3, granted=True))
+    rig.receive("n1", PreVoteReply(3, 3, granted=True))
     rig.settle()
     assert not rig.replica.raft.is_leader
 
 
-def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> None:
+def test_old_incarnation_is_ignored_as_soon_as_it_is_replaced() -> None:
     rig = Rig()
     rig.lead()
     rig.replica.propose_readmission("n1", 777, 9.0, lambda _: None)
@@ -296,7 +296,7 @@ def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> N
     last = rig.replica.raft.journal.last_index
     seq = rig.replica.raft.seq
     epoch = rig.world.epochs[frozenset(("n0", "n1"))]
-    rig.say("n2", AppendEntriesReply(rig.term, seq, last + 1, matches=True, rejected=False))
+    rig.receive("n2", AppendEntriesReply(rig.term, seq, last + 1, matches=True, rejected=False))
     rig.world.run(0.0)
     rig.replica._work()
     assert rig.replica.raft.readmitted["n1"] == Admission(777, last)
@@ -308,7 +308,7 @@ def test_the_old_incarnation_is_not_heard_from_the_moment_it_was_replaced() -> N
     assert rig.replica.status().peers["n1"].connected
 
 
-def test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile() -> None:
+def test_returning_replica_accepts_a_leader_readmitted_in_its_absence() -> None:
     world = World(5)
     world.boot()
     leader = world.leader()
@@ -330,7 +330,7 @@ def test_who_was_away_takes_in_the_leader_that_was_readmitted_meanwhile() -> Non
     assert world.leader() == lost
 
 
-def test_of_two_incarnations_the_one_that_was_taken_in_later_counts() -> None:
+def test_later_readmission_wins_between_two_incarnations() -> None:
     rig = Rig()
     rig.connect("n1", 777, readmitted=40)
     rig.settle()
@@ -343,14 +343,14 @@ def test_of_two_incarnations_the_one_that_was_taken_in_later_counts() -> None:
         (refuse,) = rig.take(Reject)
         assert isinstance(refuse, Reject)
         assert refuse.reason is RejectReason.INCARNATION
-    rig.replica.readmit("n1", Admission(888, 39))  # as its log says that is older
+    rig.replica.readmit("n1", Admission(888, 39))  # an older readmission from its log
     assert rig.replica.wal.admissions["n1"] == Admission(777, 40)
     rig.connect("n1", 888, readmitted=41)
     rig.settle()
     assert rig.replica.status().peers["n1"].connected
 
 
-def test_a_restart_remembers_who_was_readmitted_and_when() -> None:
+def test_admissions_survive_a_restart() -> None:
     world = World()
     world.boot()
     leader = world.leader()
@@ -379,7 +379,7 @@ def test_only_voters_of_the_group_are_readmitted() -> None:
 
 
 @pytest.mark.parametrize("frame", [b"", b"\xff", b"\x94\x01", b"\xc1" * 50, b"\x93\x09\x01"])
-def test_a_malformed_frame_costs_the_connection_and_nothing_else(frame: bytes) -> None:
+def test_malformed_frame_closes_only_its_connection(frame: bytes) -> None:
     rig = Rig()
     key = frozenset(("n0", "n1"))
     rig.replica.received("n1", rig.world.epochs[key], frame)
@@ -390,7 +390,7 @@ def test_a_malformed_frame_costs_the_connection_and_nothing_else(frame: bytes) -
     assert rig.replica.status().peers["n2"].connected
 
 
-def test_a_disk_that_not_all_peers_met_has_promised_nothing() -> None:
+def test_disk_lost_before_bootstrap_completes_needs_no_readmission() -> None:
     world = World()
     world.isolate("n2")
     world.boot()

@@ -1,4 +1,4 @@
-"""Frames: every message comes back as it was, and nothing else is taken for one."""
+"""Frame encoding: every message round-trips, and malformed frames are rejected."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ EVERY: list[Message] = [
 
 
 @pytest.mark.parametrize("message", EVERY, ids=lambda message: type(message).__name__)
-def test_every_message_comes_back_as_it_was(message: Message) -> None:
+def test_every_message_round_trips(message: Message) -> None:
     assert decode(encode(message)) == message
 
 
 @pytest.mark.parametrize("message", EVERY, ids=lambda message: type(message).__name__)
-def test_a_frame_that_is_cut_or_longer_is_malformed(message: Message) -> None:
+def test_truncated_or_padded_frame_is_malformed(message: Message) -> None:
     frame = encode(message)
     for size in range(len(frame)):
         with pytest.raises(InvalidArgumentError):
@@ -77,13 +77,13 @@ def test_a_frame_that_is_cut_or_longer_is_malformed(message: Message) -> None:
     ],
     ids=str,
 )
-def test_what_is_not_exactly_a_message_is_malformed(parts: object) -> None:
+def test_frame_with_the_wrong_structure_is_malformed(parts: object) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         decode(msgspec.msgpack.encode(parts))
     assert caught.value.field == "frame"
 
 
-def test_a_frame_over_the_limit_is_not_even_looked_at() -> None:
+def test_oversized_frame_is_rejected_before_decoding() -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         decode(b"\xc1" * (FRAME_BYTES_MAX + 1))
     assert caught.value.limit == f"{FRAME_BYTES_MAX} bytes"
@@ -96,7 +96,7 @@ def test_a_full_batch_fits_into_a_frame() -> None:
     assert len(encode(messages.AppendEntries(big, big, big, big, big, entries))) <= FRAME_BYTES_MAX
 
 
-def test_random_bytes_are_a_message_or_malformed_and_nothing_else() -> None:
+def test_mutated_frames_decode_or_raise_invalid_argument() -> None:
     chance = random.Random(5)
     for _ in range(3_000):
         frame = bytearray(encode(chance.choice(EVERY)))
@@ -109,6 +109,6 @@ def test_random_bytes_are_a_message_or_malformed_and_nothing_else() -> None:
         assert decode(encode(message)) == message
 
 
-def test_nested_arrays_without_end_are_malformed() -> None:
+def test_deeply_nested_arrays_are_malformed() -> None:
     with pytest.raises(InvalidArgumentError):
         decode(b"\x91" * 100_000)

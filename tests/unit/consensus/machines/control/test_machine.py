@@ -1,4 +1,4 @@
-"""ControlMachine: namespaces, policies and quotas, and the watchers of all."""
+"""ControlMachine: namespaces, policies, quotas and the change feed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def control() -> Control:
 # ---------------------------------------------------------------- namespaces
 
 
-def test_making_an_equal_namespace_again_says_so_and_another_is_a_conflict(
+def test_recreating_a_namespace_is_idempotent_or_a_conflict(
     control: Control,
 ) -> None:
     first = control.create()
@@ -51,7 +51,7 @@ def test_making_an_equal_namespace_again_says_so_and_another_is_a_conflict(
     assert (other.outcome, other.number) == (Outcome.CONFLICT, 1)
 
 
-def test_a_policy_changes_at_a_revision(control: Control) -> None:
+def test_namespace_policy_change_is_conditional_on_revision(control: Control) -> None:
     control.create()
     policy = NamespacePolicy(3, 9, 5, 7, 2, 1, 2)
     for if_revision, outcome in ((2, Outcome.CONDITION), (1, Outcome.OK), (0, Outcome.OK)):
@@ -81,7 +81,7 @@ def test_a_policy_out_of_range_is_malformed(control: Control, policy: NamespaceP
     assert control.create(policy=policy).outcome is Outcome.MALFORMED
 
 
-def test_a_number_is_never_given_again_and_a_revision_never_goes_back(control: Control) -> None:
+def test_recreated_namespace_gets_a_new_number_and_a_higher_revision(control: Control) -> None:
     control.create()
     gone = control.delete()
     assert (gone.outcome, gone.revision) == (Outcome.OK, 2)
@@ -91,7 +91,7 @@ def test_a_number_is_never_given_again_and_a_revision_never_goes_back(control: C
     assert (again.number, again.revision, again.created, again.generation) == (2, 3, 3, 1)
 
 
-def test_tombstones_are_bounded_and_what_they_knew_is_not_lost(
+def test_tombstones_are_bounded_and_revisions_stay_monotonic(
     control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvorum.consensus.machines.control.namespaces.TOMBSTONES_MAX", 2)
@@ -100,7 +100,7 @@ def test_tombstones_are_bounded_and_what_they_knew_is_not_lost(
         control.delete(name)
     assert len(control.machine.namespaces.table) == 2
     back = control.create("a")
-    assert (back.revision, back.number) == (3, 4)  # later than what was forgotten
+    assert (back.revision, back.number) == (3, 4)  # above the evicted tombstone's
 
 
 def test_namespaces_are_bounded(control: Control, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +111,7 @@ def test_namespaces_are_bounded(control: Control, monkeypatch: pytest.MonkeyPatc
     assert control.create("b").outcome is Outcome.OK
 
 
-def test_an_invalidation_happens_once_for_each_generation_it_names(control: Control) -> None:
+def test_conditional_invalidation_applies_once_per_generation(control: Control) -> None:
     control.create()
     first = control.bump(if_generation=1)
     assert (first.outcome, first.generation, first.revision) == (Outcome.OK, 2, 2)
@@ -120,7 +120,7 @@ def test_an_invalidation_happens_once_for_each_generation_it_names(control: Cont
     assert Control(ControlMachine()).bump().outcome is Outcome.NOT_FOUND
 
 
-def test_a_fingerprint_comes_back_from_its_canonical_bytes() -> None:
+def test_fingerprint_is_decoded_from_its_canonical_bytes() -> None:
     assert fingerprint_of(CANONICAL) == FINGERPRINT
     for wrong in (CANONICAL[1:], CANONICAL[:-1], CANONICAL + b"x"):
         with pytest.raises(MalformedError):
@@ -171,7 +171,7 @@ def busy(control: Control) -> None:
     remove(control, "k-c-1", 0)
 
 
-def test_who_follows_every_change_knows_what_a_snapshot_tells(control: Control) -> None:
+def test_replaying_the_change_feed_yields_the_full_state(control: Control) -> None:
     busy(control)
     state: dict[tuple[int, bytes], bytes] = {}
     after = 0
@@ -190,7 +190,7 @@ def test_who_follows_every_change_knows_what_a_snapshot_tells(control: Control) 
     assert (kinds.NODE, b"k-c-1") not in state
 
 
-def test_a_snapshot_is_the_whole_state(control: Control) -> None:
+def test_snapshot_restores_the_whole_state(control: Control) -> None:
     busy(control)
     copy = restored(control.machine)
     assert copy.digest() == control.machine.digest()

@@ -30,13 +30,13 @@ def control() -> Control:
 # ---------------------------------------------------------------- the map
 
 
-def test_a_cluster_is_born_once(control: Control) -> None:
+def test_cluster_is_bootstrapped_once(control: Control) -> None:
     assert control.machine.cluster_map() is None
     control.born()
-    born = control.machine.cluster_map()
-    assert born is not None
-    assert (born.cluster, born.epoch, born.slots) == ("kvorum", 1, SLOTS)
-    assert set(born.members) == set(MEMBERS)
+    initial = control.machine.cluster_map()
+    assert initial is not None
+    assert (initial.cluster, initial.epoch, initial.slots) == ("kvorum", 1, SLOTS)
+    assert set(initial.members) == set(MEMBERS)
     same = Bootstrap("kvorum", 9, SlotMap.even(1), MEMBERS).encode()
     assert numbered(control.run(Kind.BOOTSTRAP, same)) == (Outcome.ALREADY_STORED, 1)
     other = Bootstrap("other", 1, SLOTS, MEMBERS).encode()
@@ -53,7 +53,7 @@ def test_a_cluster_is_born_once(control: Control) -> None:
         Bootstrap("kvorum", 1, SLOTS, ()),
     ],
 )
-def test_a_cluster_that_contradicts_itself_is_not_born(control: Control, born: Bootstrap) -> None:
+def test_inconsistent_bootstrap_is_malformed(control: Control, born: Bootstrap) -> None:
     assert control.run(Kind.BOOTSTRAP, born.encode()).outcome is Outcome.MALFORMED
     assert control.machine.cluster_map() is None
 
@@ -71,11 +71,11 @@ def test_slots_change_by_compare_and_set_on_the_epoch(control: Control) -> None:
     assert control.machine.slots.owners[2] == 0  # all moves or none
     whole = SlotMap.from_runs([SlotRun(16_384, 1)])
     assert numbered(control.run(Kind.SET_SLOTS, set_slots(2, whole))) == (Outcome.OK, 3)
-    nobody = control.run(Kind.SET_SLOTS, set_slots(3, SlotMap.even(3)))
-    assert numbered(nobody) == (Outcome.FORBIDDEN, 3)
+    unstaffed = control.run(Kind.SET_SLOTS, set_slots(3, SlotMap.even(3)))
+    assert numbered(unstaffed) == (Outcome.FORBIDDEN, 3)
 
 
-def test_before_the_cluster_is_born_there_is_nothing_to_change(control: Control) -> None:
+def test_commands_before_bootstrap_return_not_found(control: Control) -> None:
     for kind, body in (
         (Kind.SET_SLOTS, set_slots(0, SLOTS)),
         (Kind.MOVE_SLOTS, move_slots(0, [])),
@@ -88,7 +88,7 @@ def test_before_the_cluster_is_born_there_is_nothing_to_change(control: Control)
 # ---------------------------------------------------------------- nodes
 
 
-def test_a_node_joins_in_its_latest_life_only(control: Control) -> None:
+def test_node_joins_only_with_its_latest_incarnation(control: Control) -> None:
     control.born()
     assert control.join(5) is Outcome.OK
     assert control.join(5) is Outcome.OK  # the same again
@@ -96,12 +96,12 @@ def test_a_node_joins_in_its_latest_life_only(control: Control) -> None:
     assert control.join(0) is Outcome.STALE_INCARNATION
     assert control.machine.epoch == 1
     moved = Member("k-a-0", "a", 0, "127.0.0.1:9999")
-    assert control.join(5, moved) is Outcome.CONFLICT  # one life has one address
+    assert control.join(5, moved) is Outcome.CONFLICT  # one address per incarnation
     assert control.join(6, moved) is Outcome.OK
     assert control.machine.epoch == 2  # clients find nodes by the map
 
 
-def test_a_node_cannot_take_the_seat_zone_or_address_of_another(control: Control) -> None:
+def test_join_with_a_conflicting_position_zone_or_address_is_refused(control: Control) -> None:
     control.born()
     for member in (
         Member("k-a-0", "b", 0, "127.0.0.1:9999"),
@@ -130,7 +130,7 @@ def test_a_node_is_suspected_before_it_is_down(control: Control) -> None:
     assert control.mark(NodeState.UP, name="none") is Outcome.NOT_FOUND
 
 
-def test_a_node_leaves_drained_and_never_the_last_of_its_slots(control: Control) -> None:
+def test_removal_refuses_a_live_node_and_the_last_replica_of_a_slot(control: Control) -> None:
     control.born()
     control.join(5)
     assert remove(control, "k-a-0", 5) is Outcome.FORBIDDEN
@@ -144,7 +144,7 @@ def test_a_node_leaves_drained_and_never_the_last_of_its_slots(control: Control)
     assert control.machine.cluster_map() is not None
 
 
-def test_a_leader_is_known_by_the_latest_term(control: Control) -> None:
+def test_shard_leader_changes_only_with_a_higher_term(control: Control) -> None:
     def lead(shard: int, node: str, term: int) -> tuple[Outcome, int]:
         return numbered(control.run(Kind.SET_LEADER, commands.set_leader(shard, node, term)))
 
@@ -160,11 +160,11 @@ def test_a_leader_is_known_by_the_latest_term(control: Control) -> None:
 # ---------------------------------------------------------------- leases
 
 
-def test_a_lease_has_one_holder_and_its_token_fences_the_ones_before(control: Control) -> None:
+def test_lease_has_one_holder_and_its_token_fences_earlier_ones(control: Control) -> None:
     outcome, first = control.acquire("one")
     assert outcome is Outcome.OK
     assert control.acquire("two") == (Outcome.LEASE_HELD, first)
-    outcome, second = control.acquire("one")  # born again: its former life is fenced
+    outcome, second = control.acquire("one")  # a restart fences the earlier token
     assert outcome is Outcome.OK
     assert second > first
     assert control.renew(first) is Outcome.STALE_TOKEN
@@ -173,7 +173,7 @@ def test_a_lease_has_one_holder_and_its_token_fences_the_ones_before(control: Co
     control.tick(198)
     assert control.acquire("two")[0] is Outcome.LEASE_HELD
     control.tick(199)
-    assert control.renew(second) is Outcome.STALE_TOKEN  # it has ended
+    assert control.renew(second) is Outcome.STALE_TOKEN  # expired
     outcome, third = control.acquire("two")
     assert outcome is Outcome.OK
     assert third > second
@@ -184,7 +184,7 @@ def test_a_lease_has_one_holder_and_its_token_fences_the_ones_before(control: Co
     assert control.acquire("one")[1] > third
 
 
-def test_what_is_done_under_a_lease_is_refused_once_it_passed_on(control: Control) -> None:
+def test_guarded_commands_are_refused_after_the_lease_expires(control: Control) -> None:
     control.born()
     _, token = control.acquire("one")
     guard = LeaseGuard("scale", token)

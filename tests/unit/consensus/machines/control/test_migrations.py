@@ -1,4 +1,4 @@
-"""Batches of moving slots in the control machine: planned as a whole, and taken step by step."""
+"""Slot migrations in the control machine: planned atomically and advanced step by step."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def mover() -> Mover:
     return made
 
 
-def test_slots_change_their_owner_with_the_switch_and_no_other_step(mover: Mover) -> None:
+def test_slot_owner_changes_only_at_the_switch_step(mover: Mover) -> None:
     assert mover.plan(FIRST, SECOND) is Outcome.OK
     first, second = mover.entries
     for step in list(MoveStep)[1:7]:
@@ -43,7 +43,7 @@ def test_slots_change_their_owner_with_the_switch_and_no_other_step(mover: Mover
     assert mover.entry(second.number).step is MoveStep.PLANNED
 
 
-def test_who_hears_of_the_switch_hears_of_the_slots_with_it(mover: Mover) -> None:
+def test_switch_and_new_slot_map_are_published_together(mover: Mover) -> None:
     """Method: a watcher that is handed one change at a time still gets both at once."""
     mover.plan(FIRST)
     mover.walk(mover.entries[0], MoveStep.VERIFY)
@@ -56,7 +56,7 @@ def test_who_hears_of_the_switch_hears_of_the_slots_with_it(mover: Mover) -> Non
     assert MoveEntry.decode(changes[1].value).step is MoveStep.SWITCH
 
 
-def test_a_step_is_taken_once_from_where_it_was_seen(mover: Mover) -> None:
+def test_step_applies_once_and_only_from_the_expected_step(mover: Mover) -> None:
     mover.plan(FIRST)
     (entry,) = mover.entries
     assert mover.step(entry, MoveStep.PREPARE) is Outcome.OK
@@ -69,8 +69,8 @@ def test_a_step_is_taken_once_from_where_it_was_seen(mover: Mover) -> None:
     assert mover.machine.revision == revision
 
 
-def test_nobody_but_the_holder_of_the_lease_takes_a_step(mover: Mover) -> None:
-    """Goal: a driver that was overtaken must not switch what its successor has rolled back."""
+def test_only_the_lease_holder_can_advance_a_move(mover: Mover) -> None:
+    """Goal: a superseded driver must not switch a move that its successor rolled back."""
     mover.plan(FIRST)
     _, old = mover.acquire("a", lease="moves")
     mover.walk(mover.entries[0], MoveStep.VERIFY)
@@ -81,7 +81,7 @@ def test_nobody_but_the_holder_of_the_lease_takes_a_step(mover: Mover) -> None:
     assert mover.step(entry, MoveStep.SWITCH, guard=LeaseGuard("moves", new)) is Outcome.OK
 
 
-def test_a_plan_is_taken_as_a_whole_and_one_at_a_time(mover: Mover) -> None:
+def test_plans_are_accepted_atomically_and_one_at_a_time(mover: Mover) -> None:
     assert mover.plan(FIRST, BACK._replace(source=0, target=1)) is Outcome.CONDITION
     assert mover.entries == []
     assert mover.plan(FIRST, BACK) is Outcome.OK
@@ -95,13 +95,13 @@ def test_a_plan_is_taken_as_a_whole_and_one_at_a_time(mover: Mover) -> None:
     assert mover.entries[0].number > max(numbers)
 
 
-def test_a_plan_is_for_the_map_that_it_was_made_from(mover: Mover) -> None:
+def test_plan_with_a_stale_epoch_or_token_is_refused(mover: Mover) -> None:
     late = PlanMoves(mover.machine.epoch + 1, (FIRST,)).encode()
     assert mover.run(Kind.PLAN_MOVES, late).outcome is Outcome.STALE_EPOCH
     assert mover.plan(FIRST, guard=LeaseGuard("moves", 1)) is Outcome.STALE_TOKEN
 
 
-def test_a_shard_without_a_member_in_each_zone_is_given_nothing(mover: Mover) -> None:
+def test_target_shard_needs_a_member_in_each_zone(mover: Mover) -> None:
     assert mover.join(5, Member("k-a-2", "a", 2, "127.0.0.1:7900")) is Outcome.OK
     to_it = FIRST._replace(target=2)
     assert mover.plan(to_it) is Outcome.FORBIDDEN
@@ -110,7 +110,7 @@ def test_a_shard_without_a_member_in_each_zone_is_given_nothing(mover: Mover) ->
     assert mover.plan(to_it) is Outcome.OK
 
 
-def test_cancelling_sends_back_what_has_not_switched(mover: Mover) -> None:
+def test_cancel_rolls_back_moves_that_have_not_switched(mover: Mover) -> None:
     mover.plan(FIRST, SECOND, BACK)
     first, second, third = mover.entries
     mover.walk(first, MoveStep.SWITCH)
@@ -128,7 +128,7 @@ def test_cancelling_sends_back_what_has_not_switched(mover: Mover) -> None:
     assert (mover.owner(3), mover.owner(5), mover.owner(9_000)) == (1, 0, 1)
 
 
-def test_slots_that_are_on_their_way_are_not_moved_by_hand(mover: Mover) -> None:
+def test_migrating_slots_cannot_be_moved_manually(mover: Mover) -> None:
     mover.plan(FIRST)
     (entry,) = mover.entries
     epoch = mover.machine.epoch
@@ -175,15 +175,15 @@ def test_a_shard_keeps_its_last_node_until_its_moves_are_over(mover: Mover) -> N
         (Batch(0, 1, (3,)), Batch(0, 1, (3,))),
     ],
 )
-def test_what_is_no_plan_is_malformed(mover: Mover, batches: tuple[Batch, ...]) -> None:
+def test_invalid_plan_is_malformed(mover: Mover, batches: tuple[Batch, ...]) -> None:
     assert mover.plan(*batches) is Outcome.MALFORMED
 
 
-def test_moves_outlive_a_snapshot_and_are_told_to_those_who_come_late(mover: Mover) -> None:
+def test_moves_survive_a_snapshot_and_reach_new_watchers(mover: Mover) -> None:
     mover.plan(FIRST, SECOND)
     mover.walk(mover.entries[0], MoveStep.COPY)
     copy = restored(mover.machine)
     assert isinstance(copy, ControlMachine)
     assert copy.moves.table.records() == mover.entries
-    told = [one for one in copy.everything() if one.kind == MOVE]
-    assert [MoveEntry.decode(one.value) for one in told] == mover.entries
+    published = [one for one in copy.everything() if one.kind == MOVE]
+    assert [MoveEntry.decode(one.value) for one in published] == mover.entries

@@ -1,9 +1,9 @@
-"""A slot moves while its shards and drivers die at every point: never two owners, never none.
+"""A migrating slot has exactly one owner, wherever its shards or drivers crash.
 
-Method: the real control machine and the real driver over modelled shards (`moving.py`).
-Whatever is sent is a *point*. A fault strikes at one: somebody dies, and the message that was on
-its way is lost, has taken effect without anybody knowing, or arrives later. Clients write, read and
-store after every point, and check what they get.
+Method: the real control machine and driver run over modelled shards (`moving.py`). Each message is
+a *point*. A fault at a point crashes one process, and the message in flight is lost, is applied
+without a response, or arrives later. Clients write, read and store after every point, and check the
+results.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from tests.unit.consensus.machines.moving import SLOT, World
 
 POINTS_MAX = 300
 WAITS_MAX = 8
-"""Messages for which writes may wait at one time if one fault strikes."""
+"""The most consecutive messages for which one fault may block writes."""
 
 
 class Dead(enum.Enum):
-    """Who dies."""
+    """The process that crashes."""
 
     SOURCE = enum.auto()
     TARGET = enum.auto()
@@ -38,11 +38,11 @@ class Dead(enum.Enum):
 
 
 class Fault(NamedTuple):
-    """A death.
+    """A crash.
 
     Attributes:
-        dead: who dies.
-        late: after how many points the message arrives that was on its way; None for never.
+        dead: the process that crashes.
+        late: the number of points after which the message in flight arrives; None for never.
     """
 
     dead: Dead
@@ -50,15 +50,15 @@ class Fault(NamedTuple):
 
 
 class CutOffError(Exception):
-    """A message was not answered."""
+    """A message got no response."""
 
 
 class Run:
-    """Drives the world to its end through faults.
+    """Runs the migration to completion through faults.
 
     Args:
-        faults: by the point at which each strikes.
-        cancel_at: the point at which somebody cancels the move.
+        faults: keyed by the point at which each occurs.
+        cancel_at: the point at which the move is cancelled.
     """
 
     def __init__(self, faults: Mapping[int, Fault], cancel_at: int | None = None) -> None:
@@ -76,7 +76,7 @@ class Run:
         self.world.check_end()
 
     def _take_over(self) -> None:
-        """Begin as a driver that knows nothing but the log."""
+        """Start a new driver whose only state is the log."""
         _, token = self.world.log.acquire("driver", lease="moves")
         self._driver = MoveDriver(token, bytes_per_s=1_000)
 
@@ -105,10 +105,10 @@ class Run:
         return True
 
     def _send(self, arrive: Callable[[], object]) -> object:
-        """Return what a message comes to, unless a fault strikes.
+        """Return the result of a message, unless a fault occurs.
 
         Raises:
-            CutOffError: one did, and nobody knows whether it arrived.
+            CutOffError: a fault occurred, and the message may or may not have arrived.
         """
         self.point += 1
         self._now_ms += 1
@@ -142,13 +142,13 @@ class Run:
 UNDISTURBED = Run({})
 
 
-def test_a_move_that_nothing_disturbs_lets_writes_wait_for_a_few_messages_only() -> None:
+def test_fault_free_move_blocks_writes_for_only_a_few_messages() -> None:
     assert UNDISTURBED.world.log.owner(SLOT) == 1
     assert UNDISTURBED.world.waited == 5
 
 
 @pytest.mark.parametrize("dead", Dead)
-def test_every_interrupted_prefix_is_finished(dead: Dead) -> None:
+def test_move_completes_after_a_crash_at_any_point(dead: Dead) -> None:
     for point in range(1, UNDISTURBED.point + 1):
         for late in (None, 0, 1, 6):
             world = Run({point: Fault(dead, late)}).world
@@ -156,7 +156,7 @@ def test_every_interrupted_prefix_is_finished(dead: Dead) -> None:
             assert world.waited <= WAITS_MAX, (point, late)
 
 
-def test_a_move_that_is_cancelled_anywhere_goes_back_or_is_finished() -> None:
+def test_move_cancelled_at_any_point_rolls_back_or_completes() -> None:
     owners = [Run({}, at).world.log.owner(SLOT) for at in range(1, UNDISTURBED.point + 1)]
     assert owners == sorted(owners)
     assert set(owners) == {0, 1}
@@ -167,7 +167,7 @@ FAULTS = st.builds(Fault, st.sampled_from(Dead), st.none() | st.integers(0, 30))
 
 @settings(max_examples=60)
 @given(st.dictionaries(st.integers(1, 60), FAULTS, max_size=12), st.none() | st.integers(1, 60))
-def test_no_series_of_faults_confuses_owners(
+def test_slot_has_one_owner_under_any_fault_sequence(
     faults: dict[int, Fault], cancel_at: int | None
 ) -> None:
     Run(faults, cancel_at)

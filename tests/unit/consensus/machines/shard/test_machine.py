@@ -42,7 +42,7 @@ def shard() -> Shard:
 # ---------------------------------------------------------------- blocks
 
 
-def test_the_first_of_two_writers_wins_and_the_other_is_told(shard: Shard) -> None:
+def test_second_writer_of_a_block_gets_already_stored(shard: Shard) -> None:
     (first,) = shard.commit(block(write=1, zones=0b101))
     (second,) = shard.commit(block(write=2, zones=0b011))
     assert first.outcome is Outcome.OK
@@ -61,7 +61,7 @@ def test_an_overwrite_and_a_compare_and_set_give_later_versions(shard: Shard) ->
     assert shard.find() == 4
 
 
-def test_a_version_never_comes_back_after_a_delete(shard: Shard) -> None:
+def test_version_is_not_reused_after_a_delete(shard: Shard) -> None:
     (first,) = shard.commit(block(write=1))
     ((outcome, deleted),) = shard.delete(DeleteItem(NAMESPACE, key_of(1), 5))
     assert outcome is Outcome.OK
@@ -101,8 +101,8 @@ def test_a_commit_needs_a_deadline(shard: Shard) -> None:
     assert result.outcome is Outcome.MALFORMED
 
 
-def test_writes_under_way_go_on_while_other_slots_move(shard: Shard) -> None:
-    """Goal: a new epoch refuses only writes of slots that came since they began."""
+def test_inflight_writes_continue_while_other_slots_move(shard: Shard) -> None:
+    """Goal: a new epoch refuses only writes to slots acquired after the write began."""
     shard.own(epoch=2, slots=slot_bits({5, 6}))
     shard.own(epoch=3, slots=slot_bits({5, 7}))
     for machine in (shard.machine, cast("ShardMachine", restored(shard.machine))):
@@ -117,7 +117,7 @@ def test_writes_under_way_go_on_while_other_slots_move(shard: Shard) -> None:
         assert log.delete(gone, epoch=3)[0][0] is Outcome.OK
 
 
-def test_a_slot_that_comes_back_is_new_to_its_shard(shard: Shard) -> None:
+def test_reacquired_slot_refuses_writes_from_an_earlier_epoch(shard: Shard) -> None:
     shard.own(epoch=2, slots=slot_bits({6}))
     shard.own(epoch=3)
     assert shard.commit(block(), epoch=2)[0].outcome is Outcome.STALE_EPOCH
@@ -129,7 +129,7 @@ def test_a_slot_that_comes_back_is_new_to_its_shard(shard: Shard) -> None:
     assert shard.run(Kind.PUT_NAMED, put._replace(epoch=3).encode()).outcome is Outcome.OK
 
 
-def test_a_shard_takes_nothing_for_slots_that_it_does_not_own(shard: Shard) -> None:
+def test_writes_to_unowned_slots_return_not_owner(shard: Shard) -> None:
     shard.own(epoch=2, slots=slot_bits({5, 16_383}))
     outcomes = [one.outcome for one in shard.commit(block(1), block(2, slot=6), epoch=2)]
     assert outcomes == [Outcome.OK, Outcome.NOT_OWNER]
@@ -137,14 +137,14 @@ def test_a_shard_takes_nothing_for_slots_that_it_does_not_own(shard: Shard) -> N
     assert shard.delete(DeleteItem(NAMESPACE, key_of(1), 6), epoch=2) == [(Outcome.NOT_OWNER, 0)]
 
 
-def test_ownership_goes_forward_only_and_a_group_keeps_its_members(shard: Shard) -> None:
+def test_ownership_epoch_only_advances_and_zone_count_is_fixed(shard: Shard) -> None:
     assert shard.own(epoch=1).outcome is Outcome.OK  # the same again
     assert shard.own(epoch=1, slots=slot_bits({1})).outcome is Outcome.STALE_EPOCH
     assert shard.own(epoch=2, zones=(2, 2)).outcome is Outcome.FORBIDDEN
     assert shard.own(epoch=2, zones=(3, 2)).outcome is Outcome.MALFORMED
 
 
-def test_zones_that_fetched_a_payload_are_added_to_its_version_alone(shard: Shard) -> None:
+def test_confirm_updates_zones_only_for_the_matching_version(shard: Shard) -> None:
     (first,) = shard.commit(block())
     assert shard.machine.manifests.under_replicated == 1
     gained = ConfirmItem(NAMESPACE, key_of(1), first.version, 0b100)
@@ -173,7 +173,7 @@ def test_a_new_generation_makes_every_older_block_unreadable_at_once(shard: Shar
     assert shard.commit(block(1, write=7, generation=2))[0].outcome is Outcome.OK  # as if absent
 
 
-def test_a_deleted_namespace_takes_nothing_more(shard: Shard) -> None:
+def test_deleted_namespace_refuses_commits(shard: Shard) -> None:
     shard.commit(block(1))
     shard.namespace(GENERATION_DELETED)
     assert shard.find(1) == 0
@@ -182,16 +182,16 @@ def test_a_deleted_namespace_takes_nothing_more(shard: Shard) -> None:
         assert one.outcome is Outcome.STALE_GENERATION
 
 
-def test_what_nobody_can_read_is_swept_and_nothing_else(shard: Shard) -> None:
+def test_sweep_removes_only_unreadable_entries(shard: Shard) -> None:
     shard.commit(*(block(number) for number in range(1, 9)))
     shard.commit(block(20, generation=2))
     shard.delete(DeleteItem(NAMESPACE, key_of(1), 5))
     assert shard.sweep(BLOCKS_TABLE, 1_024) == 0
     assert not shard.machine.manifests.has_dead(0, shard.machine.clock_ms)
     shard.namespace(2)
-    assert shard.machine.manifests.has_dead(0, shard.machine.clock_ms)  # where all of them are
+    assert shard.machine.manifests.has_dead(0, shard.machine.clock_ms)  # all are in part 0
     assert shard.sweep(BLOCKS_TABLE, 1_024) == 7
-    assert len(shard.machine.manifests) == 2  # and the tombstone, which tells why
+    assert len(shard.machine.manifests) == 2  # including the tombstone
     shard.tick(TOMBSTONE_MS)
     assert shard.sweep(BLOCKS_TABLE, 1_024) == 1
     assert shard.find(20) == 1
@@ -234,21 +234,21 @@ def may_collect(shard: Shard, write: int, deadline_ms: int = SOON_MS) -> bool:
 def test_nothing_is_collected_before_its_deadline_has_passed_in_the_log(shard: Shard) -> None:
     shard.tick(SOON_MS)
     assert not may_collect(shard, 1)
-    (one,) = shard.commit(block(write=1), deadline_ms=SOON_MS)  # the latest that can come
+    (one,) = shard.commit(block(write=1), deadline_ms=SOON_MS)  # the last possible commit
     assert one.outcome is Outcome.OK
     shard.tick(SOON_MS + 1)
     assert not may_collect(shard, 1)
     assert may_collect(shard, 2)
 
 
-def test_after_a_payload_may_be_collected_no_commit_can_name_it(shard: Shard) -> None:
+def test_collectable_payload_cannot_be_committed(shard: Shard) -> None:
     shard.tick(SOON_MS + 1)
     assert may_collect(shard, 1)
     assert shard.commit_result([block(write=1)], deadline_ms=SOON_MS).outcome is Outcome.LATE
     assert may_collect(shard, 1)
 
 
-def test_what_was_replaced_deleted_or_invalidated_may_be_collected(shard: Shard) -> None:
+def test_replaced_or_invalidated_payloads_are_collectable(shard: Shard) -> None:
     shard.commit(block(write=1))
     shard.commit(block(write=2, condition=Condition.OVERWRITE))
     shard.tick(2 * SOON_MS)

@@ -1,4 +1,4 @@
-"""Entries that come from another shard: as they were, and by this shard's clock and zones."""
+"""Importing entries from another shard, rebased on the target's clock and zones."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def discard(shard: Shard, serial: int) -> int:
     return count
 
 
-def test_entries_come_with_versions_and_what_is_left_of_their_time() -> None:
+def test_imported_entries_keep_their_versions_and_remaining_ttl() -> None:
     source, target = site(owns=True), site(owns=False)
     source.tick(50_000)
     target.tick(1_000)
@@ -75,7 +75,7 @@ def test_entries_come_with_versions_and_what_is_left_of_their_time() -> None:
     assert large is not None
     assert large.reference is not None
     assert large.reference.zones == 0
-    # It was seen to have ended: it is gone here, too, though nobody ticked.
+    # It expired at the source, so it is expired here even without a tick.
     assert (
         turn(target, Transition.SERVE_READS, 1, revision=source.machine.revision, clock_ms=50_400)
         is Outcome.OK
@@ -84,7 +84,7 @@ def test_entries_come_with_versions_and_what_is_left_of_their_time() -> None:
     assert restored(target.machine).digest() == target.machine.digest()
 
 
-def test_what_changed_is_brought_and_what_went_goes() -> None:
+def test_incremental_import_applies_updates_and_deletes() -> None:
     source, target = site(owns=True), site(owns=False)
     source.commit(block(1, write=7))
     source.put("a", b"1")
@@ -106,7 +106,7 @@ def test_what_changed_is_brought_and_what_went_goes() -> None:
     assert isinstance(fresh, ShardMachine)
     assert (
         changes_since(fresh, known, encode_slot_set(SLOTS)) is None
-    )  # it knows no changes from before
+    )  # a restored machine has no earlier changes
 
 
 def test_late_and_misplaced_entries_are_refused() -> None:
@@ -115,7 +115,7 @@ def test_late_and_misplaced_entries_are_refused() -> None:
     changes = dict(changes_since(source.machine, 1, encode_slot_set(SLOTS)) or ())
     (page,) = pack_pages(NAMED, changes[NAMED])
     early = Import(Fence(1, 1), SLOTS, page).encode()
-    assert target.run(Kind.IMPORT, early).outcome is Outcome.FORBIDDEN  # nobody admitted them
+    assert target.run(Kind.IMPORT, early).outcome is Outcome.FORBIDDEN  # not importing yet
     turn(target, Transition.IMPORT, 2)
     assert target.run(Kind.IMPORT, early).outcome is Outcome.STALE_TOKEN
     other = Import(Fence(1, 2), (6,), page).encode()
@@ -123,7 +123,7 @@ def test_late_and_misplaced_entries_are_refused() -> None:
     assert target.value("a") is None
 
 
-def test_everything_of_some_slots_is_discarded_a_few_thousand_entries_at_a_time() -> None:
+def test_discard_removes_the_entries_of_released_slots_in_batches() -> None:
     shard = site(owns=True)
     for first in range(0, 10_000, 1_000):
         numbers = range(first, first + 1_000)
@@ -132,10 +132,10 @@ def test_everything_of_some_slots_is_discarded_a_few_thousand_entries_at_a_time(
     body = Discard(Fence(1, 1), SLOTS).encode()
     assert shard.run(Kind.DISCARD, body).outcome is Outcome.FORBIDDEN  # they are in use
     assert turn(shard, Transition.RELEASE, 2, epoch=5) is Outcome.OK
-    told = shard.machine.revision
+    revision = shard.machine.revision
     assert discard(shard, 2) >= 2
     manifests = shard.machine.manifests
     assert {one.slot for part in range(PARTS) for one in manifests.readable(part)} == {7}
     assert manifests.usage(NAMESPACE).blocks == len(manifests)
-    assert shard.machine.feed.since(told, 9) == []  # who watches hears of no deletion
-    assert turn(shard, Transition.IMPORT, 3) is Outcome.OK  # they may come back
+    assert shard.machine.feed.since(revision, 9) == []  # watchers see no deletion
+    assert turn(shard, Transition.IMPORT, 3) is Outcome.OK  # can be imported again

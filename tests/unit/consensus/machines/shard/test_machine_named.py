@@ -1,4 +1,4 @@
-"""ShardMachine: named values, and who watches them."""
+"""ShardMachine: named values and their watchers."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def delete(shard: Shard, name: str, if_version: int = 0) -> tuple[Outcome, int]:
     return versioned(shard.run(Kind.DELETE_NAMED, body))
 
 
-def test_named_values_are_deleted_at_a_version_or_at_any(shard: Shard) -> None:
+def test_named_delete_is_conditional_or_unconditional(shard: Shard) -> None:
     _, first = shard.put("a", b"one")
     assert delete(shard, "a", first + 1) == (Outcome.CONDITION, first)
     outcome, gone = delete(shard, "a", first)
@@ -67,7 +67,7 @@ def test_named_values_are_deleted_at_a_version_or_at_any(shard: Shard) -> None:
     assert delete(shard, "a") == (Outcome.NOT_FOUND, 0)
 
 
-def test_a_value_with_a_time_to_live_ends_with_it(shard: Shard) -> None:
+def test_named_value_expires_after_its_ttl(shard: Shard) -> None:
     _, first = shard.put("a", b"x", ttl_ms=500)
     shard.put("b", b"x")
     shard.tick(499)
@@ -99,7 +99,7 @@ def test_names_are_listed_in_order_by_prefix_and_page_by_page(shard: Shard) -> N
     assert list(named.page(named_key(NAMESPACE + 1, ""), b"", 9, 0)) == []
 
 
-def test_names_are_in_order_after_a_restoration_too(shard: Shard) -> None:
+def test_names_stay_sorted_after_a_restore(shard: Shard) -> None:
     names = [f"{number:03}" for number in range(300)]
     for name in reversed(names):
         shard.put(name, name.encode())
@@ -114,7 +114,7 @@ def test_names_are_in_order_after_a_restoration_too(shard: Shard) -> None:
     assert copy.machine.named.stored_bytes == shard.machine.named.stored_bytes
 
 
-def test_what_is_too_large_is_never_proposed() -> None:
+def test_oversized_or_invalid_commands_fail_to_encode() -> None:
     with pytest.raises(TooLargeError, match="16384 bytes"):
         NamedPut(1, 1, 1, 5, "n", bytes(16_385)).encode()
     with pytest.raises(TooLargeError, match="512 bytes"):
@@ -129,13 +129,13 @@ def test_a_reference_needs_zones_and_a_deadline(shard: Shard) -> None:
     assert shard.put_reference("big", 1, zones=0b100) is Outcome.FORBIDDEN
     no_end = 2**64 - 1
     assert shard.put_reference("big", 1, deadline_ms=no_end) is Outcome.MALFORMED
-    assert shard.put("inline", b"x")[0] is Outcome.OK  # nothing can be collected of that
+    assert shard.put("inline", b"x")[0] is Outcome.OK  # an inline value has no payload to collect
 
 
 # ---------------------------------------------------------------- watching
 
 
-def test_watchers_are_told_of_every_change_by_prefix(shard: Shard) -> None:
+def test_watchers_receive_every_change_filtered_by_prefix(shard: Shard) -> None:
     start = shard.machine.revision
     shard.put("a/1", b"x", ttl_ms=10)
     shard.put("b", b"y")

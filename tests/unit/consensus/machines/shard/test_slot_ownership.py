@@ -1,4 +1,4 @@
-"""Slots that come and go: who answers, who takes writes, and what is refused because it is late."""
+"""Slot ownership transitions: which shard serves reads and writes, and fencing of stale ones."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ SLOT = 5
 FAR = 6
 
 
-class Site(Shard):
-    """A shard whose slots come and go."""
+class MigratingShard(Shard):
+    """A shard that acquires and releases slots."""
 
     def turn(self, turn: Transition, serial: int = 1, **more: int) -> Outcome:
         body = TransitionSlots(Fence(1, serial), (SLOT, FAR), turn, **more).encode()
@@ -36,14 +36,14 @@ class Site(Shard):
         return self.machine.slot_ownership.migrations.stage(SLOT)
 
 
-def site(*, owns: bool) -> Site:
-    made = Site(ShardMachine())
+def site(*, owns: bool) -> MigratingShard:
+    made = MigratingShard(ShardMachine())
     made.own(epoch=2, slots=slot_bits({SLOT, FAR, 7} if owns else {7}))
     return made
 
 
 @pytest.mark.parametrize("owns", [True, False])
-def test_a_turn_that_does_not_fit_is_refused(owns: bool) -> None:
+def test_invalid_transition_is_refused(owns: bool) -> None:
     outcomes = {
         Transition.FREEZE: Outcome.OK if owns else Outcome.NOT_OWNER,
         Transition.UNFREEZE: Outcome.OK if owns else Outcome.NOT_OWNER,
@@ -59,12 +59,12 @@ def test_a_turn_that_does_not_fit_is_refused(owns: bool) -> None:
         assert shard.machine.ownership == ownership
 
 
-def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
+def test_handoff_holds_writes_at_both_shards_but_not_reads() -> None:
     source, target = site(owns=True), site(owns=False)
     assert source.turn(Transition.FREEZE) is Outcome.OK
     assert source.write() is Outcome.HELD
     assert source.machine.slot_ownership.serves_reads(SLOT)
-    assert source.commit(block(2, slot=7))[0].outcome is Outcome.OK  # others go on
+    assert source.commit(block(2, slot=7))[0].outcome is Outcome.OK  # other slots continue
     assert target.turn(Transition.IMPORT, origin=0) is Outcome.OK
     assert (target.write(), target.machine.slot_ownership.serves_reads(SLOT)) == (
         Outcome.HELD,
@@ -85,7 +85,7 @@ def test_writes_wait_at_both_owners_and_reads_at_none() -> None:
     assert target.machine.revision > 1_000
 
 
-def test_maps_do_not_move_a_slot_that_is_on_its_way_nor_undo_what_turns_did() -> None:
+def test_maps_neither_move_a_migrating_slot_nor_undo_transitions() -> None:
     source, target = site(owns=True), site(owns=False)
     moved = slot_bits({7})
     source.turn(Transition.FREEZE)
@@ -99,29 +99,29 @@ def test_maps_do_not_move_a_slot_that_is_on_its_way_nor_undo_what_turns_did() ->
     late[1].turn(Transition.IMPORT)
     late[1].turn(Transition.SERVE_READS)
     late[1].turn(Transition.ACTIVATE, epoch=5)
-    late[0].own(epoch=4, slots=slot_bits({SLOT, FAR, 7}))  # of before
+    late[0].own(epoch=4, slots=slot_bits({SLOT, FAR, 7}))  # an older map
     late[1].own(epoch=4, slots=moved)
     assert [one.machine.ownership.owns(SLOT) for one in late] == [False, True]
-    late[1].own(epoch=5, slots=slot_bits({SLOT, FAR, 7, 8}))  # the map of the move has more to say
+    late[1].own(epoch=5, slots=slot_bits({SLOT, FAR, 7, 8}))  # the move's map adds a slot
     assert late[1].machine.ownership.owns(8)
-    assert late[1].write(epoch=1) is Outcome.OK  # it came with all that had happened to it
+    assert late[1].write(epoch=1) is Outcome.OK  # imported with its history
 
 
-def test_what_was_overtaken_is_refused() -> None:
+def test_transition_with_a_stale_fence_is_refused() -> None:
     shard = site(owns=True)
     assert shard.turn(Transition.UNFREEZE, serial=3) is Outcome.OK
     assert shard.turn(Transition.FREEZE, serial=2) is Outcome.STALE_TOKEN
     assert shard.write() is Outcome.OK
     assert shard.turn(Transition.FREEZE, serial=3) is Outcome.OK
-    restart = Site(restored(shard.machine))
+    restart = MigratingShard(restored(shard.machine))
     assert (restart.turn(Transition.UNFREEZE, serial=2), restart.stage) == (
         Outcome.STALE_TOKEN,
         MigrationStage.FROZEN,
     )
 
 
-def test_a_write_that_is_tried_again_after_its_slot_left_takes_effect_once() -> None:
-    """The session stays with the group that it is of: what was applied before is known there."""
+def test_write_retried_after_its_slot_moved_takes_effect_once() -> None:
+    """The session stays with the source group, which remembers the earlier result."""
     shard = site(owns=True)
     shard.run(Kind.OPEN_SESSION, client=CLIENT, deadline_ms=SOON_MS)
     write = Proposal(client=CLIENT, sequence=1, lowest=1, deadline_ms=SOON_MS)
@@ -139,16 +139,16 @@ def test_a_write_that_is_tried_again_after_its_slot_left_takes_effect_once() -> 
     assert found.version == version
 
 
-def test_a_group_that_does_not_know_its_zones_admits_nothing() -> None:
-    assert Site(ShardMachine()).turn(Transition.IMPORT) is Outcome.FORBIDDEN
+def test_import_is_refused_before_the_group_knows_its_zones() -> None:
+    assert MigratingShard(ShardMachine()).turn(Transition.IMPORT) is Outcome.FORBIDDEN
 
 
-def test_ownership_is_kept_as_it_was_told() -> None:
+def test_ownership_is_stored_as_given() -> None:
     shard = site(owns=True)
     assert shard.machine.ownership == Ownership(2, 2, 3, slot_bits({SLOT, FAR, 7}))
 
 
-def test_a_map_waits_for_turns_and_for_nothing_else() -> None:
+def test_is_switching_to_holds_only_while_a_transition_is_pending() -> None:
     slot_ownership = SlotOwnership()
     slot_ownership.own(Ownership(1, 2, 3, slot_bits({1, 2})))
     switched = Ownership(2, 2, 3, slot_bits({1}))
