@@ -1,24 +1,24 @@
-"""The cures of the embedded engine, each with the cut that takes it out again.
+"""The safety fixes of the embedded engine, each with the source patch that removes it.
 
-A cure that no seed misses would be a cure of nothing: `test_ablations.py` has, for each, seeds that
-fail without it. Names of defects (H1 to H11) are those of docs/design/consensus.md.
+To show that the simulation detects each defect, `test_ablations.py` has a seed that fails without
+its fix. The defect names (H1 to H11) are those of docs/design/consensus.md.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from tests.sim.surgery import Cut
+from tests.sim.source_patches import SourcePatch
 
 _ENGINE: Final = "kvorum.consensus.embedded"
 
 
-def _cut(where: str, old: str, new: str) -> Cut:
-    return Cut(f"{_ENGINE}.{where}", old, new)
+def _cut(where: str, old: str, new: str) -> SourcePatch:
+    return SourcePatch(f"{_ENGINE}.{where}", old, new)
 
 
-RAFT: Final[dict[str, tuple[Cut, ...]]] = {
-    # A leader's word that claims nothing about the log moves the commit index all the same.
+RAFT: Final[dict[str, tuple[SourcePatch, ...]]] = {
+    # A bare heartbeat, which does not check the log, advances the commit index.
     "h1-commit-by-snapshot": (
         _cut(
             "raft:Raft._replicate_to",
@@ -31,7 +31,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "self._commit_to(min(message.commit, self.journal.last_index))\n",
         ),
     ),
-    # Entries that are here already are taken back and added anew, with what lies behind them.
+    # Matching entries are truncated and appended again, which drops the entries after them.
     "h2-truncate-matching": (
         _cut(
             "raft:Raft._skip_known_entries",
@@ -41,7 +41,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
         _cut("raft:Raft._on_append", "elif not entries:", "elif False:"),
         _cut("raft:Raft._append_entries", "if prev[0] < self.commit_index:", "if False:"),
     ),
-    # A snapshot that is older than the state replaces it, and the log behind it.
+    # A snapshot that is older than the state replaces it and the log after it.
     "h3-snapshot-backwards": (
         _cut(
             "snapshots:SnapshotReceiver.receive",
@@ -64,11 +64,11 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "if True:",
         ),
     ),
-    # After a restart, the snapshot replaces the log that goes on behind it.
+    # After a restart, the snapshot replaces the log entries that follow it.
     "h4-restart-takes-suffix": (
         _cut("snapshots:align_log", "if last < snapshot.index or", "if True or"),
     ),
-    # Who speaks in a term that is over isn't told so.
+    # The sender of a message from an earlier term is not sent the current term.
     "h5-silent-to-stale": (
         _cut(
             "raft:Raft._accept_leader",
@@ -76,7 +76,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "pass",
         ),
     ),
-    # Who has a vote stands for election without asking whether it would be elected.
+    # A voter starts an election without a pre-vote.
     "h6-no-pre-vote": (
         _cut(
             "raft:Raft._check_election_timeout",
@@ -84,7 +84,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "if True:",
         ),
     ),
-    # Who hears a leader votes for somebody else.
+    # A follower with an active leader grants votes to other candidates.
     "h6-no-stickiness": (
         _cut(
             "raft:Raft._has_active_leader",
@@ -92,13 +92,13 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "False",
         ),
     ),
-    # A leader that no quorum answers goes on to believe in itself.
+    # A leader without a quorum does not step down.
     "h6-no-quorum-check": (_cut("raft:Raft.tick", "self._check_quorum()", "pass"),),
-    # A command that no state machine can apply is an end of the replica, not a result.
+    # A command that raises in the state machine halts the replica instead of returning an error.
     "h7-apply-raises": (
         _cut("requests:Proposals._apply", "except Exception as error:", "except OSError as error:"),
     ),
-    # Whoever waits for an index gets what was applied there, whoever proposed it.
+    # A proposal gets the result applied at its index, even that of another leader's command.
     "h8-answer-by-index": (
         _cut(
             "requests:Proposals.apply_committed",
@@ -106,11 +106,11 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "outcome",
         ),
     ),
-    # A leader never goes back to where its log and a follower's part.
+    # A leader never backtracks to where its log and a follower's diverge.
     "h9-no-backtracking": (
         _cut("raft:Raft._on_append_reply", '"reset": rewind,', '"reset": False,'),
     ),
-    # A leader answers reads without asking whether it still is one.
+    # A leader serves reads without confirming its leadership.
     "h10-unconfirmed-reads": (
         _cut(
             "requests:ReadIndex._is_confirmed",
@@ -118,7 +118,7 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
             "return True",
         ),
     ),
-    # A new leader answers reads before it knows what its predecessor committed.
+    # A new leader serves reads before it knows what its predecessor committed.
     "h10-reads-before-first-commit": (
         _cut("requests:ReadIndex.start_round", "if not raft.has_committed_in_term():", "if False:"),
     ),
@@ -140,8 +140,8 @@ RAFT: Final[dict[str, tuple[Cut, ...]]] = {
     ),
 }
 
-DISK: Final[dict[str, tuple[Cut, ...]]] = {
-    # Nothing is synced before it is promised.
+DISK: Final[dict[str, tuple[SourcePatch, ...]]] = {
+    # Nothing is synced before it is acknowledged.
     "wal-no-sync": (
         _cut(
             "storage.wal:Wal.flush",
@@ -149,7 +149,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "operations += [Append(name, data)]",
         ),
     ),
-    # A follower says that it has entries which its disk hasn't.
+    # A follower acknowledges entries that are not on its disk.
     "ack-before-durable": (
         _cut(
             "raft:Raft._reply",
@@ -157,7 +157,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "mark = 0",
         ),
     ),
-    # A vote leaves before it is durable.
+    # A vote is sent before it is durable.
     "vote-before-durable": (
         _cut(
             "raft:Raft.send_from_upstream",
@@ -166,13 +166,13 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
         ),
         _cut("raft:Raft._campaign", "request, self._vote_mark)", "request, 0)"),
     ),
-    # What a crash tore stays where the next block is written behind it.
+    # A torn block is not truncated, and the next block is written after it.
     "torn-tail-stays": (
         _cut("storage.wal:recover", "disk.run([Truncate(name, end)])", "end = len(data)"),
     ),
-    # What was read back may have been in memory only.
+    # Recovered data is not synced, although it may have been only in the page cache.
     "recovery-no-sync": (_cut("storage.wal:recover", "            Sync(SCRATCH),\n", ""),),
-    # The kernel holds what a failed sync left to be clean, and syncs it no more.
+    # After a failed sync the kernel marks the pages clean and does not write them again.
     "recovery-no-rewrite": (
         _cut(
             "storage.wal:recover",
@@ -182,15 +182,15 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "            Sync(segment_name(files[-1].number)),\n",
         ),
     ),
-    # A new file of the log may have no name after a power loss.
+    # The directory entry of a new log segment may be lost in a power failure.
     "segment-no-folder-sync": (
         _cut("storage.wal:_create_segment", "        SyncDirectory(),\n", ""),
     ),
-    # The log is compacted behind a snapshot that may not be on the disk.
+    # The log is compacted up to a snapshot that may not be durable.
     "snapshot-no-sync": (
         _cut("snapshots:SnapshotStore._finish", "Sync(snapshot_format.BUILDING),", ""),
     ),
-    # The log is compacted behind a snapshot that may have no name on the disk.
+    # The log is compacted up to a snapshot whose directory entry may not be durable.
     "snapshot-no-folder-sync": (_cut("snapshots:SnapshotStore._finish", "SyncDirectory(),", ""),),
     # The same for a snapshot that a leader sent.
     "received-no-sync": (
@@ -198,7 +198,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     ),
     # A failed write is taken for a durable one.
     "no-fail-stop": (_cut("storage.wal:Wal._written", "if error is not None:", "if False:"),),
-    # Damage isn't noticed.
+    # Corruption is not detected.
     "no-checksum": (
         _cut(
             "storage.wal_format:body_at",
@@ -206,7 +206,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "return body",
         ),
     ),
-    # Who lost its disk takes part at once, and is accepted under its old name.
+    # A replica that lost its disk participates at once, and is accepted under its old name.
     "any-incarnation": (
         _cut(
             "storage.identity:load_or_create",
@@ -219,7 +219,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "and False",
         ),
     ),
-    # Who was away while another one was readmitted refuses it until it has that entry.
+    # A replica that missed a readmission refuses the readmitted voter until it has that entry.
     "readmitted-unheard": (
         _cut(
             "transport.handshake:Handshakes._check_hello",
@@ -227,7 +227,7 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
             "and True",
         ),
     ),
-    # Who is caught up after losing its disk votes before it is.
+    # A replica that lost its disk votes before it has caught up.
     "joining-votes": (
         _cut(
             "raft:Raft.may_vote",
@@ -237,4 +237,4 @@ DISK: Final[dict[str, tuple[Cut, ...]]] = {
     ),
 }
 
-CURES: Final = {**RAFT, **DISK}
+ABLATIONS: Final = {**RAFT, **DISK}

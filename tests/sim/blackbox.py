@@ -10,8 +10,10 @@ from tests.sim.requests import Op
 
 
 def check_histories(oracle: Oracle, histories: list[list[Operation]]) -> int:
-    """Tell the oracle of every key whose history no register could have; return how many keys
-    could not be decided, which is neither a pass nor a violation."""
+    """Report every non-linearizable key to the oracle; return the number of undecided keys.
+
+    An undecided key is neither a pass nor a violation.
+    """
     by_key: dict[str, list[history.Operation]] = {}
     for operation in (operation for one in histories for operation in one):
         by_key.setdefault(f"key-{operation.request.key}", []).append(recorded(operation))

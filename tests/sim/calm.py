@@ -1,7 +1,7 @@
-"""Faults that must not cost a cluster its leader: one follower at a time, and never for long.
+"""Faults that must not cause an election: one follower at a time, and only briefly.
 
-What pre-vote and stickiness are for shows nowhere else: without them nothing is lost, but a replica
-that comes back from behind a partition deposes a leader that everybody else is content with.
+Only these runs show the need for pre-vote and stickiness. Without them no data is lost, but a
+replica that returns from a partition deposes a healthy leader.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ AWAY_S = 3.0
 
 
 class CalmFaults:
-    """One fault of one follower, then a while of peace, then the next."""
+    """Injects one fault into one follower at a time, with pauses in between."""
 
     def __init__(self, site: Site, end_s: float) -> None:
         self.counts: Counter[str] = Counter()

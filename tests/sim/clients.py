@@ -1,4 +1,4 @@
-"""Clients: each does one thing at a time, retries it as the same one, and notes what it saw."""
+"""Simulated clients: each runs one operation at a time, retries it, and records the result."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ class Outcome(Enum):
 
 @dataclass
 class Operation:
-    """One operation as its client saw it; without a completion it is open for ever.
+    """One operation as its client saw it; without a completion it is open forever.
 
     Attributes:
         maybe: whether some attempt ended without a definite refusal.
-        over: whether the client gave it up; until then an attempt may be under way.
+        over: whether the client abandoned it; until then an attempt may be in flight.
     """
 
     request: Request
@@ -43,7 +43,7 @@ class Operation:
 
 @dataclass
 class Client:
-    """One client. `ask(node, request, reply)` carries a request to a node that may never answer."""
+    """One client. `ask(node, request, reply)` sends a request to a node that may never respond."""
 
     world: World
     number: int
@@ -66,7 +66,7 @@ class Client:
         self._target = self.random.choice(self.nodes)
 
     def next(self) -> None:
-        """Think, then ask for the next thing."""
+        """Wait for the think time, then send the next request."""
         if not self.stopped:
             self.world.after(self.random.expovariate(1 / self.think_s), self._begin)
 
@@ -100,7 +100,7 @@ class Client:
                 settled[0] = True
                 self._answered(operation, answer)
 
-        # Not every client is patient to the same degree: some retry while the first attempt lives.
+        # Timeouts vary between clients: some retry while the first attempt is still in flight.
         wait_s = 0.3 + ATTEMPT_S * self.random.random() ** 2
         self._timer = self.world.after(wait_s, lambda: once(Answer(Said.UNKNOWN)))
         self.ask(self._target, operation.request, once)
@@ -115,7 +115,7 @@ class Client:
         self._target = answer.hint or self.random.choice(self.nodes)
         late = self.world.now_s - operation.invoke_s > GIVE_UP_S * self.random.random()
         if late or self.stopped or not self.may_retry:
-            # A write that one attempt left unknown stays so, whatever later ones were answered.
+            # A write that one attempt left unknown stays unknown, whatever later attempts return.
             operation.over = True
             self.next()
         else:

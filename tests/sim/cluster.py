@@ -1,4 +1,4 @@
-"""One simulated cluster: hosts, the network between them, who runs on them, and their clients."""
+"""One simulated cluster: hosts, their network, their processes and their clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DAMAGED = ("corrupt", "CorruptLog", "CorruptSnapshot")
 
 
 class Make(Protocol):
-    """What makes a program for one incarnation."""
+    """A factory for the program of one incarnation."""
 
     def __call__(self, process: Process, cluster: Cluster) -> Program: ...
 
@@ -82,7 +82,7 @@ class Cluster:
         return self._can_spare("")
 
     def expect_no_election(self) -> None:
-        """From here on, whoever leads must go on to lead."""
+        """Require that the current leader stays leader from now on."""
         self.oracle.last_term = max(seen.term for seen in self.seen().values())
 
     def left_behind(self) -> None:
@@ -112,14 +112,14 @@ class Cluster:
         )
 
     def lost_disk(self, host: Host) -> None:
-        """A host has an empty disk: at times somebody starts it as if nothing had happened."""
+        """Handle a host with an empty disk, which is sometimes started without `rejoin`."""
         self.world.note(host.name, "has an empty disk")
         self.oracle.wiped(host.name)
         host.rejoins = self._random.random() < 0.4
         host.excuse = DISK_LOST
 
     def stopped_itself(self, process: Process, reason: str) -> None:
-        """A process refused to start or to go on; an operator looks, and starts it again."""
+        """Handle a process that halted or refused to start: an operator restarts it."""
         host = self.hosts[process.name]
         self.world.note(host.name, f"stops itself: {reason}"[:200])
         if not host.excuse:
@@ -131,7 +131,7 @@ class Cluster:
             self.lost_disk(host)
 
     def _operate(self) -> None:
-        """What an operator does about voters that lost their disks, until they have a vote."""
+        """Act as the operator: readmit voters that lost their disks until they can vote."""
         seen, leader = self.seen(), self.leader()
         for name, one in seen.items():
             if one.is_member and self.hosts[name].excuse == DISK_LOST:
@@ -158,12 +158,12 @@ class Cluster:
         self.world.at(back_s, lambda: self.boot(host))
 
     def leader(self) -> str | None:
-        """Who leads the highest term."""
+        """Return the leader of the highest term."""
         leaders = [(seen.term, name) for name, seen in self.seen().items() if seen.leads]
         return max(leaders)[1] if leaders else None
 
     def seen(self) -> dict[str, Seen]:
-        """How those that are up see themselves."""
+        """Return the status that each running replica reports."""
         found = {}
         for name in self.names:
             program = self.programs.get(name)
@@ -194,13 +194,13 @@ class Cluster:
         """Let so many clients begin."""
         for number in range(count):
             client = Client(self.world, number, self.names, self.ask, **manners)  # type: ignore[arg-type]
-            # Who only reads is never held up by a write, and sees what a deposed leader tells.
+            # A read-only client is never blocked by a write, so it sees a deposed leader's reads.
             client.only_reads = client.may_read and number >= count - READERS
             self.clients.append(client)
             client.next()
 
     def ask(self, node: str, request: Request, reply: Callable[[Answer], None]) -> None:
-        """Carry a request to a node and its answer back; either may be lost with the node."""
+        """Deliver a request to a node and its response back; either may be lost in a crash."""
         process = self.hosts[node].process
         if process is None or process.dead:
             return

@@ -1,9 +1,9 @@
-"""A disk in memory that forgets what was not synced, tears what was half written, and fails.
+"""An in-memory disk that loses unsynced data, tears partial writes, and fails.
 
-Each file has what a reader sees (the page cache) and what is durable; between them lie the writes
-since the last sync. A power loss keeps of these a prefix, or any subset of their sectors, the last
-one torn. Names live in the directory and become durable by syncing it; some of the unsynced changes
-may survive, in their order. A killed process loses nothing of this: the page cache stays.
+Each file has visible contents (the page cache) and durable contents; the writes since the last sync
+are the difference. A power loss keeps a prefix of these writes, with the last one torn, or any
+subset of their sectors. Names become durable when the directory is synced; some unsynced changes
+may survive, in order. Killing a process loses nothing, because the page cache stays.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Protocol
 SECTOR_BYTES = 512
 
 
-class Acting(Protocol):
-    """Whoever uses a disk, and can die between two uses."""
+class DiskUser(Protocol):
+    """A user of the disk, which can die between two operations."""
 
     def point(self, what: str) -> None:
         """Pass a point between two effects."""
@@ -51,7 +51,7 @@ class Inode:
         return durable == self.seen
 
     def lose_power(self, rnd: random.Random) -> None:
-        """Keep of what was not synced what a disk might have got to."""
+        """Keep a random part of the unsynced writes."""
         if self.pending:
             kept = rnd.choice((keep_nothing, keep_prefix, keep_prefix, keep_sectors))
             kept(self, rnd)
@@ -84,14 +84,14 @@ def replay(content: bytearray, writes: list[tuple[int, bytes | None]]) -> None:
 
 
 def keep_nothing(inode: Inode, rnd: random.Random) -> None:
-    """The disk got to none of it, or only to the new length: then the tail may be anything."""
+    """Keep no write, or only the new length, in which case the tail is arbitrary."""
     draw, tail = rnd.random(), max(0, len(inode.seen) - len(inode.durable))
     if draw < 0.4:
         inode.durable.extend(bytes(tail) if draw < 0.2 else rnd.randbytes(tail))
 
 
 def keep_prefix(inode: Inode, rnd: random.Random) -> None:
-    """The disk got to the first of the writes, and tore the next."""
+    """Keep a prefix of the writes, and tear the next one."""
     whole = rnd.randint(0, len(inode.pending))
     replay(inode.durable, inode.pending[:whole])
     if whole < len(inode.pending):
@@ -101,7 +101,7 @@ def keep_prefix(inode: Inode, rnd: random.Random) -> None:
 
 
 def keep_sectors(inode: Inode, rnd: random.Random) -> None:
-    """The disk wrote sectors in an order of its own, and got to some of them."""
+    """Keep a random subset of the written sectors."""
     for offset, data in inode.pending:
         if data is None:
             if rnd.random() < 0.5:
@@ -131,14 +131,14 @@ class SimDisk:
         self._durable_names: dict[str, Inode] = {}
         self._pending_names: list[tuple[str, Inode | None]] = []
 
-    # What happens to it.
+    # Faults.
 
     def lose_power(self) -> None:
         """Forget what no sync made durable, but for what happens to survive."""
         ordered = self.random.random() < 0.5
         survive = self.random.randint(0, len(self._pending_names))
         for position, (name, inode) in enumerate(self._pending_names):
-            # A journaling file system keeps their order; nobody promises that it does.
+            # A journaling file system keeps their order, but that is not guaranteed.
             if position < survive if ordered else self.random.random() < 0.5:
                 _enter(self._durable_names, name, inode)
         self._pending_names.clear()
@@ -147,14 +147,15 @@ class SimDisk:
             inode.lose_power(self.random)
 
     def wipe(self) -> None:
-        """Be replaced by an empty one."""
+        """Replace the disk with an empty one."""
         self._names, self._durable_names = {}, {}
         self._pending_names.clear()
 
     def rot(self) -> str | None:
-        """Flip one bit of one durable file, and answer its name.
+        """Flip one bit of one durable file, and return its name.
 
-        Not of the newest of a log: nobody can tell damage to its end from a torn last write.
+        The newest log segment is spared: corruption at its end is indistinguishable from a torn
+        write.
         """
         names = sorted(name for name, inode in self._names.items() if len(inode.seen) > 64)
         newest = max((name for name in names if name.endswith(".wal")), default="")
@@ -173,7 +174,7 @@ class SimDisk:
         """Whether all that is seen is durable, or would be after a sync."""
         return self.fail_syncs == 0 and all(inode.is_sound() for inode in self._names.values())
 
-    # What a process does to it.
+    # Operations of a process.
 
     def sync_wait_s(self) -> float:
         """How long the next sync takes."""
@@ -191,7 +192,7 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, "no such file", name)
         return self._names[name]
 
-    def create(self, process: Acting, name: str) -> Inode:
+    def create(self, process: DiskUser, name: str) -> Inode:
         """A new, empty file under `name`; another of that name loses it."""
         process.point(f"create {name}")
         self._room(1)
@@ -200,8 +201,8 @@ class SimDisk:
         self._pending_names.append((name, inode))
         return inode
 
-    def write(self, process: Acting, inode: Inode, offset: int, data: bytes) -> int:
-        """Write into the page cache; answer how many bytes.
+    def write(self, process: DiskUser, inode: Inode, offset: int, data: bytes) -> int:
+        """Write into the page cache; return the number of bytes.
 
         Raises:
             OSError: no space is left; a part may have been written before.
@@ -216,14 +217,14 @@ class SimDisk:
         inode.write(offset, data)
         return len(data)
 
-    def truncate(self, process: Acting, inode: Inode, length: int) -> None:
+    def truncate(self, process: DiskUser, inode: Inode, length: int) -> None:
         process.point(f"truncate {length}")
         if length > len(inode.seen):
             self._room(length)
         inode.truncate(length)
 
-    def sync(self, process: Acting, inode: Inode) -> None:
-        """Make what was written durable, or fail and never say so again.
+    def sync(self, process: DiskUser, inode: Inode) -> None:
+        """Make what was written durable, or fail and report it only once.
 
         After a failure the kernel holds the pages to be clean: no later sync writes them. Some
         systems drop them; on others they can be read until the power goes, and only then are lost.
@@ -243,21 +244,21 @@ class SimDisk:
             raise OSError(errno.EIO, "input/output error")
         inode.sync()
 
-    def rename(self, process: Acting, source: str, target: str) -> None:
-        """Atomic for whoever looks; durable after the directory is synced."""
+    def rename(self, process: DiskUser, source: str, target: str) -> None:
+        """Rename atomically; the new name is durable after the directory is synced."""
         process.point(f"rename {source}")
         inode = self.inode(source)
         del self._names[source]
         self._names[target] = inode
         self._pending_names += [(target, inode), (source, None)]
 
-    def unlink(self, process: Acting, name: str) -> None:
+    def unlink(self, process: DiskUser, name: str) -> None:
         process.point(f"unlink {name}")
         self.inode(name)
         del self._names[name]
         self._pending_names.append((name, None))
 
-    def sync_directory(self, process: Acting) -> None:
+    def sync_directory(self, process: DiskUser) -> None:
         """Make all names durable."""
         process.point("sync directory")
         if self.fail_syncs > 0:

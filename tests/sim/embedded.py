@@ -104,7 +104,7 @@ class EmbeddedNode:
     def seen(self) -> Seen | None:
         if self._replica is None:
             return None
-        # Not `status`, which is asked for thousands of times here and tells more.
+        # Not `status`, which is more expensive and would be called thousands of times here.
         raft = self._replica.raft
         return Seen(
             term=raft.term,
@@ -134,15 +134,15 @@ class EmbeddedNode:
         return self._subject.digest(self.watched.inner)
 
     def holds(self, request: Request) -> bool:
-        """Not asked of a replica with sessions: the judge replays the log."""
+        """Unused for a replica with sessions: the judge replays the log."""
         raise NotImplementedError(f"{request}")
 
 
 def refusal(error: KvorumError) -> Answer:
-    """What a client hears for an error.
+    """Return the response that a client gets for an error.
 
     Raises:
-        KvorumError: a request of the simulation must not come to this one.
+        KvorumError: the error is not expected for a simulated request.
     """
     if isinstance(error, NotLeaderError):
         return Answer(Said.REFUSED, hint=error.leader)

@@ -1,4 +1,4 @@
-"""Which engine a run simulates, and how hard: the hardened one, one cure short of it, or stock."""
+"""Selects the engine of a run: the hardened one, that one without one fix, or stock pysyncobj."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from unittest.mock import patch
 
 from kvorum.consensus.embedded import raft, requests, snapshots
 from tests.sim import stock
-from tests.sim.ablations import CURES
+from tests.sim.ablations import ABLATIONS
 from tests.sim.cluster import Cluster
 from tests.sim.embedded import LOG_ENTRIES_MAX, EmbeddedNode
-from tests.sim.moods import MOODS, STOCK
+from tests.sim.fault_profiles import FAULT_PROFILES, STOCK
 from tests.sim.process import Process, running
 from tests.sim.run import Plan, Report, run
+from tests.sim.source_patches import patched
 from tests.sim.subjects import ModelSubject, ShardSubject
-from tests.sim.surgery import operated
 
 THINK_S = 0.1
 CALM_THINK_S = 2.0
-"""So long that a follower which hears nothing often has all there is, and would be elected."""
+"""Long enough that an isolated follower often has a complete log and could be elected."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Choice:
     """What to simulate.
 
     Attributes:
-        ablate: name of the cure that is left out; empty for none.
+        ablate: name of the fix that is left out; empty for none.
     """
 
     voters: int = 3
@@ -46,17 +46,17 @@ def simulate(seed: int, choice: Choice) -> Report:
         with stock.installed():
             return run(seed, make_stock, plan)
     subject = ShardSubject() if choice.is_shard else ModelSubject()
-    mood = seed % (len(MOODS) + 1)
+    profile = seed % (len(FAULT_PROFILES) + 1)
     plan = Plan(
         voters=choice.voters,
         subject=subject,
         log_entries_max=LOG_ENTRIES_MAX,
-        kinds=MOODS[min(mood, len(MOODS) - 1)],
-        calm=mood == len(MOODS),
-        think_s=CALM_THINK_S if mood == len(MOODS) else THINK_S,
+        kinds=FAULT_PROFILES[min(profile, len(FAULT_PROFILES) - 1)],
+        calm=profile == len(FAULT_PROFILES),
+        think_s=CALM_THINK_S if profile == len(FAULT_PROFILES) else THINK_S,
     )
-    cuts = CURES[choice.ablate] if choice.ablate else ()
-    with noted_logs(), small_bounds(), operated(cuts):
+    cuts = ABLATIONS[choice.ablate] if choice.ablate else ()
+    with noted_logs(), small_bounds(), patched(cuts):
         return run(seed, lambda process, cluster: EmbeddedNode(process, cluster, subject), plan)
 
 
@@ -84,7 +84,7 @@ BOUNDS: dict[ModuleType, dict[str, int]] = {
 
 @contextmanager
 def small_bounds() -> Iterator[None]:
-    """Let everything that is cut into pieces be cut into many, however little a run writes."""
+    """Shrink all batch and chunk limits, so that even a short run splits its data."""
     with ExitStack() as stack:
         for module, values in BOUNDS.items():
             for name, value in values.items():

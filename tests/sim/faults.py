@@ -1,4 +1,4 @@
-"""What goes wrong, and when: drawn from the seed, and over before the run is judged."""
+"""Fault injection: faults are drawn from the seed, and end before the run is checked."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from functools import partial
 from typing import Protocol
 
 from tests.sim.disk import SimDisk
+from tests.sim.fault_profiles import Kinds
 from tests.sim.model import POISON
-from tests.sim.moods import Kinds
 from tests.sim.network import Network
 from tests.sim.plots import PLOT_S, PLOTS, Play, perform
 from tests.sim.process import HostClock, Process
@@ -22,12 +22,12 @@ FAULT_GAP_S = 0.65
 DOOM_EFFECTS_MAX = 60
 JUMP_MS = 3_600_000
 ALONE_S = 2.5
-"""Whoever nobody could answer for so long must have noticed, by the slowest of clocks."""
+"""An isolated leader must have stepped down after this long, even with the slowest clock."""
 
 
 @dataclass
 class Host:
-    """What outlives a crash: the name, the disk, the clock, and whoever runs there now."""
+    """The state that survives a crash (name, disk and clock), and the current process."""
 
     name: str
     disk: SimDisk
@@ -38,7 +38,7 @@ class Host:
     relapse_effects: int = 0
     """After how many effects of its next process the power goes; 0 for not at all."""
     excuse: str = ""
-    """Why its process may stop itself or not start: what was done to its disk."""
+    """The disk fault that allows its process to halt or refuse to start."""
     rejoins: bool = False
     """Whether it starts with the disk it got in the place of a lost one."""
 
@@ -51,10 +51,10 @@ class Site(Protocol):
     hosts: dict[str, Host]
 
     def leader(self) -> str | None:
-        """Who leads, if somebody does."""
+        """Return the leader, if any."""
 
     def seen(self) -> dict[str, Seen]:
-        """How those that are up see themselves."""
+        """Return the status that each running replica reports."""
 
     def all_are_members(self) -> bool:
         """Whether every host is up and has a vote, so that one may lose everything."""
@@ -66,18 +66,18 @@ class Site(Protocol):
         """Replicas that all see each other again are still in different terms."""
 
     def expect_no_election(self) -> None:
-        """From here on, whoever leads must go on to lead."""
+        """Require that the current leader stays leader from now on."""
 
     def ask(self, node: str, request: Request, reply: Callable[[Answer], None]) -> None:
-        """Carry a request to a node."""
+        """Deliver a request to a node."""
 
     def lost_disk(self, host: Host) -> None:
-        """Hear that a host has an empty disk, and is to be readmitted."""
+        """Note that a host has an empty disk and must be readmitted."""
 
 
 @dataclass
 class Faults:
-    """Draws one fault after another until it is told to stop."""
+    """Injects one random fault after another until it is stopped."""
 
     site: Site
     kinds: Kinds
@@ -100,7 +100,7 @@ class Faults:
         world = self.site.world
         if world.now_s >= self.end_s:
             return
-        if self._is_playing:  # nothing comes between the parts of a plot
+        if self._is_playing:  # a scripted sequence is not interrupted
             world.after(FAULT_GAP_S, self._next)
             return
         has_time = world.now_s + PLOT_S < self.end_s
@@ -119,7 +119,7 @@ class Faults:
     def _played(self) -> None:
         self._is_playing = False
 
-    # Whom it hits: often the leader, since that is where it hurts.
+    # The victim is often the leader, where a fault matters most.
 
     def _host(self) -> Host:
         leader = self.site.leader()
@@ -159,8 +159,7 @@ class Faults:
             self._doom(host, power=True)
 
     def _relapse(self) -> None:
-        """Processes die with writes under way, once and again amid the election that follows,
-        and the power goes soon after they have come back."""
+        """Kill processes during writes and again during the election; cut power after restart."""
         hosts = list(self.site.hosts.values())
         struck = hosts if self.random.random() < 0.7 else [self._host()]
         for host in struck:
@@ -180,7 +179,7 @@ class Faults:
                 host.relapse_effects = self.random.randint(5, 120) if relapse else 0
 
     def _blackout(self) -> None:
-        """The power goes everywhere while all disks but one lag behind; that one comes last."""
+        """Cut all power while all disks but one lag; the most current one restarts last."""
         quick = self._host()
         slow = [host for host in self.site.hosts.values() if host is not quick]
         self._slow_down(slow, 0.5, 1.5)
@@ -196,7 +195,7 @@ class Faults:
             last.down_until_s = min(self.end_s, self.site.world.now_s + 2.5)
 
     def _doze(self) -> None:
-        """A leader stops for about as long as others wait for it, and their disks are slow."""
+        """Pause a leader for about the election timeout, while its peers' disks are slow."""
         leader = self.site.leader()
         process = self.site.hosts[leader].process if leader is not None else None
         if process is not None and not process.dead:
@@ -209,7 +208,7 @@ class Faults:
             process.pause(self._until_s(3.0))
 
     def _poison(self) -> None:
-        """Somebody proposes what no state machine can apply."""
+        """Propose a command that makes the state machine raise."""
         self.site.ask(self._host().name, Request(0, 0, Op.PUT, 0, raw=POISON), lambda _: None)
 
     def _jump(self) -> None:
@@ -217,7 +216,7 @@ class Faults:
 
     def _drift(self) -> None:
         rate = 0.95 + 0.1 * self.random.random()
-        if self.random.random() < 0.4:  # no promise may rest on a clock that runs well
+        if self.random.random() < 0.4:  # no guarantee may depend on accurate clocks
             rate = 0.4 + 1.6 * self.random.random()
         self._host().clock.drift(self.site.world.now_s, rate)
 
@@ -250,7 +249,7 @@ class Faults:
         self.site.network.block(both_ways(names[:at], names[at:]), self._until_s(5.0))
 
     def _one_way(self) -> None:
-        """One host is deaf, or dumb, or it is only so towards one other."""
+        """Block a host's incoming or outgoing traffic, for all peers or for one."""
         one, other = self._pair()
         others = [other] if self.random.random() < 0.5 else [n for n in self.site.hosts if n != one]
         pairs = [(one, peer) for peer in others]
@@ -283,7 +282,7 @@ class Faults:
             self.site.network.block(both_ways([leader], others), until_s)
 
     def _exile(self) -> None:
-        """A leader is cut off for so long that its log is of no use to it any more."""
+        """Isolate a leader for so long that it needs a snapshot afterwards."""
         leader = self.site.leader()
         if leader is not None:
             others = [name for name in self.site.hosts if name != leader]
@@ -291,7 +290,7 @@ class Faults:
             self.site.network.block(both_ways([leader], others), until_s)
 
     def _stale(self) -> None:
-        """What a follower answers comes late for a while, and then not at all."""
+        """Delay a follower's responses for a while, then drop them."""
         leader = self.site.leader()
         one, other = self._pair()
         if leader is not None and leader != one:
@@ -340,7 +339,7 @@ class Faults:
     def _lose_disk(self) -> None:
         """One host gets an empty disk; never two, as that would be more than a minority.
 
-        Often one that has what others lack, while whoever else has it is about to be cut off.
+        It is often a host with entries that others lack, whose other holder is then isolated.
         """
         if not self.site.all_are_members():
             return

@@ -1,9 +1,9 @@
-"""The verdict on a history: the log is the witness, so it is checked in linear time.
+"""Checks a history for linearizability in linear time, using the log as the witness.
 
-A store whose every operation takes effect at one index of one log is linearizable if (a) each
-answer is what the commands up to its index make it, and (b) the indexes respect real time: what
-completed before another began lies before it. Both are checked here for all keys together, which is
-stronger than for each key alone.
+A store whose operations each take effect at one index of one log is linearizable if (a) each
+response follows from the commands up to its index, and (b) the indexes respect real time: an
+operation that completed before another began precedes it. Both are checked for all keys together,
+which is stronger than for each key alone.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Name = tuple[int, int]
 
 @dataclass
 class Effect:
-    """Where a client's write is first in the log, and what applying it answered."""
+    """The first index of a client's write in the log, and its result."""
 
     index: int
     result: bytes
@@ -30,7 +30,7 @@ class Effect:
 
 
 def judge(oracle: Oracle, histories: list[list[Operation]], subject: Subject) -> None:
-    """Tell the oracle of every operation whose answer the log does not bear out."""
+    """Report to the oracle every operation whose response contradicts the log."""
     operations = [operation for history in histories for operation in history]
     completed = [operation for operation in operations if operation.answer is not None]
     reads: dict[int, list[Operation]] = {}
@@ -100,7 +100,7 @@ def _check_write(
 
 
 def _check_order(oracle: Oracle, completed: list[Operation], effects: dict[Name, Effect]) -> None:
-    """What completed before another began must not lie behind it in the log."""
+    """An operation that completed before another began must precede it in the log."""
     ending: list[tuple[float, int, int]] = []
     newest, newest_operation = 0, None
     ordered = sorted(completed, key=lambda operation: operation.invoke_s)
@@ -121,7 +121,7 @@ def _check_order(oracle: Oracle, completed: list[Operation], effects: dict[Name,
 def _check_refusals(
     oracle: Oracle, operations: list[Operation], effects: dict[Name, Effect]
 ) -> None:
-    """What every attempt was definitely refused must be in no log."""
+    """A write whose attempts were all definitely refused must not be in the log."""
     for operation in operations:
         refused = operation.answer is None and operation.over and not operation.maybe
         if refused and _name(operation) in effects:

@@ -92,7 +92,7 @@ class SimLoop:
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Nothing to do: a cancelled timer fires into nothing."""
+        """Do nothing: a cancelled timer is ignored when it fires."""
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._as_loop)
@@ -163,5 +163,5 @@ class SimLoop:
 
 
 def _close(coroutine: Any) -> None:
-    with contextlib.suppress(BaseException):  # the dead have no errors
+    with contextlib.suppress(BaseException):  # ignore errors of a dead process
         coroutine.close()

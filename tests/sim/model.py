@@ -1,7 +1,7 @@
 """The state machine that the simulation replicates: a small map with versions, and sessions.
 
 It stands for the real machines where the engine is under test, and it is the judge's own copy of
-what each command must have answered.
+each command's expected result.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Model:
         self.sessions: dict[int, tuple[int, bytes]] = {}
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply a command; a retry of the newest of a session is answered as it was.
+        """Apply a command; a retry of a session's newest command returns the same result.
 
         Raises:
             ValueError: for the command that is there to raise it, on every replica alike.
@@ -44,7 +44,7 @@ class Model:
         request = Request.decode(command)
         known = self.sessions.get(request.client)
         if known is not None and request.sequence <= known[0]:
-            # Older than the newest: nobody waits for it, and it must not take effect any more.
+            # Older than the newest: no client waits for it, and it must not take effect.
             return known[1] if request.sequence == known[0] else Answer(Said.DONE, index).encode()
         result = self._change(index, request).encode()
         self.sessions[request.client] = (request.sequence, result)
@@ -78,7 +78,7 @@ class Model:
         return hashlib.blake2b(body, digest_size=12).digest()
 
     def snapshot(self) -> Iterator[bytes]:
-        """The state of this moment, in pieces small enough to be torn apart on their way."""
+        """Return the current state in chunks small enough for a transfer to be interrupted."""
         data = self.encode()
         return iter([data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)])
 
@@ -106,7 +106,7 @@ class Model:
 
 
 class ModelRestoration:
-    """A snapshot on its way into a model."""
+    """A snapshot that is being restored into a model."""
 
     def __init__(self, model: Model) -> None:
         self._model = model

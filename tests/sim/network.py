@@ -1,10 +1,10 @@
-"""Connections between processes: in order while they last, and broken in every way one can break.
+"""Simulated connections: ordered while they last, and subject to every kind of failure.
 
-Between two processes there is at most one connection, and both ends know it under a number that
-rises. When it breaks, each end may still get some of the frames that were under way, in order,
-until it learns of the break, and the ends learn at different times: so what one sent long ago can
-reach the other after the first has connected anew or has been born anew. A path can be closed in
-one direction only, flap, or be slow, and a process that is stopped neither reads nor closes.
+Two processes share at most one connection, which both ends identify by an increasing epoch. When it
+breaks, each end may still receive some of the frames in flight, in order, until it learns of the
+break. The ends learn at different times, so an old frame can arrive after its sender has
+reconnected or restarted. A path can be blocked in one direction, flap or be slow, and a paused
+process neither reads nor closes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class End(Protocol):
     process: Process
 
     def up(self, peer: str, epoch: int) -> None:
-        """A connection to `peer` stands."""
+        """A connection to `peer` is established."""
 
     def down(self, peer: str, epoch: int) -> None:
         """It is gone."""
@@ -39,7 +39,7 @@ class End(Protocol):
 
 
 @dataclass
-class Way:
+class Direction:
     """One direction of a connection."""
 
     frames: deque[bytes] = field(default_factory=deque)
@@ -54,11 +54,11 @@ class Connection:
 
     epoch: int
     ends: dict[str, End]
-    ways: dict[str, Way]
+    ways: dict[str, Direction]
     """By the name of the receiver."""
     broken: bool = False
     told: set[str] = field(default_factory=set)
-    """Who was told that it stands, and not yet that it is gone."""
+    """The ends that were notified of the connection, but not yet of its loss."""
 
 
 @dataclass
@@ -78,7 +78,7 @@ class Network:
         self._random = world.stream("network")
         self._names = names
         self._ends: dict[str, End] = {}
-        # Who believes in which connection, by (own name, peer's name).
+        # The connection that each end considers current, by (own name, peer's name).
         self._held: dict[tuple[str, str], Connection] = {}
         self._dialling: set[tuple[str, str]] = set()
         self._epoch = 0
@@ -107,7 +107,7 @@ class Network:
                     self._break(connection, {peer: learn_s})
 
     def send(self, end: End, peer: str, epoch: int | None, frame: bytes) -> bool:
-        """Send over the connection of `epoch` (None: whichever stands); False if it is gone."""
+        """Send over the connection of `epoch` (None: the current one); False if it is gone."""
         name = end.process.name
         connection = self._held.get((name, peer))
         if connection is None or name not in connection.told:
@@ -116,23 +116,23 @@ class Network:
             return False
         if connection.broken:
             return True  # written into a socket whose other end is gone
-        way = connection.ways[peer]
-        if len(way.frames) >= FRAMES_MAX:
+        direction = connection.ways[peer]
+        if len(direction.frames) >= FRAMES_MAX:
             self.cut(name, peer)
             return False
         self.sent += 1
-        way.frames.append(frame)
-        way.last_s = max(end.process.now_s() + self._delay_s(name, peer), way.last_s)
-        self._arrive_at(way.last_s, connection, peer)
+        direction.frames.append(frame)
+        direction.last_s = max(end.process.now_s() + self._delay_s(name, peer), direction.last_s)
+        self._arrive_at(direction.last_s, connection, peer)
         return True
 
     def close(self, end: End, peer: str, epoch: int) -> None:
-        """Break a connection from one end, which is told so."""
+        """Close a connection from one end, which is notified."""
         connection = self._held.get((end.process.name, peer))
         if connection is not None and connection.epoch == epoch:
             self._break(connection, {end.process.name: 0.0, peer: 0.005})
 
-    # What happens to the network.
+    # Faults.
 
     def cut(self, one: str, other: str) -> None:
         """Break the connection between two processes; each learns in its own time."""
@@ -172,7 +172,7 @@ class Network:
         for pair in self.paths:
             self._dial(*pair)
 
-    # How it comes about.
+    # Internals.
 
     def _delay_s(self, source: str, target: str) -> float:
         path = self.paths[source, target]
@@ -186,34 +186,34 @@ class Network:
         self._world.at(when_s, lambda: self._arrive(connection, receiver), process)
 
     def _arrive(self, connection: Connection, receiver: str) -> None:
-        way = connection.ways[receiver]
+        direction = connection.ways[receiver]
         sender = next(name for name in connection.ends if name != receiver)
-        if receiver not in connection.told or not way.frames or not way.still:
+        if receiver not in connection.told or not direction.frames or not direction.still:
             return
         opens_s = self.paths[sender, receiver].closed_until_s
         if opens_s > self._world.now_s:
-            way.last_s = max(way.last_s, opens_s + 0.001)
+            direction.last_s = max(direction.last_s, opens_s + 0.001)
             self._arrive_at(opens_s + 0.001, connection, receiver)
             return
-        way.still -= 1
-        frame = way.frames.popleft()
+        direction.still -= 1
+        frame = direction.frames.popleft()
         self._world.note(receiver, f"{len(frame)} bytes from {sender}")
         connection.ends[receiver].receive(sender, connection.epoch, frame)
         if not connection.broken:
-            way.still = FRAMES_MAX
+            direction.still = FRAMES_MAX
 
     def _break(self, connection: Connection, learn_s: dict[str, float]) -> None:
         if not connection.broken:
             connection.broken = True
-            for way in connection.ways.values():
-                way.still = self._random.randint(0, len(way.frames))
+            for direction in connection.ways.values():
+                direction.still = self._random.randint(0, len(direction.frames))
         for name, wait_s in learn_s.items():
             process = connection.ends[name].process
             learn = lambda name=name: self._learn(connection, name)  # noqa: E731
             self._world.after(wait_s, learn, process)
 
     def _learn(self, connection: Connection, name: str) -> None:
-        """One end is told that the connection is gone, and dials anew."""
+        """Notify one end that the connection is gone; it then redials."""
         peer = next(other for other in connection.ends if other != name)
         if self._held.get((name, peer)) is connection:
             del self._held[name, peer]
@@ -238,11 +238,11 @@ class Network:
     def _connect(self, pair: tuple[str, str]) -> None:
         ends = {name: self._ends.get(name) for name in pair}
         one, other = ends[pair[0]], ends[pair[1]]
-        held = [self._held.get(way) for way in (pair, pair[::-1])]
+        held = [self._held.get(direction) for direction in (pair, pair[::-1])]
         if one is None or other is None or (held[0] is held[1] and held[0] is not None):
             self._dialling.discard(pair)
             return
-        opens_s = max(self.paths[way].closed_until_s for way in (pair, pair[::-1]))
+        opens_s = max(self.paths[direction].closed_until_s for direction in (pair, pair[::-1]))
         opens_s = max(opens_s, one.process.free_at_s, other.process.free_at_s)
         if opens_s > self._world.now_s:
             again_s = opens_s + DIAL_S * self._random.random()
@@ -251,7 +251,7 @@ class Network:
         self._dialling.discard(pair)
         self._epoch += 1
         both = {pair[0]: one, pair[1]: other}
-        connection = Connection(self._epoch, both, {name: Way() for name in pair})
+        connection = Connection(self._epoch, both, {name: Direction() for name in pair})
         for name, peer in (pair, pair[::-1]):
             old = self._held.get((name, peer))
             self._held[name, peer] = connection
@@ -259,7 +259,7 @@ class Network:
             self._world.at(self._world.now_s, stand, both[name].process)
 
     def _stand(self, connection: Connection, name: str, old: Connection | None) -> None:
-        """One end is told that a connection stands; the one before it ends here at the latest."""
+        """Notify one end of a new connection, which ends its previous one."""
         if old is not None:
             self._break(old, {})
             self._learn(old, name)

@@ -1,8 +1,8 @@
-"""What must hold, whatever fails: every rule by which a run is judged while it goes on.
+"""The invariants that are checked while a run is in progress.
 
-The oracle is told of each command that a replica applies, of each term and leader, and of what the
-clients were promised. It keeps one log of its own, made of what was applied first at each index; a
-replica that applies something else there has diverged.
+The oracle is notified of each applied command, each term and leader, and each acknowledgement to a
+client. It keeps its own log of the first command applied at each index; a replica that applies
+another command there has diverged.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Oracle:
             self.violations.append(Violation(kind, self.world.now_s, text))
 
     def booted(self, name: str) -> None:
-        """A new incarnation starts: what is volatile begins anew, what it said does not."""
+        """A new incarnation starts: volatile state is reset, but terms and votes still bind it."""
         self._terms.pop(name, None)
         self._promised[name] = max(self._promised.get(name, 0), self._spoken.get(name, 0))
         self._commits.pop(name, None)
@@ -74,9 +74,9 @@ class Oracle:
             self.last_term = None
 
     def spoke(self, name: str, term: int) -> None:
-        """A replica said something in `term`: its later lives may not speak in an older one.
+        """A replica sent a message in `term`: later incarnations must not use an older term.
 
-        Within one life what waits for the disk may leave later than what was said after it.
+        Within one incarnation, a message that waits for the disk may be sent after a later one.
         """
         if term < self._promised.get(name, 0):
             self.broken("term-backwards", f"{name} spoke in {self._promised[name]}, now in {term}")

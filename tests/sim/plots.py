@@ -1,7 +1,7 @@
-"""Sequences of faults that chance hardly ever draws, because each must follow on the one before.
+"""Scripted fault sequences that random faults rarely produce, because each depends on the last.
 
-A plot watches the replicas closely and does the next thing in the moment in which it matters. Whom
-it hits, and what comes of it, is still the seed's: a plot that does not come about ends unharmed.
+A plot watches the replicas and injects each fault at the moment that matters. The seed still
+selects the victims and the outcome; a plot whose conditions are not met ends without effect.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class Until:
 
 
 Plot = Generator[Until, bool, None]
-"""Yields what it waits for, and is told whether that came about in time."""
+"""Yields conditions to wait for, and receives whether each was met in time."""
 
 
 def overtaken(site: Site, chance: random.Random) -> Plot:
-    """A leader comes back with entries that another one's term has passed by (Raft, figure 8).
+    """A leader returns with entries that a later term has superseded (Raft, figure 8).
 
-    It is elected again, a quorum takes some of those entries, and before that quorum has one of the
-    new term, the other one wins: its log ends in a later term than what they have.
+    It is elected again and a quorum accepts some of those entries. Before that quorum has an entry
+    of the new term, the other leader wins, because its log ends in a later term than theirs.
     """
     network, names = site.network, sorted(site.seen())
     old = site.leader()
@@ -83,10 +83,10 @@ def overtaken(site: Site, chance: random.Random) -> Plot:
 
 
 def false_alarm(site: Site, _chance: random.Random) -> Plot:
-    """A follower begins a term of its own just when the leader can be heard again.
+    """A follower starts a new term just when the leader becomes reachable again.
 
-    Nobody hears of its term; the leader, whose clock runs slowly, goes on in the one before. It
-    must be told in the end, or the one that was alarmed would never follow anybody again.
+    No peer learns of that term, and the leader, whose clock is slow, continues in the earlier one.
+    It must learn of the new term eventually, or the follower would never follow a leader again.
     """
     leader = site.leader()
     if leader is None:
@@ -128,7 +128,7 @@ PLOTS: dict[str, Play] = {
 
 
 def perform(site: Site, plot: Plot, over: Callable[[], None]) -> None:
-    """Let a plot come about, as far as it does, and put everything right behind it."""
+    """Run a plot as far as its conditions are met, then undo its faults."""
 
     def end() -> None:
         _restore(site)

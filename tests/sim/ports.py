@@ -68,7 +68,7 @@ class SimClock:
 
 @dataclass
 class _Batch:
-    """Operations of one lane, one after the other, and what hears of their end."""
+    """The sequential operations of one lane, and their completion callback."""
 
     steps: deque[Callable[[], float]]
     done: Callable[[DiskError | None], None]
@@ -109,7 +109,7 @@ class SimDiskPort:
     def submit(self, lane: Lane, operations: Sequence[Operation], done: Done) -> None:
         steps: deque[Callable[[], float]] = deque()
         for operation in operations:
-            # What a sync makes durable is so at its end, not when it is asked for.
+            # A sync makes data durable when it completes, not when it is requested.
             if isinstance(operation, Sync | SyncDirectory):
                 steps.append(self.process.disk.sync_wait_s)
             steps.append(partial(self._do, operation))
@@ -169,7 +169,7 @@ class SimDiskPort:
             batch.done(error)
 
     def _do(self, operation: Operation) -> float:
-        """Do one operation; answer how long it takes."""
+        """Perform one operation; return how long it takes."""
         process, disk = self.process, self.process.disk
         match operation:
             case Append(name, data):
@@ -192,7 +192,7 @@ class SimDiskPort:
 
 
 def translated(error: OSError) -> DiskError:
-    """What the port says for what the disk said."""
+    """Translate a disk error into the port's error."""
     if error.errno == errno.ENOSPC:
         return DiskFullError(f"no room: {error}", field="disk")
     return DiskFailedError(f"the disk failed: {error}", field="disk")
@@ -217,7 +217,7 @@ class SimLinks:
         self.network.send(self, peer, epoch, frame)
 
     def _overhear(self, peer: str, frame: bytes) -> None:
-        """Let the oracle hold the replica to its word: what it says must be durable by now."""
+        """Report a sent message to the oracle: the state that it promises must be durable."""
         message, name = decode(frame), self.process.name
         if isinstance(message, Hello | Welcome | Reject):
             return

@@ -53,7 +53,7 @@ class HostClock:
         return EPOCH_MS + self.jump_ms + int(self.monotonic_s(true_s) * 1000)
 
     def drift(self, true_s: float, rate: float) -> None:
-        """Go on at another rate from here."""
+        """Change the rate from now on."""
         self._base_local_s = self.monotonic_s(true_s)
         self._base_true_s = true_s
         self.rate = rate

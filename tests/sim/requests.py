@@ -1,4 +1,4 @@
-"""What clients of the simulation ask for, and what they are answered; the same for every engine."""
+"""The requests and responses of simulated clients; the same for every engine."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Request:
 
 
 class Said(enum.Enum):
-    """How a node answers a request."""
+    """The status of a response."""
 
     DONE = "done"
     """It was applied, or read."""
@@ -65,14 +65,14 @@ class Said(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a node answers.
+    """A node's response.
 
     Attributes:
         at: index of the log at which the request took effect, or was read.
         ok: whether the condition held; True without one.
         version: version that the key has after it, 0 for none.
         value: value that the key has after it.
-        hint: the leader, for who asked the wrong node.
+        hint: the leader, if the request went to another node.
     """
 
     said: Said
@@ -95,7 +95,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One replica, as it sees itself."""
+    """The status that a replica reports."""
 
     term: int
     leads: bool
@@ -121,7 +121,7 @@ class Program(Protocol):
         """Serve a request; called inside the process, which may die before it replies."""
 
     def seen(self) -> Seen | None:
-        """How it sees itself; None while it is not up yet."""
+        """Return its status; None until it has started."""
 
     def readmit(self, node: str, incarnation: int) -> None:
         """Propose to know a voter that lost its disk by a new incarnation."""

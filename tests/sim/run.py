@@ -1,4 +1,4 @@
-"""One seed, one run: faults under load, then quiet, then the verdict."""
+"""One run of one seed: faults under load, a quiet period, then the final checks."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tests.sim.blackbox import check_histories
 from tests.sim.calm import CalmFaults
 from tests.sim.clients import Outcome
 from tests.sim.cluster import Cluster, Make
+from tests.sim.fault_profiles import ALL, Kinds
 from tests.sim.faults import Faults
 from tests.sim.judge import acknowledged, judge
-from tests.sim.moods import ALL, Kinds
 from tests.sim.oracle import Violation
 from tests.sim.requests import Answer, Op, Request, Said
 from tests.sim.subjects import ModelSubject, Subject
@@ -70,7 +70,7 @@ def run(seed: int, make: Make, plan: Plan) -> Report:
     except StandstillError as error:
         cluster.oracle.broken("livelock", str(error))
     finally:
-        _bury(cluster)
+        _release(cluster)
         if was_collecting:
             gc.enable()
     acked, reads = acknowledged(cluster.histories())
@@ -95,7 +95,7 @@ def run(seed: int, make: Make, plan: Plan) -> Report:
 
 
 def _live(cluster: Cluster, plan: Plan) -> Faults | CalmFaults:
-    """Let it all happen, and judge it."""
+    """Run the simulation and check the result."""
     world = cluster.world
     cluster.start()
     if plan.subject is not None:
@@ -118,8 +118,8 @@ def _live(cluster: Cluster, plan: Plan) -> Faults | CalmFaults:
     return faults
 
 
-def _bury(cluster: Cluster) -> None:
-    """Let go of what still runs."""
+def _release(cluster: Cluster) -> None:
+    """Release the processes that are still running."""
     for host in cluster.hosts.values():
         if host.process is not None:
             host.process.dead = True
@@ -127,7 +127,7 @@ def _bury(cluster: Cluster) -> None:
 
 
 def _heal(cluster: Cluster) -> None:
-    """End every fault: whoever is down comes back, and all can see all."""
+    """End every fault: restart all hosts and heal the network."""
     cluster.world.note("faults", "over")
     cluster.network.heal()
     for host in cluster.hosts.values():
@@ -143,11 +143,11 @@ def _expect_progress(cluster: Cluster, plan: Plan) -> None:
     """A quiet cluster must elect, serve every client, and bring all replicas to one place."""
     world = cluster.world
     begin_s = world.now_s
-    # Load goes on for some of it: what is left hanging then must still be served.
+    # The load continues for part of it; requests still pending then must be served.
     world.run_until(begin_s + plan.quiet_s / 5)
     for client in cluster.clients:
         client.stopped = True
-    probe = Errand(cluster, Request(plan.clients, 1, Op.PUT, KEYS, 1))
+    probe = RetriedRequest(cluster, Request(plan.clients, 1, Op.PUT, KEYS, 1))
     probe.ask()
     end_s = begin_s + plan.quiet_s
     while world.now_s < end_s and not (probe.done and _converged(cluster)):
@@ -163,9 +163,9 @@ def _expect_progress(cluster: Cluster, plan: Plan) -> None:
 
 
 def _set_up(cluster: Cluster, commands: list[bytes]) -> None:
-    """Have these applied, one after the other, before anything else is asked for."""
+    """Apply these commands in order before any other request."""
     for number, command in enumerate(commands):
-        errand = Errand(cluster, Request(0, number, Op.PUT, 0, raw=command))
+        errand = RetriedRequest(cluster, Request(0, number, Op.PUT, 0, raw=command))
         errand.ask()
         while not errand.done:
             cluster.world.run_until(cluster.world.now_s + 0.05)
@@ -174,8 +174,8 @@ def _set_up(cluster: Cluster, commands: list[bytes]) -> None:
                 return
 
 
-class Errand:
-    """A request that is asked of all nodes in turn until one does it."""
+class RetriedRequest:
+    """A request that is sent to each node in turn until one executes it."""
 
     def __init__(self, cluster: Cluster, request: Request) -> None:
         self.done = False

@@ -1,4 +1,4 @@
-"""Stock pysyncobj, unchanged, in the simulator: its violations show that this can see any.
+"""Unmodified pysyncobj in the simulator; its violations show that the checks work.
 
 Only what the library imports is replaced: its clock, its randomness, its transport, and the file
 calls of its journal and of its dumps, which go to the simulated disk.
@@ -36,7 +36,7 @@ READ_CREEP_S = 1e-5
 COMPACTION_ENTRIES_MIN = 40
 
 
-class Steady(Node):  # type: ignore[misc]
+class StableHashName(Node):  # type: ignore[misc]
     """A node's name, with a hash that is the same in every interpreter."""
 
     def __hash__(self) -> int:
@@ -90,7 +90,7 @@ class FileView(io.RawIOBase):
 
 
 class Mapping:
-    """A memory-mapped file: stores go to the page cache, and nobody syncs it."""
+    """A memory-mapped file: stores go to the page cache and are never synced."""
 
     opened: Inode
 
@@ -119,7 +119,7 @@ class Mapping:
 
 
 class Files:
-    """What the library asks of `os`, `os.path`, `mmap` and `shutil`."""
+    """The functions of `os`, `os.path`, `mmap` and `shutil` that the library uses."""
 
     path: Any
     mmap = Mapping
@@ -148,7 +148,7 @@ def open_file(name: str, mode: str = "r") -> io.RawIOBase:
     return FileView(name, mode)
 
 
-class Drawn:
+class ProcessRandom:
     """The `random` module of the running process."""
 
     @staticmethod
@@ -157,7 +157,7 @@ class Drawn:
 
 
 def monotonic_s() -> float:
-    """The clock of the running process; a look takes time, or the library would spin for ever."""
+    """The running process's clock; each read takes time, or the library would spin forever."""
     process = running()
     process.block(READ_CREEP_S)
     return process.monotonic_s()
@@ -185,7 +185,7 @@ class NoPoller:
 SEAMS: dict[Any, dict[str, Any]] = {
     stock_engine: {
         "monotonicTime": monotonic_s,
-        "random": Drawn,
+        "random": ProcessRandom,
         "os": Files,
         "createPoller": lambda _kind: NoPoller(),
     },
@@ -217,7 +217,11 @@ class StockMachine(stock_engine.SyncObj):  # type: ignore[misc]
     def __init__(self, end: StockNode, others: list[Any], conf: Any) -> None:
         self.end = end
         super().__init__(
-            Steady(end.process.name), others, conf, nodeClass=Steady, transportClass=StockTransport
+            StableHashName(end.process.name),
+            others,
+            conf,
+            nodeClass=StableHashName,
+            transportClass=StockTransport,
         )
         self.keys: dict[str, int] = {}
 
@@ -251,7 +255,7 @@ class StockNode:
             fullDumpFile="dump",
             onStateChanged=self._state_changed,
         )
-        others = [Steady(name) for name in self._names if name != self.process.name]
+        others = [StableHashName(name) for name in self._names if name != self.process.name]
         self.machine = StockMachine(self, others, conf)
         self.network.join(self)
         self._tick()
@@ -265,7 +269,7 @@ class StockNode:
         self.process.loop.call_later(TICK_S, self._tick)
 
     def _guarded(self, call: Callable[..., Any], *args: Any) -> None:
-        """The library's own thread logs exceptions and goes on; so does this."""
+        """Log exceptions and continue, as the library's own thread does."""
         try:
             call(*args)
         except Exception as error:  # noqa: BLE001 - what the library does

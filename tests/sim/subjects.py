@@ -1,4 +1,4 @@
-"""What is replicated in a run: a small model for the engine's sake, or a shard's own machine.
+"""The state machine of a run: a small model that tests the engine, or the real shard machine.
 
 A subject turns requests into commands and results into answers, and makes machines: one for each
 replica, and one more for the judge, who replays the log.
@@ -43,7 +43,7 @@ class Subject(Protocol):
 
     Attributes:
         bears_poison: whether it raises for `POISON`; otherwise a replica stops at it for good,
-            and whoever proposes has to keep it out.
+            and the proposer must filter it out.
     """
 
     bears_poison: bool
@@ -64,7 +64,7 @@ class Subject(Protocol):
         """Client and sequence of a write; None for what belongs to no client."""
 
     def answer(self, request: Request, index: int, result: bytes) -> Answer:
-        """What a result says."""
+        """Decode a result into a response."""
 
     def read(self, machine: StateMachine, key: int) -> Answer:
         """What a machine holds under a key, and at which index it is."""
@@ -224,7 +224,7 @@ class Watched:
 
 
 class WatchedRestoration:
-    """A snapshot on its way into a watched machine."""
+    """A snapshot that is being restored into a watched machine."""
 
     def __init__(self, watched: Watched, inner: Restoration) -> None:
         self._watched = watched

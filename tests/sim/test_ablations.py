@@ -1,15 +1,15 @@
-"""Every cure is needed: without it, a seed fails that holds with it.
+"""Every fix is needed: some seed passes with it and fails without it.
 
-Method: run the engine with one cure cut out over seeds of the mood in which the defect shows, until
-one fails. Each number is the seed that failed when the table was written; since any change of the
-engine shifts what a seed does, those after it are tried too.
+Method: run the engine without one fix over seeds of the fault profile that exposes the defect,
+until one fails. Each number is the seed that failed when the table was written. Any change to the
+engine changes what a seed does, so later seeds are tried too.
 """
 
 import pytest
 
-from tests.sim.ablations import CURES
+from tests.sim.ablations import ABLATIONS
 from tests.sim.engines import Choice, simulate
-from tests.sim.moods import MOODS
+from tests.sim.fault_profiles import FAULT_PROFILES
 
 TRIED = 25
 
@@ -45,20 +45,20 @@ FAILING = {
     "joining-votes": 8,
     "readmitted-unheard": 488,
 }
-"""By cure, a seed that fails without it."""
+"""For each fix, a seed that fails without it."""
 VOTERS = {"readmitted-unheard": 5}
-"""Where three will not do: with one away, they cannot readmit another."""
+"""Fixes that need more than three voters: with one down, three cannot readmit another."""
 
 
-def test_the_table_names_every_cure() -> None:
-    assert sorted(FAILING) == sorted(CURES)
+def test_every_ablation_has_a_failing_seed_entry() -> None:
+    assert sorted(FAILING) == sorted(ABLATIONS)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("cure", "first"), FAILING.items(), ids=FAILING)
-def test_a_seed_fails_without_the_cure(cure: str, first: int) -> None:
-    step = len(MOODS) + 1
+def test_some_seed_fails_without_the_fix(cure: str, first: int) -> None:
+    step = len(FAULT_PROFILES) + 1
     for seed in dict.fromkeys([first, *range(first % step, TRIED * step, step)]):
         if simulate(seed, Choice(voters=VOTERS.get(cure, 3), ablate=cure)).violations:
             return

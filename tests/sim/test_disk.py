@@ -1,4 +1,4 @@
-"""The simulated disk forgets what a real one may forget, and nothing else."""
+"""The simulated disk loses exactly the data that a real one may lose."""
 
 import errno
 import random
@@ -8,14 +8,14 @@ import pytest
 from tests.sim.disk import SECTOR_BYTES, SimDisk
 
 
-class Anyone:
-    """Whoever uses the disk, and doesn't die of it."""
+class FakeProcess:
+    """A user of the disk that never crashes."""
 
     def point(self, what: str) -> None:
         """Pass."""
 
 
-USER = Anyone()
+USER = FakeProcess()
 
 
 def disk_with(data: bytes, *, synced: bool, seed: int = 0) -> SimDisk:
@@ -28,7 +28,7 @@ def disk_with(data: bytes, *, synced: bool, seed: int = 0) -> SimDisk:
     return disk
 
 
-def test_what_was_synced_survives_every_power_loss() -> None:
+def test_synced_data_survives_every_power_loss() -> None:
     for seed in range(200):
         disk = disk_with(b"durable" * 500, synced=True, seed=seed)
         disk.write(USER, disk.inode("file"), 3500, b"x" * 3000)
@@ -36,7 +36,7 @@ def test_what_was_synced_survives_every_power_loss() -> None:
         assert disk.inode("file").seen[:3500] == b"durable" * 500
 
 
-def test_what_was_not_synced_survives_in_every_shape() -> None:
+def test_power_loss_leaves_unsynced_data_in_every_possible_state() -> None:
     """Nothing, all, a torn prefix, scattered sectors, a length without its bytes."""
     data = bytes(range(1, 251)) * 12
     shapes = set()
@@ -58,7 +58,7 @@ def test_a_killed_process_leaves_the_page_cache() -> None:
     assert disk.inode("file").seen == b"cached"
 
 
-def test_a_name_is_certain_only_once_its_folder_is_synced() -> None:
+def test_file_name_is_durable_only_after_a_directory_sync() -> None:
     found = set()
     disk = SimDisk(random.Random(0))
     for seed in range(50):
@@ -79,7 +79,7 @@ def test_a_name_is_certain_only_once_its_folder_is_synced() -> None:
     assert "old" not in disk.names()
 
 
-def test_a_failed_sync_loses_the_pages_and_later_syncs_say_nothing_of_it() -> None:
+def test_failed_sync_loses_pages_and_later_syncs_succeed() -> None:
     disk = disk_with(b"a" * 100, synced=True)
     inode = disk.inode("file")
     disk.write(USER, inode, 100, b"b" * 100)
@@ -92,7 +92,7 @@ def test_a_failed_sync_loses_the_pages_and_later_syncs_say_nothing_of_it() -> No
     assert disk.inode("file").seen[:100] == b"a" * 100
 
 
-def test_a_full_disk_says_so_or_writes_a_part() -> None:
+def test_full_disk_raises_enospc_or_writes_partially() -> None:
     disk = disk_with(b"", synced=True)
     disk.full = True
     outcomes: set[int | None] = set()

@@ -1,4 +1,4 @@
-"""The embedded engine holds in the simulator for a few seeds; `make sim` runs thousands."""
+"""The embedded engine has no violations for a few seeds; `make sim` runs thousands."""
 
 import pytest
 
@@ -11,20 +11,20 @@ THREE, FIVE = Choice(), Choice(voters=5)
 @pytest.mark.parametrize(
     "seed", [3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 13))]
 )
-def test_three_voters_hold(seed: int) -> None:
+def test_three_voters_have_no_violations(seed: int) -> None:
     check(seed, THREE)
 
 
 @pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_five_voters_hold(seed: int) -> None:
+def test_five_voters_have_no_violations(seed: int) -> None:
     check(seed, FIVE)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_a_shards_own_machine_holds(seed: int) -> None:
+def test_shard_machine_has_no_violations(seed: int) -> None:
     check(seed, Choice(is_shard=True))
 
 

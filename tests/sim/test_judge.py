@@ -1,4 +1,4 @@
-"""The verdict on hand-made histories: each lie is found, and the truth is not called one."""
+"""The history checker on constructed histories: it finds each violation and accepts valid ones."""
 
 import pytest
 
@@ -12,8 +12,8 @@ from tests.sim.subjects import ModelSubject
 from tests.sim.world import World
 
 
-class Story:
-    """A log that was applied, and what clients say of it."""
+class History:
+    """An applied log, and the history that clients recorded."""
 
     def __init__(self) -> None:
         self.oracle = Oracle(World(0))
@@ -40,16 +40,16 @@ class Story:
 
 
 @pytest.fixture
-def story() -> Story:
+def story() -> History:
     """Two writes of one key, one after the other, then a delete of it."""
-    made = Story()
+    made = History()
     made.write(2, Request(1, 1, Op.PUT, 5, 11), 0.0, 1.0)
     made.write(3, Request(2, 1, Op.PUT, 5, 22), 2.0, 3.0)
     made.write(7, Request(1, 2, Op.CAS, 5, 33, 3), 4.0, 5.0)
     return made
 
 
-def test_the_truth_is_accepted(story: Story) -> None:
+def test_valid_history_is_accepted(story: History) -> None:
     story.read(5, 2, (2, 11), 1.5, 1.8)
     story.read(5, 3, (3, 22), 2.1, 3.5)
     story.read(5, 7, (7, 33), 6.0, 6.1)
@@ -57,55 +57,55 @@ def test_the_truth_is_accepted(story: Story) -> None:
     assert story.kinds() == []
 
 
-def test_a_stale_read_is_found(story: Story) -> None:
+def test_a_stale_read_is_found(story: History) -> None:
     story.read(5, 2, (2, 11), 3.5, 3.6)
     assert story.kinds() == ["not-linearizable", "history"]
 
 
-def test_a_read_of_what_never_was_is_found(story: Story) -> None:
+def test_read_of_a_value_never_written_is_found(story: History) -> None:
     story.read(5, 3, (3, 23), 3.5, 3.6)
     assert story.kinds() == ["not-linearizable", "history"]
 
 
-def test_a_read_that_goes_back_behind_another_is_found(story: Story) -> None:
+def test_read_older_than_an_earlier_read_is_found(story: History) -> None:
     story.read(5, 3, (3, 22), 2.1, 2.2)
     story.read(5, 2, (2, 11), 2.3, 2.4)
     assert story.kinds() == ["not-linearizable", "history"]
 
 
-def test_an_acknowledged_write_that_is_in_no_log_is_found(story: Story) -> None:
+def test_an_acknowledged_write_that_is_in_no_log_is_found(story: History) -> None:
     answer = Answer(Said.DONE, 8, True, 8, 44)
     story.history.append(Operation(Request(1, 3, Op.PUT, 6, 44), 6.0, 7.0, Outcome.OK, answer))
     assert story.kinds() == ["lost-write"]
 
 
-def test_a_write_that_took_effect_twice_is_found(story: Story) -> None:
+def test_a_write_that_took_effect_twice_is_found(story: History) -> None:
     """A second effect of one sequence would be acknowledged at the second index."""
     operation = story.write(8, Request(2, 1, Op.PUT, 5, 22), 8.0, 9.0)
     operation.answer = Answer(Said.DONE, 8, True, 8, 22)
     assert "wrong-answer" in story.kinds()
 
 
-def test_a_wrong_answer_to_compare_and_set_is_found(story: Story) -> None:
+def test_a_wrong_answer_to_compare_and_set_is_found(story: History) -> None:
     operation = story.write(8, Request(3, 1, Op.CAS, 5, 55, 3), 8.0, 9.0)
     operation.answer = Answer(Said.DONE, 8, True, 8, 55)
     assert story.kinds() == ["wrong-answer", "history"]
 
 
-def test_a_write_acknowledged_before_it_was_asked_for_again_is_found(story: Story) -> None:
-    """Index 7 was asked for at 4 s; what completed at index 9 before that cannot be."""
+def test_write_order_that_contradicts_real_time_is_found(story: History) -> None:
+    """Index 7 was requested at 4 s, so index 9 cannot have completed before that."""
     story.write(9, Request(4, 1, Op.PUT, 1, 66), 0.5, 3.9)
     assert story.kinds() == ["not-linearizable"]
 
 
-def test_what_was_refused_and_applied_is_found(story: Story) -> None:
+def test_refused_but_applied_write_is_found(story: History) -> None:
     request = Request(7, 1, Op.PUT, 1, 77)
     story.oracle.applied("n0", 10, request.encode())
     story.history.append(Operation(request, 8.0, over=True))
     assert story.kinds() == ["refused-but-applied"]
 
 
-def test_the_oracle_knows_divergence_two_leaders_and_time_that_goes_back() -> None:
+def test_oracle_detects_divergence_two_leaders_and_regressions() -> None:
     oracle = Oracle(World(0))
     oracle.applied("n0", 2, b"one")
     oracle.applied("n1", 2, b"other")
@@ -128,7 +128,7 @@ def test_the_oracle_knows_divergence_two_leaders_and_time_that_goes_back() -> No
     ]
 
 
-def test_a_restart_forgets_what_is_volatile_and_not_what_was_said() -> None:
+def test_oracle_resets_volatile_state_on_restart_but_keeps_terms_and_votes() -> None:
     oracle = Oracle(World(0))
     oracle.applied("n0", 2, b"one")
     oracle.commit("n0", 2)

@@ -20,7 +20,7 @@ async def inline(function, *args):
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))]
 )
-async def test_membership_changes(seed, tmp_path, monkeypatch):
+async def test_nodes_adopt_only_real_states_under_membership_changes(seed, tmp_path, monkeypatch):
     # Without threads, delays and fsync, a seed determines the run.
     monkeypatch.setattr(asyncio, "to_thread", inline)
     monkeypatch.setattr(control_view, "_RETRY_S", 0)

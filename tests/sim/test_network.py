@@ -1,4 +1,4 @@
-"""Connections of the simulated network: what a handler may rely on, and what it must bear."""
+"""Connections of the simulated network: their ordering guarantees and failure modes."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,7 +12,7 @@ from tests.sim.world import World
 
 @dataclass
 class Listener:
-    """Writes down what its network tells it."""
+    """Records the events that it receives from the network."""
 
     process: Process
     heard: list[tuple[str, str, int, bytes]] = field(default_factory=list)
@@ -81,7 +81,7 @@ def storm(world: World, network: Network) -> None:
         world.at(at_s, lambda at_s=at_s: network.slow("b", "c", 0.3, at_s + 0.2))  # type: ignore[misc]
 
 
-def test_handlers_may_rely_on_order_whatever_breaks() -> None:
+def test_frames_and_connection_events_stay_ordered_under_faults() -> None:
     for seed in range(8):
         for listener in chatter(seed, storm).values():
             check_contract(listener)
@@ -94,13 +94,13 @@ def test_a_break_loses_frames_and_the_ends_learn_at_different_times() -> None:
         ends = chatter(seed, lambda _world, network: network.cut("a", "b"))
         frames = [int(entry[3]) for entry in ends["b"].heard if entry[:2] == ("frame", "a")]
         lost.add(any(later - earlier > 2 for earlier, later in pairwise(frames)))
-        heard = [[entry[:2] for entry in ends[name].heard] for name in "ab"]
-        apart.add(abs(heard[0].index(("down", "b")) - heard[1].index(("down", "a"))) > 30)
+        events = [[entry[:2] for entry in ends[name].heard] for name in "ab"]
+        apart.add(abs(events[0].index(("down", "b")) - events[1].index(("down", "a"))) > 30)
     assert True in lost
     assert True in apart
 
 
-def test_a_one_way_block_stops_one_way_alone() -> None:
+def test_one_way_block_delays_frames_without_losing_them() -> None:
     ends = chatter(3, lambda world, network: network.block([("a", "b")], world.now_s + 2.0))
     forth = [e for e in ends["b"].heard if e[0] == "frame" and e[1] == "a"]
     back = [e for e in ends["a"].heard if e[0] == "frame" and e[1] == "b"]
@@ -108,7 +108,7 @@ def test_a_one_way_block_stops_one_way_alone() -> None:
     assert abs(len(forth) - len(back)) < 15, "what was blocked arrives afterwards"
 
 
-def test_a_dead_process_hears_nothing_and_its_peers_learn() -> None:
+def test_peers_are_notified_when_a_process_dies() -> None:
     def kill(_world: World, network: Network) -> None:
         victim = network._ends["a"].process
         victim.kill()

@@ -61,7 +61,7 @@ def test_a_process_dies_at_every_effect_and_no_handler_catches_it() -> None:
         assert one.dead
 
 
-def test_the_dead_have_no_effects_even_while_they_are_unwound() -> None:
+def test_killed_process_has_no_effects_while_it_unwinds() -> None:
     world = World(0)
     one = process(world)
     outcomes: list[str] = []
@@ -111,7 +111,7 @@ def test_a_clock_drifts_without_going_back_and_timers_follow_it() -> None:
     assert one.wall_ms() == wall_ms - 5000
 
 
-def test_equal_times_keep_the_order_of_asking() -> None:
+def test_events_at_equal_times_run_in_scheduling_order() -> None:
     world = World(0)
     order: list[int] = []
     for number in range(100):

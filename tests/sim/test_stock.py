@@ -1,4 +1,4 @@
-"""The stock library fails in the simulator: one that found nothing there would prove nothing."""
+"""The stock library must fail in the simulator; otherwise a clean run would prove nothing."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.slow
 STOCK = Choice(is_stock=True)
 
 
-def test_its_known_defects_are_found_within_a_few_seeds() -> None:
+def test_known_stock_defects_are_found_within_a_few_seeds() -> None:
     """A deposed leader's tail is committed by a snapshot's chunk; an old snapshot goes back."""
     found: set[str] = set()
     for seed in range(40):

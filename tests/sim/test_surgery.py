@@ -1,8 +1,8 @@
-"""Cuts replace what they say and nothing else, and refuse to miss."""
+"""Source patches replace exactly their target, and fail if it does not match."""
 
 import pytest
 
-from tests.sim.surgery import Cut, operated
+from tests.sim.source_patches import SourcePatch, patched
 
 HERE = "tests.sim.test_surgery"
 
@@ -25,21 +25,21 @@ def limit() -> int:
     return 10
 
 
-def test_a_method_with_super_a_property_and_a_function_are_cut_and_healed() -> None:
+def test_patches_apply_to_methods_properties_and_functions_and_are_undone() -> None:
     cuts = [
-        Cut(f"{HERE}:Patient.name", '" and patient"', '" and less"'),
-        Cut(f"{HERE}:Patient.age", "return 7", "return 8"),
-        Cut(f"{HERE}:limit", "10", "11"),
+        SourcePatch(f"{HERE}:Patient.name", '" and patient"', '" and less"'),
+        SourcePatch(f"{HERE}:Patient.age", "return 7", "return 8"),
+        SourcePatch(f"{HERE}:limit", "10", "11"),
     ]
-    with operated(cuts):
+    with patched(cuts):
         assert (Patient().name(), Patient().age, limit()) == ("base and less", 8, 11)
     assert (Patient().name(), Patient().age, limit()) == ("base and patient", 7, 10)
 
 
-def test_words_that_are_not_there_once_are_refused() -> None:
+def test_patch_that_does_not_match_exactly_once_is_refused() -> None:
     for old in ("no such words", "e"):
         with (
             pytest.raises(LookupError, match="not once"),
-            operated([Cut(f"{HERE}:limit", old, "")]),
+            patched([SourcePatch(f"{HERE}:limit", old, "")]),
         ):
             pass

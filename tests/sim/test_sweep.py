@@ -1,4 +1,4 @@
-"""The command line: what it prints for scripts, and how it ends."""
+"""The simulator's command line: its output and exit status."""
 
 import json
 import subprocess
@@ -28,7 +28,7 @@ def command(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_holding_run_is_told_as_json_and_ends_with_zero() -> None:
+def test_passing_run_prints_json_and_exits_with_zero() -> None:
     done = command("--seeds", "9:10", "--jobs", "1", "--json")
     found = json.loads(done.stdout)
     assert done.returncode == 0, done.stderr
@@ -37,7 +37,7 @@ def test_a_holding_run_is_told_as_json_and_ends_with_zero() -> None:
     assert min(found["acked"], found["reads"], found["elections"]) > 0
 
 
-def test_a_violating_run_is_told_with_its_seed_and_its_last_events() -> None:
+def test_violating_run_prints_its_seed_and_last_events() -> None:
     done = command("--seeds", "9", "--ablate", "h6-no-pre-vote", "--jobs", "1")
     assert done.returncode == 1, done.stderr
     assert "seed 9" in done.stdout
@@ -59,7 +59,7 @@ def test_violations_are_listed_once_for_each_kind() -> None:
     assert "7" in described(totals.failed[0])
 
 
-def test_processes_find_what_one_finds() -> None:
+def test_parallel_sweep_matches_a_single_process() -> None:
     seeds = [9, 19, 29]
     alone, together = total(seeds, Choice(), jobs=1), total(seeds, Choice(), jobs=2)
     assert (alone.acked, alone.faults) == (together.acked, together.faults)

@@ -19,11 +19,11 @@ EVENTS_AT_ONCE_MAX = 100_000
 
 
 class StandstillError(Exception):
-    """A program is so busy with itself that no time passes."""
+    """Too many events ran at one instant, so virtual time cannot advance."""
 
 
 class Owner(Protocol):
-    """Whoever an event belongs to."""
+    """The owner of an event."""
 
     @property
     def gone(self) -> bool:
@@ -72,7 +72,7 @@ class World:
         return random.Random(int.from_bytes(key, "big"))
 
     def at(self, when_s: float, call: Callable[[], None], owner: Owner | None = None) -> Event:
-        """Have `call` happen at `when_s`, as `owner`; equal times keep the order of asking."""
+        """Schedule `call` at `when_s` as `owner`; equal times run in scheduling order."""
         event = Event(when_s, call, owner)
         self._sequence += 1
         if when_s <= self.now_s:
@@ -95,7 +95,7 @@ class World:
         return self._digest.hexdigest()
 
     def run_until(self, end_s: float, stop: Callable[[], bool] | None = None) -> None:
-        """Let everything happen that is due by `end_s`, or until `stop` says so.
+        """Let everything happen that is due by `end_s`, or until `stop` returns true.
 
         Raises:
             StandstillError: if so much happens at one instant that the run would never end.

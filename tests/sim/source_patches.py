@@ -1,7 +1,8 @@
-"""Taking one cure out of the engine: a few words of one method replaced, for one run.
+"""Removes one fix from the engine for one run, by patching the source text of a method.
 
-The engine has no switches. A cut names a method, words that its source has, and the words that take
-their place; if the source no longer has them, the cut fails rather than pass for a run without it.
+The engine has no switches for this. A patch names a method, a string in its source, and the
+replacement. If the source no longer contains the string, the patch fails instead of silently doing
+nothing.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from unittest.mock import patch
 
 
 @dataclass(frozen=True)
-class Cut:
-    """Words of a function or method, and what takes their place.
+class SourcePatch:
+    """A string in the source of a function or method, and its replacement.
 
     Attributes:
         where: module and qualified name, as in `kvorum.consensus.embedded.storage.wal:Wal.flush`.
@@ -33,22 +34,22 @@ class Cut:
 
 
 @contextmanager
-def operated(cuts: Sequence[Cut]) -> Iterator[None]:
-    """Run the block with the cuts made.
+def patched(cuts: Sequence[SourcePatch]) -> Iterator[None]:
+    """Run the block with the patches applied.
 
     Raises:
-        LookupError: a method doesn't hold the words, exactly once.
+        LookupError: a method does not contain the string exactly once.
     """
     with ExitStack() as stack:
         for where in dict.fromkeys(cut.where for cut in cuts):
-            owner, name, function = made(where, tuple(c for c in cuts if c.where == where))
+            owner, name, function = build_patched(where, tuple(c for c in cuts if c.where == where))
             stack.enter_context(patch.object(owner, name, function))
         yield
 
 
 @cache
-def made(where: str, cuts: tuple[Cut, ...]) -> tuple[Any, str, Any]:
-    """Return where the function belongs, its name, and the function with all cuts made."""
+def build_patched(where: str, cuts: tuple[SourcePatch, ...]) -> tuple[Any, str, Any]:
+    """Return the function's owner, its name, and the function with all patches applied."""
     module_name, _, path = where.partition(":")
     module = importlib.import_module(module_name)
     *parents, name = path.split(".")
