@@ -22,7 +22,7 @@ _SLOTS = 16_384
 
 
 class RedisCluster:
-    """Three masters on loopback, without persistence: who is killed has forgotten everything.
+    """Three masters on loopback, without persistence: a killed server loses all its data.
 
     Attributes:
         url: URL of one of them.
@@ -38,7 +38,7 @@ class RedisCluster:
         self._children: list[subprocess.Popen[bytes]] = []
 
     def start(self) -> None:
-        """Start all of them; once they know one another, again after `kill`."""
+        """Start all servers, initially or after `kill`."""
         for port, bus_port in zip(self._ports, self._bus_ports, strict=True):
             home = self._folder / str(port)
             home.mkdir(exist_ok=True)
@@ -46,13 +46,13 @@ class RedisCluster:
                 self._server, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(home),
                 "--cluster-enabled", "yes", "--cluster-port", str(bus_port),
                 "--save", "", "--appendonly", "no",
-                # A machine that is busy for a while has no dead servers.
+                # A busy machine must not make the servers mark each other as failed.
                 "--cluster-node-timeout", "20000",
             ]  # fmt: skip
             self._children.append(subprocess.Popen(command, stdout=subprocess.DEVNULL))
 
     def introduce(self) -> None:
-        """Share the slots out among them, and make them known to one another."""
+        """Assign the slots and join the servers into one cluster."""
         for position, port in enumerate(self._ports):
             with _client(port) as client:
                 first, last = position * _SLOTS // 3, (position + 1) * _SLOTS // 3 - 1
@@ -72,11 +72,11 @@ class RedisCluster:
             child.send_signal(number)
 
     def pause(self) -> None:
-        """Stop all of them: their connections stay open and nothing answers."""
+        """Stop all servers: their connections stay open, but they do not respond."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let all of them go on, and wait until they serve."""
+        """Resume all servers, and wait until they serve."""
         self._signal(signal.SIGCONT)
         self.wait()
 
@@ -139,7 +139,7 @@ def _is_ready(client: redis.Redis) -> bool:
 
 
 class S3Server:
-    """moto's S3 server, which can be away for a while; what it holds stays."""
+    """moto's S3 server, which can be stopped and restarted without losing data."""
 
     def __init__(self) -> None:
         self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=free_ports(1)[0])

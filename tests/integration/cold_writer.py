@@ -1,12 +1,10 @@
 """A process that writes, drops and compacts cold blocks, and is killed in the middle of a call.
 
-Run as a script with a folder. For each line `SEED CALLS` on its input it makes a process of its own
-(so that Python starts but once), which kills itself at its CALLS-th call that changes the disk:
-before it, behind it, or with a part of it done. Then it prints a line.
-
-What the process said is in the file `said` beside the folder, as lines that are whole: `W number
-handle` once a block is durable, `T handle` before it is dropped and `D handle` after, `L handle` if
-one had to go.
+Run it as a script with a directory. For each input line `SEED CALLS` it forks a child (so that
+Python starts only once), which kills itself at its CALLS-th call that changes the disk: before,
+after or partway through it. Then it prints a line. The child logs complete lines to the file `said`
+beside the directory: `W number handle` once a block is durable, `T handle` before it is dropped and
+`D handle` after, and `L handle` if one had to be discarded.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ NUMBERS = 1_000
 write_line = os.write
 
 
-class Guillotine:
+class KillSwitch:
     """Counts calls that change the disk, of all threads, and kills the process at one of them."""
 
     def __init__(self, rng: random.Random, calls: int) -> None:
@@ -81,7 +79,7 @@ async def run(folder: Path, seed: int, calls: int) -> None:
         """Write one line with one call, so that a kill leaves whole lines."""
         write_line(said, (" ".join(map(str, words)) + "\n").encode())
 
-    Guillotine(rng, calls)
+    KillSwitch(rng, calls)
     shop = await open_shop(
         folder, bytes_max=256 * MIB, segment_bytes=2 * MIB, compact_bytes_s=1 << 30
     )

@@ -1,4 +1,4 @@
-"""The benchmark of the cold tier runs and says what it promises."""
+"""The cold-tier benchmark runs and reports its documented fields."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 
-def test_it_prints_one_row_of_rates(tmp_path: Path) -> None:
+def test_cold_bench_prints_one_row_of_rates(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "bench.cold", "--folder", str(tmp_path), "--gib", "0.01"]
     command += ["--block-kib", "64", "--json"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)

@@ -1,4 +1,4 @@
-"""Killing a process that writes cold blocks, at any call: a restart serves what is whole."""
+"""A writer of cold blocks is killed at any call; after a restart only intact blocks are served."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CALLS_MAX = 40
 
 @contextmanager
 def writers(folder: Path) -> Iterator[subprocess.Popen[str]]:
-    """Start what makes writers and sees them die."""
+    """Start the process that forks writers and waits for them to die."""
     command = [sys.executable, "-m", "tests.integration.cold_writer", str(folder)]
     with subprocess.Popen(
         command, cwd=ROOT, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -37,7 +37,7 @@ def writers(folder: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def run_and_kill(maker: subprocess.Popen[str], folder: Path, seed: int) -> list[list[str]]:
-    """Let a writer work until it dies, and return what it said."""
+    """Run a writer until it dies, and return its log."""
     said = folder.with_name("said")
     said.unlink(missing_ok=True)
     assert maker.stdin is not None
@@ -55,9 +55,9 @@ def made_of(number: int) -> tuple[ReplicaBlock, list[memoryview]]:
 
 
 async def check(folder: Path, expected: dict[int, int], dead: set[int]) -> None:
-    """Open the folder: all that was acknowledged is there and whole, and nothing dropped is.
+    """Open the directory: every acknowledged block is intact, and no dropped block is there.
 
-    Handles may come again once their segment is gone, so `dead` has the numbers of blocks.
+    Handles may be reused once their segment is gone, so `dead` has the numbers of blocks.
     """
     shop = await open_shop(folder, bytes_max=256 * MIB, segment_bytes=2 * MIB)
     assert dead.isdisjoint(made.group - 1 for made in shop.offered.values())
@@ -70,12 +70,12 @@ async def check(folder: Path, expected: dict[int, int], dead: set[int]) -> None:
         await read_one(shop.store, handle, made, target)
         assert target == parts
         assert expected.get(handle, number) == number
-        expected[handle] = number  # it was durable although nobody had heard so
+        expected[handle] = number  # it was durable although not yet acknowledged
     await shop.store.close()
 
 
 async def test_after_fifty_kills_only_whole_blocks_are_served(tmp_path: Path) -> None:
-    """Goal: whenever it dies, no block that was settled is lost, and no dropped one is back."""
+    """Goal: after any kill, no durable block is lost and no dropped block reappears."""
     folder, seed = tmp_path / "cold", random.randrange(1 << 30)
     expected: dict[int, int] = {}
     going: dict[int, int] = {}

@@ -38,7 +38,7 @@ async def reaches(caller: Caller, name: str, want: int) -> None:
 
 
 @pytest.mark.smoke
-async def test_a_killed_node_has_its_cold_blocks_again(tmp_path: Path) -> None:
+async def test_cold_blocks_are_served_after_a_kill_and_restart(tmp_path: Path) -> None:
     file, parts = local_file(), blocks(100)
     cold = tmp_path / "cold"
     with node_process(tmp_path, file, flags(cold)) as process:
@@ -52,7 +52,7 @@ async def test_a_killed_node_has_its_cold_blocks_again(tmp_path: Path) -> None:
             assert [bytes(one.data) for one in got] == [one.data for one in parts[:3]]
             assert await count(caller, "cold_promotion_promoted_blocks") >= 3
             await caller.on_blocks("Delete", parts[:1])
-            kept = await count(caller, "cold_records")  # copying goes on: there may be more
+            kept = await count(caller, "cold_records")  # demotion continues: there may be more
         process.end(signal.SIGKILL)
     with node_process(tmp_path, file, flags(cold)) as process:
         async with Caller(process.address) as caller:
@@ -68,7 +68,7 @@ async def test_a_killed_node_has_its_cold_blocks_again(tmp_path: Path) -> None:
         assert "Traceback" not in process.log.read_text()
 
 
-async def test_what_went_to_the_cold_tier_before_its_turn_is_replicated(tmp_path: Path) -> None:
+async def test_blocks_demoted_before_replication_are_still_replicated(tmp_path: Path) -> None:
     """Method: store more than memory holds while the peer is away; each block gets a cold copy."""
     file = with_namespace(local_file(2), 2)
     first, second = (member.name for member in file.map.members)

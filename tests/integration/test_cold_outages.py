@@ -1,8 +1,8 @@
-"""A remote store that goes away in the middle of its work: nothing waits for it, nothing is wrong.
+"""An outage of the remote cold store blocks no request and causes no wrong bytes.
 
-Method: real servers are killed, stopped or closed while blocks are being stored there and asked
-for, and come back. Local reads go on, what is only there is a miss, and afterwards all that was
-to be stored is.
+Method: real servers are killed, stopped or closed while blocks are being stored and fetched, and
+then return. Local reads continue, blocks that exist only remotely miss, and afterwards all pending
+blocks are stored.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BLOCKS = 30
 
 @dataclass
 class Server:
-    """A store, and how it goes away and comes back."""
+    """A remote store, and the functions that stop and restore it."""
 
     url: str
     leave: Callable[[], None]
@@ -89,8 +89,10 @@ def here(shelves: Shelves, number: int) -> bool:
     return isinstance(answer, bytes)
 
 
-async def test_a_store_that_goes_away_in_mid_flight(server: Server, tmp_path: Path) -> None:
-    """Goal: see above. A second node, without blocks of its own, asks for what the first stored."""
+async def test_remote_store_outage_causes_only_misses_and_uploads_resume(
+    server: Server, tmp_path: Path
+) -> None:
+    """A second node, without blocks of its own, requests what the first stored."""
     async with node(tmp_path / "a", server.url) as first:
         count = first.tiers.status
         for number in range(BLOCKS):
@@ -117,6 +119,6 @@ async def test_a_store_that_goes_away_in_mid_flight(server: Server, tmp_path: Pa
 
 
 def _waits(shelves: Shelves) -> bool:
-    """Let the time pass for which what was not found is not looked for again."""
+    """Advance the time during which a remote miss is not retried."""
     shelves.time.pass_ms(1_000)
     return False

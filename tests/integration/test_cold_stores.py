@@ -1,4 +1,4 @@
-"""Every cold store keeps the same promises: tested against real servers."""
+"""The contract of every cold store, tested against real servers."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, AsyncClient, Client, NamespacePolicy, Tier, Tls
 from kvorum.client.settings import Transport
 from kvorum.placement import ClusterFile
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import TENSORS
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 LARGE = replace(TENSORS, head_size=128)
 BLOCK_BYTES = 64 << 10
-SETTINGS = SignalSettings(timeout_s=PATIENCE_S)
+SETTINGS = SignalSettings(timeout_s=TIMEOUT_S)
 
 
 @pytest.fixture(scope="module")
@@ -64,9 +64,9 @@ def connect(cluster, name, transport=Transport.AUTO, tier=Tier.EVENTUAL):
         zone="a",
         tls=tls_of(cluster),
         policy=NamespacePolicy(tier=tier),
-        settings=replace(PATIENT, transport=transport),
+        settings=replace(NO_HEDGING, transport=transport),
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
@@ -75,7 +75,7 @@ async def first_reading(source, holds):
 
 
 async def client_bytes(admin):
-    reports = (await admin.load.collect(PATIENCE_S)).nodes.values()
+    reports = (await admin.load.collect(TIMEOUT_S)).nodes.values()
     return (
         sum(one.counters.received_bytes for one in reports),
         sum(one.counters.sent_bytes for one in reports),
@@ -142,12 +142,12 @@ async def test_reads_at_an_edge_node_count_once(cluster, admin):
     with connect(cluster, "offloaded") as client:
         for prompt in prompts:
             store(client, prompt)
-        before, reads = await admin.load.collect(PATIENCE_S), 0
+        before, reads = await admin.load.collect(TIMEOUT_S), 0
         await source.read(time.time())
         async with asyncio.timeout(60):
             while ((await source.read(time.time())).signals["edge_share"] or 0) < 0.25:
                 reads += sum(same_kv(load(client, one.tokens), one) for one in prompts)
-        after = await admin.load.collect(PATIENCE_S)
+        after = await admin.load.collect(TIMEOUT_S)
     await admin.edges.offload(0)
     await asyncio.to_thread(cluster.remove_edge, edge)
     assert after.edges[edge].counters.fill_bytes > 0
@@ -165,15 +165,15 @@ async def test_refused_requests_are_counted():
     with LocalCluster(settings) as small:
         token = ClusterFile.parse(small.cluster_file.read_text()).admin_token
         grpc, prompt = (
-            replace(PATIENT, transport=Transport.GRPC),
+            replace(NO_HEDGING, transport=Transport.GRPC),
             Prompt.draw(16, fingerprint=LARGE),
         )
         async with (
             AsyncAdmin(small.endpoints, token=token) as admin,
             AsyncClient(small.endpoints, namespace="n", fingerprint=LARGE, settings=grpc) as client,
         ):
-            await client.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
-            hit = await client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+            await client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
+            hit = await client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
             source = SignalSource(admin, SETTINGS)
             await source.read(time.time())
             await asyncio.gather(*(client.fetch(hit) for _ in range(16)))

@@ -14,7 +14,7 @@ from kvorum.client.tuning import Tuning
 from kvorum.core.tuning import TUNING_POLICY
 from kvorum.placement import ClusterFile
 from tests.integration.operations.observed import http_get
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import TENSORS
 
@@ -31,13 +31,13 @@ def one_node(**flags):
 
 def admin_of(cluster):
     token = ClusterFile.parse(cluster.cluster_file.read_text()).admin_token
-    return AsyncAdmin(cluster.endpoints, token=token, timeout_s=PATIENCE_S)
+    return AsyncAdmin(cluster.endpoints, token=token, timeout_s=TIMEOUT_S)
 
 
 def client_of(cluster, transport=Transport.AUTO):
-    settings = replace(PATIENT, transport=transport)
+    settings = replace(NO_HEDGING, transport=transport)
     client = Client(cluster.endpoints, namespace="n", fingerprint=LARGE, settings=settings)
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
@@ -97,7 +97,7 @@ async def test_a_node_with_a_cold_tier_demotes_early_and_warms_popular_prefixes(
                 store(client, prompt)
             await counter_reaches(admin, "cold_demotion_copied_blocks", 24)  # at 37 % fill
             for prompt in popular * 3:
-                client.lookup(prompt.tokens, lease_s=0, budget_s=PATIENCE_S)
+                client.lookup(prompt.tokens, lease_s=0, budget_s=TIMEOUT_S)
             for seed in range(12, 72):
                 store(client, prompt_of(seed))
                 await counter_reaches(admin, "cold_demotion_copied_blocks", 2 * seed + 2)

@@ -1,4 +1,4 @@
-"""The command that judges eviction policies: what scripts read of it."""
+"""The eviction benchmark command: its JSON output and policy selection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CHAINS = 50
 
 
 def written(path: Path, turns: int) -> Path:
-    """Write a trace: prompts of two blocks, of which each is asked for `turns` times."""
+    """Write a trace of two-block prompts, each requested `turns` times."""
     requests = CHAINS * turns
     np.savez(
         path,
@@ -55,7 +55,7 @@ def test_json_has_a_row_for_each_policy_and_size(tmp_path: Path) -> None:
     assert best[-1]["token_hit_ratio"] == 0.25
 
 
-def test_a_policy_is_chosen_by_the_name_of_rows_or_of_settings(tmp_path: Path) -> None:
+def test_policy_is_selected_by_row_name_or_setting_name(tmp_path: Path) -> None:
     trace = str(written(tmp_path / "chat.npz", 1))
     for name, row in (("learned", "default"), ("radix-lru", "radix_lru"), ("lru_k", "lru_k")):
         assert {one["policy"] for one in rows_of("--trace", trace, "--policy", name)} == {row}

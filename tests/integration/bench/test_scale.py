@@ -1,4 +1,4 @@
-"""The simulation of large clusters: small ones, whose costs are round numbers."""
+"""The large-cluster simulation, checked on small clusters with round costs."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ COSTS = Costs(
     measured=(),
 )
 OPERATION_S = 0.9 * 0.0018 + 0.1 * (0.0024 + 0.002)
-"""Processor time of all that one prompt takes: nine of ten are fetched, the others stored."""
+"""CPU time per prompt: nine in ten are fetched, and the others are stored."""
 
 
-def test_a_small_cluster_serves_what_its_nodes_can() -> None:
+def test_small_cluster_throughput_is_deterministic_and_bounded_by_its_nodes() -> None:
     first = row(8, COSTS, seed=1, node_seconds=0.6)
     assert first == row(8, COSTS, seed=1, node_seconds=0.6)
     assert first != row(8, COSTS, seed=2, node_seconds=0.6)
@@ -42,26 +42,26 @@ def test_hot_prompts_are_spread_in_a_larger_cluster():
     assert found.found == 1.0
 
 
-def test_real_nodes_share_the_cores_that_they_have() -> None:
-    """Whoever waits for whom: two busy cores do two seconds of work a second."""
+def test_prediction_for_colocated_nodes_is_bounded_by_their_cores() -> None:
+    """Two busy cores do two seconds of work per second, whichever process waits."""
     real = Measured(nodes=3, workers=3, throughput=700.0)
     found = check(real, COSTS, seed=1)
     assert found.predicted == pytest.approx((2 - 3 * 0.01) / OPERATION_S, rel=0.15)
     assert found.error == pytest.approx(found.predicted / 700 - 1)
 
 
-def test_little_more_moves_than_must() -> None:
+def test_rebalancing_moves_close_to_the_minimum() -> None:
     for shards in (2, 85, 170):
         fraction, over_least = moved(shards)
         assert fraction == pytest.approx(2 / (shards + 2), rel=0.02)
         assert over_least <= 1.02
 
 
-def test_a_zone_dies_and_comes_back() -> None:
+def test_hit_ratio_recovers_after_a_zone_outage() -> None:
     found = outage(6, 3_000.0, COSTS, seed=1)
     before, dead, healed = found.phases
     assert dead.offered > before.offered == 1.0
     assert min(before.found, healed.found) >= 0.95
     assert dead.found >= 0.8
-    assert found.lag > 0  # what was stored meanwhile waits in the pipes to the zone
+    assert found.lag > 0  # stores during the outage are queued for the zone
     assert dataclasses.asdict(found)["nodes"] == 6

@@ -1,4 +1,4 @@
-"""The simulator against caches so simple that they are surely right."""
+"""The cache simulator, compared with trivial reference implementations."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def best_hits(trace: Trace, capacity: int, warm: int = 0) -> int:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_runs_lose_nothing_against_lru_block_by_block(seed: int) -> None:
+def test_run_based_lru_matches_a_per_block_reference(seed: int) -> None:
     trace = random_trace(seed, 120, 40)
     for capacity in (1, 5, 17, 40):
         score = simulate(trace, capacity, POLICIES["radix-lru"]())
@@ -83,7 +83,7 @@ def test_runs_lose_nothing_against_lru_block_by_block(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_the_optimum_is_the_best_there_is_and_its_raw_hits_are_prefix_hits(seed: int) -> None:
+def test_optimum_matches_exhaustive_search_and_has_only_prefix_hits(seed: int) -> None:
     trace = random_trace(seed, 12, 7)
     for capacity, warm in ((2, 0), (3, 0), (3, 5)):
         score = optimum(trace, capacity, warm)
@@ -110,7 +110,7 @@ def test_joined_runs_are_fewer_and_cover_the_same_blocks() -> None:
     assert merge_extensions(runs(again)).length == [2, 1, 1]
 
 
-def test_a_warm_trace_shares_blocks_only_if_one_tree_begins_the_other() -> None:
+def test_joined_traces_share_blocks_only_if_one_tree_is_a_prefix_of_the_other() -> None:
     one = random_trace(1, 5, 10)
     longer = Trace("u", SIZE, np.append(one.parent, 3), one.leaf, one.ts_ms, one.input_tokens)
     both, warm = join(one, longer)
@@ -122,7 +122,7 @@ def test_a_warm_trace_shares_blocks_only_if_one_tree_begins_the_other() -> None:
         join(one, Trace("w", 2 * SIZE, one.parent, one.leaf, one.ts_ms, one.input_tokens))
 
 
-def test_coarser_blocks_are_full_ones_only_and_the_working_set_is_what_requests_name() -> None:
+def test_coarsening_keeps_full_blocks_and_working_set_counts_requested_blocks() -> None:
     parent = np.array([-1, 0, 1, 2, 3, -1], np.int64)
     leaf = np.array([4], np.int64)
     trace = Trace("t", SIZE, parent, leaf, leaf, leaf)
@@ -131,7 +131,7 @@ def test_coarser_blocks_are_full_ones_only_and_the_working_set_is_what_requests_
     assert (coarse.parent.tolist(), coarse.leaf.tolist()) == ([-1, 0], [1])
 
 
-def test_a_file_that_is_no_trace_is_refused(tmp_path: Path) -> None:
+def test_invalid_trace_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "x.npz"
     np.savez(path, ts_ms=np.zeros(1))
     with pytest.raises(ValueError, match="not a block trace"):

@@ -10,7 +10,7 @@ from bench.zones import main
 pytestmark = pytest.mark.slow
 
 
-def test_rows_of_sessions_that_repeat_their_prompt(tmp_path, capsys):
+def test_placement_rows_report_hit_ratio_and_cross_zone_traffic(tmp_path, capsys):
     """Each of 200 sessions sends one prompt of one block four times, and memory is ample."""
     sessions, path = np.arange(800) % 200, tmp_path / "sessions.npz"
     np.savez(

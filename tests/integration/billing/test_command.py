@@ -112,7 +112,7 @@ def test_internal_readers_are_not_billed(kvorum, tmp_path):
 
 
 @pytest.mark.slow
-def test_tenants_see_only_their_own_and_change_nothing(here, monkeypatch):
+def test_tenants_see_only_their_own_usage_and_cannot_change_settings(here, monkeypatch):
     tokens = {"alpha": "a" * 32, "beta": "b" * 32}
     with LocalCluster(replace(SMALL, zones=1, tenants=tokens)) as cluster:
         monkeypatch.setenv("KVORUM_ENDPOINTS", cluster.endpoints[0])

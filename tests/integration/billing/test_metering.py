@@ -17,7 +17,7 @@ from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.v1 import usage_pb2
 from tests.integration.support.clusters import map_of
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, flush, report, with_admin
 from tests.integration.support.values import TENSORS
@@ -28,14 +28,14 @@ ONCE = (1, 2048, 0, Decimal("793.6"))
 
 def opened(cluster, namespace, prompt=PROMPT, fingerprint=TENSORS, **options):
     client = Client(cluster.endpoints, namespace=namespace, fingerprint=fingerprint, **options)
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     store(client, prompt)
     return client
 
 
 def find(client, prompt=PROMPT):
     return eventually(
-        lambda: client.lookup(prompt.tokens, budget_s=PATIENCE_S),
+        lambda: client.lookup(prompt.tokens, budget_s=TIMEOUT_S),
         "a full hit",
         holds=lambda hit: hit.tokens == len(prompt.tokens),
     )
@@ -107,9 +107,9 @@ def test_an_open_async_client_reports_by_itself(cluster, namespace, monkeypatch)
     async def serve():
         options = {"namespace": namespace, "fingerprint": TENSORS, "zone": "a"}
         async with AsyncClient(cluster.endpoints, **options) as client:
-            await client.connect(PATIENCE_S)
+            await client.connect(TIMEOUT_S)
             for count in (1, 2):
-                await client.view(await client.lookup(PROMPT.tokens, budget_s=PATIENCE_S))
+                await client.view(await client.lookup(PROMPT.tokens, budget_s=TIMEOUT_S))
                 check = lambda count=count: billed(cluster, namespace)[1] == 2048 * count  # noqa: E731
                 await asyncio.to_thread(eventually, check, "the report")
 

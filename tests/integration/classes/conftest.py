@@ -1,4 +1,4 @@
-"""Clusters that the tests of the bug classes share, and the seed of each test."""
+"""Clusters shared by the tests in this directory, and the seed of each test."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Connect(Protocol):
 
 @pytest.fixture
 def seed(request: pytest.FixtureRequest) -> int:
-    """What everything random in a test is drawn from; `KVORUM_SEED` selects another."""
+    """The seed of all randomness in a test; `KVORUM_SEED` selects another."""
     # Tests share nodes and search their memory for drawn bytes, so each needs its own seed.
     value = int(os.environ.get("KVORUM_SEED") or zlib.crc32(request.node.name.encode()) >> 1)
     print(f"repeat with KVORUM_SEED={value}")  # noqa: T201  # shown when the test fails
@@ -50,28 +50,28 @@ def name() -> str:
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
-    """Three zones of one node, which no test may hurt."""
+    """Three zones of one node each; tests must not inject faults."""
     with LocalCluster(LocalSettings(zones=3, memory_bytes=128 * MIB)) as running:
         yield running
 
 
 @pytest.fixture(scope="package")
 def single() -> Iterator[LocalCluster]:
-    """A cluster of one node, which no test may hurt."""
+    """A cluster of one node; tests must not inject faults."""
     with LocalCluster(LocalSettings(zones=1, memory_bytes=128 * MIB)) as running:
         yield running
 
 
 @pytest.fixture(scope="package")
 def wire(single: LocalCluster) -> Iterator[Wire]:
-    """The one node of `single`, call by call."""
+    """A raw gRPC connection to the node of `single`."""
     with Wire(single.endpoints[0]) as opened:
         yield opened
 
 
 @pytest.fixture
 def scope(wire: Wire, name: str, seed: int) -> Iterator[Scope]:
-    """A namespace with one block; after the test the block is whole, the node idle and the same."""
+    """A namespace with one block; checks afterwards that it and the node are unaffected."""
     made = wire.create(name, OPAQUE)
     block = Block(draw_bytes(64, seed, 77), draw_bytes(10_000, seed, 77))
     assert [r.outcome for r in wire.put(made, [block])] == [cache_pb2.PUT_OUTCOME_STORED]
@@ -96,7 +96,7 @@ def shared_proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxied
 
 @pytest.fixture
 def proxied(shared_proxied: ProxiedCluster) -> Iterator[ProxiedCluster]:
-    """The cluster behind proxies, whole at the start and made whole at the end."""
+    """The cluster behind proxies, healthy at the start and healed at the end."""
     try:
         yield shared_proxied
     finally:

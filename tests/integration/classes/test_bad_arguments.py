@@ -1,4 +1,4 @@
-"""Bad input, arguments: what the client refuses itself, before anything is sent."""
+"""Invalid arguments that the client rejects before it sends anything."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from tests.integration.classes.conftest import Connect
-from tests.integration.support.prompts import PATIENCE_S, Prompt
+from tests.integration.support.prompts import TIMEOUT_S, Prompt
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
 
 @pytest.fixture
 def client(cluster: LocalCluster, connect: Connect, name: str) -> Client:
-    """A client whose node must never hear of what these tests give it."""
+    """A client whose node must receive none of these tests' arguments."""
     made = connect(cluster.endpoints, name)
     made.connect()
     return made
@@ -48,8 +48,8 @@ BAD_TOKENS = [
 
 
 @pytest.mark.parametrize("tokens", BAD_TOKENS, ids=range(len(BAD_TOKENS)))
-def test_bad_tokens(client: Client, tokens: object) -> None:
-    """Goal: token ids that are none are refused everywhere, by name, before anything is sent."""
+def test_invalid_tokens_are_rejected_by_every_method(client: Client, tokens: object) -> None:
+    """Goal: every method rejects invalid token ids, naming the field, before it sends anything."""
     kv = Prompt.draw(2, 1).kv
     calls: list[Callable[[], object]] = [
         lambda: client.lookup(tokens),  # type: ignore[arg-type]  # on purpose
@@ -66,7 +66,7 @@ def test_bad_tokens(client: Client, tokens: object) -> None:
     assert client.stats.stores == client.stats.lookups == 0
 
 
-def test_too_many_tokens(client: Client) -> None:
+def test_prompt_over_the_token_limit_is_too_large(client: Client) -> None:
     """Goal: a prompt over the limit is TOO_LARGE. Method: one token more."""
     tokens = np.zeros(limits.PROMPT_TOKENS_MAX + 1, dtype=np.uint32)
     with pytest.raises(TooLargeError) as caught:
@@ -94,17 +94,19 @@ BAD_KV = [
 
 
 @pytest.mark.parametrize("kv", BAD_KV, ids=range(len(BAD_KV)))
-def test_bad_kv(client: Client, kv: object, seed: int) -> None:
-    """Goal: KV of another type or shape is refused by name, and nothing of it is stored."""
+def test_kv_of_the_wrong_type_or_shape_is_rejected(client: Client, kv: object, seed: int) -> None:
+    """Goal: the error names the field, and nothing is stored."""
     tokens = draw_tokens(32, seed)
     with pytest.raises(InvalidArgumentError) as caught:
         client.store(tokens, kv)  # type: ignore[arg-type]  # on purpose
     assert caught.value.field.startswith("kv")
     assert caught.value.limit
-    assert not client.lookup(tokens, budget_s=PATIENCE_S)
+    assert not client.lookup(tokens, budget_s=TIMEOUT_S)
 
 
-def test_oversize_opaque_blocks(cluster: LocalCluster, connect: Connect, name: str) -> None:
+def test_oversized_opaque_block_is_too_large(
+    cluster: LocalCluster, connect: Connect, name: str
+) -> None:
     """Goal: a block over 64 MiB is TOO_LARGE before it is sent. Method: one byte more."""
     client = connect(cluster.endpoints, name, OPAQUE)
     with pytest.raises(TooLargeError) as caught:
@@ -116,8 +118,8 @@ def test_oversize_opaque_blocks(cluster: LocalCluster, connect: Connect, name: s
     ("field", "value"),
     [("kv_dtype", "float12"), ("block_tokens", 17), ("layers", 0), ("layers", 2.0), ("model", "")],
 )
-def test_bad_fingerprints(field: str, value: object) -> None:
-    """Goal: a fingerprint that cannot be is refused by name."""
+def test_invalid_fingerprint_error_names_the_field(field: str, value: object) -> None:
+    """Goal: a fingerprint with an invalid field cannot be constructed."""
     with pytest.raises(FingerprintError) as caught:
         Fingerprint.from_mapping({**asdict(TENSORS), field: value})
     assert caught.value.field == f"fingerprint.{field}"
@@ -126,11 +128,11 @@ def test_bad_fingerprints(field: str, value: object) -> None:
 def test_an_unknown_namespace_is_a_typed_error(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a client that may not make its namespace says that it is not there."""
+    """Goal: a client that may not create its namespace reports that it is missing."""
     client = connect(cluster.endpoints, f"{name}-unknown", create=False)
     with pytest.raises(NamespaceNotFoundError):
         client.connect()
-    assert not client.lookup(draw_tokens(32, seed), budget_s=PATIENCE_S)
+    assert not client.lookup(draw_tokens(32, seed), budget_s=TIMEOUT_S)
     result = client.store(draw_tokens(32, seed), Prompt.draw(2, seed).kv)
     assert result.refused == 2
     assert {type(error) for error in result.errors} == {NamespaceNotFoundError}

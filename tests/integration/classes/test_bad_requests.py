@@ -1,4 +1,4 @@
-"""Bad input, requests: every field is checked, the error names it, and the node goes on."""
+"""Invalid requests: every field is validated, the error names it, and the node keeps serving."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KEY = b"k" * limits.KEY_BYTES
 
 
 def lookup_with(scope: Scope, fields: Mapping[str, object]) -> cache_pb2.LookupRequest:
-    """Return a lookup that is right but for the given fields."""
+    """Return a valid lookup with the given fields replaced."""
     request = cache_pb2.LookupRequest(context=request_context(), namespace=scope.ref, keys=[KEY])
     return changed(request, fields)
 
@@ -43,7 +43,7 @@ def lookup_with(scope: Scope, fields: Mapping[str, object]) -> cache_pb2.LookupR
 def get_with(
     scope: Scope, item: Mapping[str, object], fields: Mapping[str, object]
 ) -> cache_pb2.GetRequest:
-    """Return a get that is right but for the given fields, of its item or of itself."""
+    """Return a valid get with the given fields of the item or the request replaced."""
     one = changed(cache_pb2.GetItem(block=Block(KEY, b"").ref), item)
     request = cache_pb2.GetRequest(context=request_context(), namespace=scope.ref, items=[one])
     return changed(request, fields)
@@ -98,7 +98,7 @@ BAD_LOOKUPS: list[tuple[str, dict[str, object], type[KvorumError]]] = [
 
 
 @pytest.mark.parametrize(("field", "fields", "kind"), BAD_LOOKUPS)
-def test_bad_lookups(
+def test_invalid_lookup_error_names_the_field(
     wire: Wire, scope: Scope, field: str, fields: dict[str, object], kind: type[KvorumError]
 ) -> None:
     """Goal: every field of a lookup is checked. Method: one wrong field; the error names it."""
@@ -125,7 +125,7 @@ BAD_GETS: list[tuple[str, dict[str, object], dict[str, object], type[KvorumError
 
 
 @pytest.mark.parametrize(("field", "item", "fields", "kind"), BAD_GETS)
-def test_bad_gets(
+def test_invalid_get_error_names_the_field(
     wire: Wire,
     scope: Scope,
     field: str,
@@ -140,7 +140,7 @@ def test_bad_gets(
     assert caught.value.limit or caught.value.hint
 
 
-def test_a_layer_range_beyond_the_block(wire: Wire, scope: Scope, seed: int) -> None:
+def test_layer_range_beyond_the_block_is_rejected(wire: Wire, scope: Scope, seed: int) -> None:
     """Goal: a range of layers that a block does not have is an error, not other bytes."""
     block = Block(draw_bytes(64, seed), draw_bytes(300, seed), frame_sizes=(100, 100, 100))
     wire.put(scope, [block])
@@ -174,7 +174,7 @@ BAD_ITEMS: list[tuple[str, dict[str, object], type[KvorumError]]] = [
 
 
 @pytest.mark.parametrize(("field", "fields", "kind"), BAD_ITEMS)
-def test_bad_items(
+def test_invalid_put_item_is_rejected_and_not_stored(
     wire: Wire, scope: Scope, field: str, fields: dict[str, object], kind: type[KvorumError]
 ) -> None:
     """Goal: every field of what is stored is checked, and nothing of a bad item is visible."""

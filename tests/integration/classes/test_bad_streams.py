@@ -1,4 +1,4 @@
-"""Bad input, streams: stores, connections and readers that break the protocol or vanish."""
+"""Invalid streams: stores, connections and readers that violate the protocol or disconnect."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def no_messages(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutReque
 
 
 def no_writer(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Say no writer."""
+    """Omit the writer."""
     messages[0].open.writer = ""
     return messages
 
 
 def long_writer(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Say a writer that is too long."""
+    """Send a writer name that is too long."""
     messages[0].open.writer = "w" * 129
     return messages
 
@@ -69,13 +69,13 @@ def same_item_twice(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutR
 
 
 def unknown_condition(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Ask for a condition of a later version."""
+    """Use a condition from a later version."""
     messages[0].open.condition = cache_pb2.PutCondition.ValueType(99)
     return messages
 
 
 def another_version(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Speak another version."""
+    """Use another protocol version."""
     messages[0].open.context.protocol_version = 9
     return messages
 
@@ -93,13 +93,13 @@ def gap(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
 
 
 def length_lies(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Say another length than the payload has."""
+    """Declare a length that differs from the payload's."""
     messages[1].chunks[0].length = 99
     return messages
 
 
 def length_is_huge(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
-    """Say a length that would overflow."""
+    """Declare a length that would overflow."""
     messages[1].chunks[0].length = 2**32 - 1
     return messages
 
@@ -132,8 +132,10 @@ BREAKS: list[tuple[Break, str]] = [
 
 
 @pytest.mark.parametrize(("broken", "field"), BREAKS)
-def test_bad_streams(wire: Wire, scope: Scope, broken: Break, field: str) -> None:
-    """Goal: a store that breaks the protocol is refused by type, and stores nothing."""
+def test_put_stream_that_violates_the_protocol_stores_nothing(
+    wire: Wire, scope: Scope, broken: Break, field: str
+) -> None:
+    """Goal: a store that violates the protocol gets a typed error and stores nothing."""
     messages = broken(list(put_messages(scope, [Block(KEY, b"x" * 100)])))
     error = wire.refusal_of(iter(messages))
     assert field in error.field
@@ -141,10 +143,10 @@ def test_bad_streams(wire: Wire, scope: Scope, broken: Break, field: str) -> Non
     assert wire.lookup(scope, [KEY]).present_blocks == 0
 
 
-def test_more_bytes_than_announced(wire: Wire, scope: Scope) -> None:
-    """Goal: a surplus is no part of a block. Method: send the last chunk twice.
+def test_bytes_beyond_the_announced_size_are_not_stored(wire: Wire, scope: Scope) -> None:
+    """Goal: surplus bytes never become part of a block. Method: send the last chunk twice.
 
-    The block was whole before the surplus came, so it may stay, as it was announced.
+    The block was complete before the surplus arrived, so it may stay as announced.
     """
     block = Block(KEY, b"x" * 100)
     messages = list(put_messages(scope, [block]))
@@ -159,7 +161,7 @@ def test_more_bytes_than_announced(wire: Wire, scope: Scope) -> None:
 @pytest.mark.usefixtures("scope")
 @pytest.mark.parametrize("method", ["Lookup", "Get", "Delete", "Touch", "Pin", "Unpin", "Stat"])
 @pytest.mark.parametrize("data", [b"\xff" * 40, b"\x0a\xff\xff\xff\xff\x0f", b"\x7b" * 3])
-def test_bytes_that_are_no_message(wire: Wire, method: str, data: bytes) -> None:
+def test_unparsable_request_is_an_invalid_argument(wire: Wire, method: str, data: bytes) -> None:
     """Goal: bytes that do not parse are a typed error. Method: send them as a request."""
     call: grpc.UnaryStreamMultiCallable[bytes, bytes] = wire.channel.unary_stream(
         f"/kvorum.v1.CacheService/{method}"
@@ -168,8 +170,10 @@ def test_bytes_that_are_no_message(wire: Wire, method: str, data: bytes) -> None
         list(call(data, timeout=CALL_S))
 
 
-def test_bytes_that_are_no_message_in_a_stream(wire: Wire, scope: Scope) -> None:
-    """Goal: the same in the middle of a store. Method: an opening, then garbage."""
+def test_unparsable_message_in_a_put_stream_is_an_invalid_argument(
+    wire: Wire, scope: Scope
+) -> None:
+    """Goal: a parse error mid-store stores nothing. Method: a valid opening, then garbage."""
     opening = next(put_messages(scope, [Block(KEY, b"x" * 100)])).SerializeToString()
     call: grpc.StreamUnaryMultiCallable[bytes, bytes] = wire.channel.stream_unary(
         "/kvorum.v1.CacheService/Put"
@@ -181,7 +185,7 @@ def test_bytes_that_are_no_message_in_a_stream(wire: Wire, scope: Scope) -> None
 
 
 @pytest.mark.usefixtures("scope")
-def test_a_message_that_is_too_large(wire: Wire) -> None:
+def test_oversized_message_is_too_large(wire: Wire) -> None:
     """Goal: a message over the limit is refused before it is read. Method: 32 MiB in one."""
     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = wire.channel.unary_unary(
         "/kvorum.v1.CacheService/Lookup"
@@ -191,8 +195,8 @@ def test_a_message_that_is_too_large(wire: Wire) -> None:
 
 
 @pytest.mark.usefixtures("scope")
-def test_an_unknown_method(wire: Wire) -> None:
-    """Goal: a call of a later version is answered as gRPC has it."""
+def test_unknown_method_is_unimplemented(wire: Wire) -> None:
+    """Goal: a method from a later version gets gRPC's standard status."""
     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = wire.channel.unary_unary(
         "/kvorum.v1.CacheService/Later"
     )
@@ -214,11 +218,11 @@ GARBAGE = [
 
 @pytest.mark.usefixtures("scope")
 @pytest.mark.parametrize("garbage", GARBAGE, ids=range(len(GARBAGE)))
-def test_garbage_on_the_port(wire: Wire, garbage: bytes) -> None:
-    """Goal: other protocols and noise on the port harm nobody.
+def test_node_survives_garbage_on_its_port(wire: Wire, garbage: bytes) -> None:
+    """Goal: other protocols and noise on the port do not affect the node.
 
     Method: send it on raw sockets, half of which then end in a reset; the fixture checks that the
-    node goes on.
+    node keeps serving.
     """
     host, _, port = wire.address.rpartition(":")
     for reset in (False, True):
@@ -228,8 +232,8 @@ def test_garbage_on_the_port(wire: Wire, garbage: bytes) -> None:
             raw.sendall(garbage)
 
 
-def test_a_client_that_vanishes_while_it_reads(wire: Wire, scope: Scope, seed: int) -> None:
-    """Goal: a reader that goes away at any byte costs nothing that stays.
+def test_cancelled_reads_release_their_memory(wire: Wire, scope: Scope, seed: int) -> None:
+    """Goal: a reader that disconnects at any byte leaks no memory.
 
     Method: begin reads of 6 MiB and cancel them after some messages; then the block is deleted,
     and its memory is free.

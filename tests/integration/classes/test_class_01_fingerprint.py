@@ -1,4 +1,4 @@
-"""Bug class 1, under-specified key: KV of one model, type or layout is never served to another."""
+"""Fingerprint isolation: KV of one model, dtype or layout is never served to another."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from kvorum.client import Fingerprint, MissReason
 from kvorum.core.errors import FingerprintError, NamespaceConflictError, NamespaceNotFoundError
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.classes.conftest import Connect
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.values import CHANGED, TENSORS, draw_bytes, draw_tokens, with_field
 from tests.integration.support.wire import CALL_S, Wire, request_context, typed
 
 FIELDS = [field.name for field in fields(Fingerprint)]
 
 
-def test_the_tests_know_every_field() -> None:
+def test_changed_fields_cover_every_fingerprint_field() -> None:
     """Goal: a field that is added later is tested too. Method: compare the names."""
     assert list(CHANGED) == FIELDS
     assert all(getattr(TENSORS, name) != value for name, value in CHANGED.items())
@@ -30,7 +30,7 @@ def test_a_node_serves_no_bytes_across_fingerprints(
 ) -> None:
     """Goal: even a caller with the right keys gets nothing under another fingerprint.
 
-    Method: store two blocks, then ask for the same keys with the digest of a fingerprint in which
+    Method: store two blocks, then request the same keys with the digest of a fingerprint in which
     one field differs; the store under it is refused, and the blocks stay as they were.
     """
     scope = wire.create(name, TENSORS)
@@ -50,7 +50,7 @@ def test_a_node_serves_no_bytes_across_fingerprints(
 
 
 @pytest.mark.parametrize("field", [name for name in FIELDS if name != "cp_size"])
-def test_another_fingerprint_names_other_blocks(
+def test_different_fingerprint_yields_different_keys(
     cluster: LocalCluster, connect: Connect, name: str, seed: int, field: str
 ) -> None:
     """Goal: the same tokens under another fingerprint are other keys: a miss, never bytes.
@@ -64,7 +64,7 @@ def test_another_fingerprint_names_other_blocks(
     other = with_field(field, CHANGED[field])
     reader = connect(cluster.endpoints, f"{name}-2", other, writer="engine-1")
 
-    hit = reader.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    hit = reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
 
     assert (hit.tokens, hit.reason) == (0, MissReason.NEVER_STORED)
     assert reader.fetch(hit).tokens == 0
@@ -72,10 +72,10 @@ def test_another_fingerprint_names_other_blocks(
 
 
 @pytest.mark.parametrize("field", ["kv_dtype", "weights_revision", "block_tokens"])
-def test_a_client_with_another_fingerprint_is_told(
+def test_client_with_a_conflicting_fingerprint_gets_a_typed_error(
     cluster: LocalCluster, connect: Connect, name: str, seed: int, field: str
 ) -> None:
-    """Goal: a worker that serves another model under a namespace's name learns it, by type.
+    """Goal: a worker that opens a namespace with another model gets a typed error.
 
     Method: open the namespace a second time with one field changed.
     """
@@ -85,13 +85,15 @@ def test_a_client_with_another_fingerprint_is_told(
 
     with pytest.raises((NamespaceConflictError, FingerprintError)):
         stranger.connect()
-    hit = stranger.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    hit = stranger.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     assert (hit.tokens, hit.reason) == (0, MissReason.FINGERPRINT)
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_a_missing_field_refuses_the_namespace(wire: Wire, name: str, field: str) -> None:
-    """Goal: no field has a default. Method: leave one out; the error names it, nothing is made."""
+def test_namespace_with_a_missing_fingerprint_field_is_refused(
+    wire: Wire, name: str, field: str
+) -> None:
+    """Goal: no field has a default. Method: omit one; the error names it, nothing is created."""
     whole = namespace_pb2.Fingerprint(**asdict(TENSORS))
     whole.ClearField(field)  # type: ignore[arg-type]  # one of the names in FIELDS
     request = namespace_pb2.CreateNamespaceRequest(
@@ -110,8 +112,8 @@ def test_a_missing_field_refuses_the_namespace(wire: Wire, name: str, field: str
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_a_missing_field_refuses_the_client(field: str) -> None:
-    """Goal: a client cannot even be made. Method: a mapping without one field."""
+def test_fingerprint_mapping_with_a_missing_field_is_refused(field: str) -> None:
+    """Goal: the client rejects it too. Method: a mapping without one field."""
     values = asdict(TENSORS)
     del values[field]
     with pytest.raises(FingerprintError) as caught:
@@ -120,7 +122,7 @@ def test_a_missing_field_refuses_the_client(field: str) -> None:
 
 
 def test_a_store_without_a_fingerprint_is_refused(wire: Wire, name: str, seed: int) -> None:
-    """Goal: a store must say what made its bytes. Method: leave the digest out of the opening."""
+    """Goal: a store must identify its model. Method: omit the digest from the opening."""
     scope = wire.create(name, TENSORS)
     block = scope.blocks(draw_tokens(16, seed), [draw_bytes(4096, seed)])[0]
     opening = cache_pb2.PutRequest(
@@ -138,7 +140,7 @@ def test_a_store_without_a_fingerprint_is_refused(wire: Wire, name: str, seed: i
 
 
 def test_a_rank_that_does_not_exist_reads_nothing(wire: Wire, name: str, seed: int) -> None:
-    """Goal: the rank is part of what is asked for. Method: ask a one-part block for part 1."""
+    """Goal: a get is specific to a rank. Method: request part 1 of a one-part block."""
     scope = wire.create(name, TENSORS)
     block = scope.blocks(draw_tokens(16, seed), [draw_bytes(4096, seed)])[0]
     wire.put(scope, [block])

@@ -1,4 +1,4 @@
-"""Bug class 2, non-deterministic or truncated hash: equal prefixes have equal keys, no others."""
+"""Block keys: deterministic and untruncated, so only equal prefixes have equal keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.children import answer, child
 from tests.integration.support.looker import KINDS
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, generator
 from tests.integration.support.wire import CALL_S, Block, Wire, request_context, typed
 
@@ -21,7 +21,7 @@ HASH_SEEDS = ("0", "1", "random", "random", "4294967295", "random")
 
 
 @pytest.mark.slow
-def test_fresh_processes_name_the_same_blocks(
+def test_separate_processes_compute_the_same_keys(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: keys depend on tokens alone: not on the process, its hash seed, nor the integer type.
@@ -33,7 +33,7 @@ def test_fresh_processes_name_the_same_blocks(
     prompt = Prompt.draw(5, seed)
     client = connect(cluster.endpoints, name)
     store(client, prompt)
-    keys = [block.key.hex() for block in client.lookup(prompt.tokens, budget_s=PATIENCE_S).blocks]
+    keys = [block.key.hex() for block in client.lookup(prompt.tokens, budget_s=TIMEOUT_S).blocks]
     task = {"endpoints": list(cluster.endpoints), "namespace": name, "tokens": prompt.tokens}
     with ExitStack() as stack:
         children = [
@@ -51,11 +51,13 @@ def test_fresh_processes_name_the_same_blocks(
     assert len({one["hash"] for one in seen}) > 1
 
 
-def test_keys_that_share_their_first_64_bits_never_cross(wire: Wire, name: str, seed: int) -> None:
+def test_keys_that_share_their_first_64_bits_do_not_collide(
+    wire: Wire, name: str, seed: int
+) -> None:
     """Goal: all 512 bits count. Method: collide keys on purpose.
 
     One group of keys shares the first 8 bytes, another all bytes but the last. Every stored key
-    answers with its own bytes, every other key of the groups is absent, and deleting one leaves
+    returns its own bytes, every other key of the groups is absent, and deleting one leaves
     the others.
     """
     scope = wire.create(name, OPAQUE)
@@ -81,7 +83,7 @@ def test_keys_that_share_their_first_64_bits_never_cross(wire: Wire, name: str, 
     assert [bytes(g.data) for g in left[1:]] == [b.payload for b in present[1:]]
 
 
-def test_a_node_computes_the_keys_that_clients_do(wire: Wire, name: str, seed: int) -> None:
+def test_node_and_client_compute_the_same_keys(wire: Wire, name: str, seed: int) -> None:
     """Goal: a client in another language may leave the hashing to the node.
 
     Method: look a prompt up by its token ids, with a part of a block behind, and by its keys.
@@ -103,7 +105,7 @@ def test_a_node_computes_the_keys_that_clients_do(wire: Wire, name: str, seed: i
     assert list(answer.blocks[:3]) == list(wire.lookup(scope, [b.key for b in blocks]).blocks)
 
 
-def test_one_other_token_ends_the_prefix_there(
+def test_changed_token_ends_the_hit_before_its_block(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: a key names the whole prefix. Method: change one token at many positions.

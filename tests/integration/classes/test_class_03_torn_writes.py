@@ -1,4 +1,4 @@
-"""Bug class 3, torn write visible: a writer may die at any byte, and nothing of it is ever seen."""
+"""Torn writes: a writer may die at any byte, and its partial data is never visible."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def absent(wire: Wire, scope: Scope, blocks: list[Block]) -> bool:
     return not any((*looked, *read, *known))
 
 
-def test_a_writer_that_is_killed_leaves_nothing(wire: Wire, name: str, seed: int) -> None:
-    """Goal: SIGKILL at any byte: lookups miss, memory comes back, the next store succeeds at once.
+def test_killed_writer_leaves_no_block_and_no_memory(wire: Wire, name: str, seed: int) -> None:
+    """Goal: SIGKILL at any byte: lookups miss, memory is released, the next store succeeds at once.
 
     Method: a real process opens many stores, each of which stops at another byte; when the node
     holds their bytes, and shows none, the process is killed.
@@ -74,10 +74,10 @@ def test_a_writer_that_is_killed_leaves_nothing(wire: Wire, name: str, seed: int
     ]
 
 
-def test_a_connection_that_breaks_at_any_byte_leaves_nothing(
+def test_connection_cut_at_any_byte_leaves_no_partial_block(
     wire: Wire, name: str, seed: int
 ) -> None:
-    """Goal: the same when the network cuts in the middle of a frame.
+    """Goal: a connection that is cut in the middle of a frame leaves nothing behind.
 
     Method: store through a proxy that breaks the connection so many bytes behind a marker in the
     payload; then store again without it.
@@ -117,10 +117,10 @@ def test_a_stream_that_ends_early_is_refused(wire: Wire, name: str, seed: int) -
     assert bytes(wire.get_blocks(scope, [whole])[0].data) == whole.payload
 
 
-def test_a_cancelled_store_does_not_hinder_the_next(wire: Wire, name: str, seed: int) -> None:
+def test_stalled_store_does_not_block_another_writer(wire: Wire, name: str, seed: int) -> None:
     """Goal: another writer need not wait for one that hangs in the middle of the same block.
 
-    Method: one store stands at half of a block; a second one stores the block; then the first is
+    Method: one store stalls at half of a block; a second one stores the block; then the first is
     cancelled, and the second one's bytes stay.
     """
     scope = wire.create(name, OPAQUE)
@@ -142,7 +142,7 @@ def test_a_cancelled_store_does_not_hinder_the_next(wire: Wire, name: str, seed:
 
 
 @pytest.mark.slow
-def test_the_next_store_of_a_prompt_succeeds_on_every_zone(
+def test_store_after_a_torn_write_is_readable_in_every_zone(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: after a torn store, a whole cluster serves what the next worker stores.

@@ -1,4 +1,4 @@
-"""Bug class 4, stale positive: what a lookup found stays readable, or the fetch says why not."""
+"""Leases: blocks that a lookup found stay readable, or the fetch returns a miss reason."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, Hit, MissReason, NamespacePolicy, StoreOutcome
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 from tests.integration.support.wire import Wire
@@ -42,12 +42,12 @@ def payloads(*seeds: int) -> list[bytes]:
 def store(client: Client, *seeds: int) -> list[int]:
     """Store a prompt of eight blocks; return its tokens."""
     tokens = draw_tokens(BLOCKS * 16, *seeds)
-    result = client.store(tokens, payloads(*seeds), deadline_s=PATIENCE_S)
+    result = client.store(tokens, payloads(*seeds), deadline_s=TIMEOUT_S)
     assert [block.outcome for block in result.blocks] == [StoreOutcome.STORED] * BLOCKS
     return tokens
 
 
-def press(client: Client, seed: int) -> None:
+def overfill(client: Client, seed: int) -> None:
     """Store five times what the arena holds."""
     for number in range(5 * ARENA // (BLOCK * BLOCKS)):
         store(client, seed, 1_000 + number)
@@ -55,7 +55,7 @@ def press(client: Client, seed: int) -> None:
 
 def found(client: Client, tokens: list[int], lease_s: float) -> Hit:
     """Look a whole prompt up."""
-    hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=lease_s)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=lease_s)
     assert hit.tokens == len(tokens)
     return hit
 
@@ -72,63 +72,65 @@ def test_leased_blocks_stay_under_pressure(
     leased, other = store(client, seed, 1), store(client, seed, 2)
     hit = found(client, leased, lease_s=60)
     loose = found(client, other, lease_s=0)
-    press(client, seed)
+    overfill(client, seed)
 
-    fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+    fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
     assert (fetched.tokens, fetched.reason) == (len(leased), None)
     assert [bytes(block) for block in fetched.blocks] == payloads(seed, 1)
-    gone = client.fetch(loose, deadline_s=PATIENCE_S)
+    gone = client.fetch(loose, deadline_s=TIMEOUT_S)
     assert (gone.tokens, gone.reason) == (0, MissReason.EVICTED)
 
 
 @pytest.mark.slow
-def test_a_lease_ends(small: LocalCluster, connect: Connect, name: str, seed: int) -> None:
-    """Goal: a lease is no pin. Method: wait for its end, store five times the arena, fetch."""
+def test_expired_lease_no_longer_prevents_eviction(
+    small: LocalCluster, connect: Connect, name: str, seed: int
+) -> None:
+    """Goal: a lease is temporary. Method: let it expire, store five times the arena, fetch."""
     client = connect(small.endpoints, name, OPAQUE)
     hit = found(client, store(client, seed), lease_s=0.2)
     assert hit.lease_until is not None
     time.sleep(max(hit.lease_until - time.monotonic(), 0) + 0.05)
-    press(client, seed)
+    overfill(client, seed)
 
-    gone = client.fetch(hit, deadline_s=PATIENCE_S)
+    gone = client.fetch(hit, deadline_s=TIMEOUT_S)
     assert (gone.tokens, gone.reason) == (0, MissReason.EVICTED)
     assert gone.blocks == []
 
 
 @pytest.mark.slow
 def test_touch_renews_a_lease(small: LocalCluster, connect: Connect, name: str, seed: int) -> None:
-    """Goal: a slow worker can keep its blocks. Method: touch a hit without a lease, then press."""
+    """Goal: a slow worker can keep its blocks. Method: touch an unleased hit, then overfill."""
     client = connect(small.endpoints, name, OPAQUE)
     tokens = store(client, seed)
     hit = found(client, tokens, lease_s=0)
     assert client.touch(hit, lease_s=60) == BLOCKS
-    press(client, seed)
-    fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+    overfill(client, seed)
+    fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
     assert [bytes(block) for block in fetched.blocks] == payloads(seed)
 
 
 def test_a_lease_does_not_outlast_the_namespaces_ttl(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: what a policy ends has ended, and the fetch says so. Method: a TTL under a lease."""
+    """Goal: the TTL overrides a lease, and the fetch reports EXPIRED."""
     client = connect(small.endpoints, name, OPAQUE, policy=NamespacePolicy(ttl_s=0.5))
     tokens = store(client, seed)
-    hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=60)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=60)
     assert hit.lease_until is None or hit.lease_until <= time.monotonic() + 0.5
     gone = eventually(
-        lambda: client.fetch(hit, deadline_s=PATIENCE_S),
+        lambda: client.fetch(hit, deadline_s=TIMEOUT_S),
         "the blocks expire",
         holds=lambda fetched: not fetched,
     )
     assert (gone.reason, gone.blocks) == (MissReason.EXPIRED, [])
-    late = client.lookup(tokens, budget_s=PATIENCE_S)
+    late = client.lookup(tokens, budget_s=TIMEOUT_S)
     assert (late.tokens, late.reason) == (0, MissReason.EXPIRED)
 
 
-def test_the_lease_is_seen_and_bounded(
+def test_lease_is_reported_by_stat_and_bounded(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: what is promised can be checked. Method: stat the blocks under a lease of 30 s."""
+    """Goal: a lease is observable. Method: stat the blocks under a lease of 30 s."""
     client = connect(small.endpoints, name, OPAQUE)
     tokens = store(client, seed)
     hit = found(client, tokens, lease_s=30)
@@ -141,11 +143,11 @@ def test_the_lease_is_seen_and_bounded(
 def test_a_dead_node_is_a_typed_miss_and_a_restarted_one_is_stale(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a lease that a node's death broke is never served from memory of the past.
+    """Goal: a lease is not honoured after its node dies.
 
-    Method: kill the node under a lease: the fetch says NODE_DOWN (or TIMEOUT), and so does a new
-    lookup: no stale positive. Start it again, empty: the same hit answers STALE_EPOCH; so does
-    the node itself, asked with the old lease.
+    Method: kill the node under a lease: the fetch and a new lookup report NODE_DOWN (or TIMEOUT).
+    Restart it empty: the same hit now reports STALE_EPOCH, as does the node itself for the old
+    lease.
     """
     client = connect(small.endpoints, name, OPAQUE)
     tokens = store(client, seed)

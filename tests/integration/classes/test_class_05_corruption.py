@@ -1,4 +1,4 @@
-"""Bug class 5, failed load reported as success: bad bytes are never delivered, and are counted."""
+"""Corruption in transit or in memory: corrupt bytes are never delivered, and are counted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.v1 import cache_pb2, common_pb2, status
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import ProxiedCluster, pid_of
 from tests.integration.support.memory import flip_in_arena
-from tests.integration.support.prompts import PATIENCE_S, PATIENT
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.proxy import Cut, Direction, FlipBit, Proxies
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, marked
@@ -54,10 +54,12 @@ def contents_of(fetched: Fetched) -> list[bytes]:
     return [bytes(block) for block in fetched.blocks]
 
 
-def test_a_bit_flipped_on_the_way_to_the_node(wire: Wire, name: str, seed: int) -> None:
-    """Goal: one bad item of eight is refused by type, the others are stored, a counter moves.
+def test_block_corrupted_in_transit_to_the_node_is_refused(
+    wire: Wire, name: str, seed: int
+) -> None:
+    """Goal: the corrupt item of eight gets a typed error and is counted; the rest are stored.
 
-    Method: a proxy flips one bit of one block's payload on its way to the node.
+    Method: a proxy flips one bit of one block's payload in transit to the node.
     """
     marker, contents = payloads(seed)
     scope = wire.create(name, OPAQUE)
@@ -87,7 +89,7 @@ def counted(before: object, after: object, word: str) -> int:
     return sum(value - was.get(key, 0) for key, value in now.items() if word in key)
 
 
-def test_a_bit_flipped_on_the_way_to_the_client(
+def test_block_corrupted_in_transit_to_the_client_is_refetched(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: the client sees it, takes the block from another zone, and counts it.
@@ -96,15 +98,17 @@ def test_a_bit_flipped_on_the_way_to_the_client(
     """
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, zone="a", policy=EVERYWHERE, settings=PATIENT)
-    assert client.store(tokens, contents, deadline_s=PATIENCE_S).stored == BLOCKS
+    client = connect(
+        proxied.endpoints, name, OPAQUE, zone="a", policy=EVERYWHERE, settings=NO_HEDGING
+    )
+    assert client.store(tokens, contents, deadline_s=TIMEOUT_S).stored == BLOCKS
     settled(client, tokens)
     before = client.stats.corrupt_blocks
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
     near = proxied.proxies["kvorum-a-0"]
     near.arm(FlipBit(Direction.TO_CLIENT, marker))
 
-    fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+    fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
 
     assert near.trips == 1
     assert contents_of(fetched) == contents
@@ -112,69 +116,73 @@ def test_a_bit_flipped_on_the_way_to_the_client(
     assert fetched.bytes_by_zone["a"] >= SIZE * (BLOCKS - 1)
 
 
-def test_a_bit_flipped_before_every_replica_ends_the_prefix(
+def test_corruption_from_every_replica_ends_the_prefix(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: no good copy can be had: the prefix before the bad block, a reason, and no bad byte.
+    """Goal: without a good copy, the fetch returns the prefix before the bad block and a reason.
 
     Method: all proxies flip a bit of the fourth block of eight; the caller's buffer, filled
     beforehand, holds nothing of the bad block and nothing behind it. Healed, all eight arrive.
     """
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, zone="b", policy=EVERYWHERE, settings=PATIENT)
-    assert client.store(tokens, contents, deadline_s=PATIENCE_S).stored == BLOCKS
+    client = connect(
+        proxied.endpoints, name, OPAQUE, zone="b", policy=EVERYWHERE, settings=NO_HEDGING
+    )
+    assert client.store(tokens, contents, deadline_s=TIMEOUT_S).stored == BLOCKS
     settled(client, tokens)
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
     for proxy in proxied.proxies.values():
         proxy.arm(FlipBit(Direction.TO_CLIENT, marker))
     room = bytearray(b"\xee" * (SIZE * BLOCKS))
 
-    fetched = client.fetch(hit, into=room, deadline_s=PATIENCE_S)
+    fetched = client.fetch(hit, into=room, deadline_s=TIMEOUT_S)
 
     assert (fetched.tokens, fetched.reason) == (BAD * 16, MissReason.CHECKSUM)
     assert contents_of(fetched) == contents[:BAD]
     assert room == b"".join(contents[:BAD]) + bytes(SIZE * (BLOCKS - BAD))
     assert client.stats.corrupt_blocks > 0
     proxied.heal()
-    assert contents_of(client.fetch(hit, deadline_s=PATIENCE_S)) == contents
+    assert contents_of(client.fetch(hit, deadline_s=TIMEOUT_S)) == contents
 
 
 @pytest.mark.parametrize("after", [0, 1, 70_000, SIZE])
-def test_an_answer_that_is_cut_short(
+def test_truncated_response_is_completed_from_another_zone(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int, after: int
 ) -> None:
-    """Goal: what had arrived is used, the rest comes from another zone; nothing is made up.
+    """Goal: the received blocks are kept, and the rest come from another zone.
 
     Method: the proxy before the client's zone breaks off so many bytes behind a marker in the
     fourth block.
     """
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, zone="c", policy=EVERYWHERE, settings=PATIENT)
-    assert client.store(tokens, contents, deadline_s=PATIENCE_S).stored == BLOCKS
+    client = connect(
+        proxied.endpoints, name, OPAQUE, zone="c", policy=EVERYWHERE, settings=NO_HEDGING
+    )
+    assert client.store(tokens, contents, deadline_s=TIMEOUT_S).stored == BLOCKS
     settled(client, tokens)
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
     near = proxied.proxies["kvorum-c-0"]
     near.arm(Cut(Direction.TO_CLIENT, marker, after))
 
-    fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+    fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
 
     assert near.trips >= 1
     assert (contents_of(fetched), fetched.reason) == (contents, None)
     assert set(fetched.bytes_by_zone) > {"c"} or fetched.bytes_by_zone["c"] >= SIZE * BLOCKS
 
 
-def test_an_answer_that_is_cut_short_everywhere(
+def test_truncated_responses_from_all_replicas_yield_only_complete_blocks(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: with no replica left the fetch ends, typed, with the blocks that arrived whole."""
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, policy=EVERYWHERE, settings=PATIENT)
-    assert client.store(tokens, contents, deadline_s=PATIENCE_S).stored == BLOCKS
+    client = connect(proxied.endpoints, name, OPAQUE, policy=EVERYWHERE, settings=NO_HEDGING)
+    assert client.store(tokens, contents, deadline_s=TIMEOUT_S).stored == BLOCKS
     settled(client, tokens)
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
     for proxy in proxied.proxies.values():
         proxy.arm(Cut(Direction.TO_CLIENT, marker, 1000))
 
@@ -185,36 +193,36 @@ def test_an_answer_that_is_cut_short_everywhere(
     assert contents_of(fetched) == contents[: fetched.tokens // 16]
 
 
-def test_a_bit_flipped_on_the_way_to_the_node_is_stored_elsewhere_or_refused(
+def test_store_result_reports_the_block_corrupted_in_transit(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a store says block by block what became of it, and what it says stored is right.
+    """Goal: a store reports the outcome of each block, and the stored blocks are correct.
 
     Method: all proxies flip a bit of the fourth block on its way in.
     """
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, policy=EVERYWHERE, settings=PATIENT)
+    client = connect(proxied.endpoints, name, OPAQUE, policy=EVERYWHERE, settings=NO_HEDGING)
     client.connect()
     for proxy in proxied.proxies.values():
         proxy.arm(FlipBit(Direction.TO_NODE, marker))
 
-    result = client.store(tokens, contents, deadline_s=PATIENCE_S)
+    result = client.store(tokens, contents, deadline_s=TIMEOUT_S)
 
     assert (result.stored, result.refused) == (BLOCKS - 1, 1)
     assert isinstance(result.blocks[BAD].error, ChecksumError)
     proxied.heal()
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
     assert (hit.tokens, hit.reason) == (BAD * 16, MissReason.NEVER_STORED)
-    assert contents_of(client.fetch(hit, deadline_s=PATIENCE_S)) == contents[:BAD]
+    assert contents_of(client.fetch(hit, deadline_s=TIMEOUT_S)) == contents[:BAD]
 
 
-def test_a_bit_flipped_in_a_nodes_memory(
+def test_block_corrupted_in_node_memory_is_a_checksum_miss(
     single: LocalCluster, wire: Wire, name: str, seed: int
 ) -> None:
     """Goal: the node itself sees that its memory changed: a miss for that item, the rest intact.
 
-    Method: flip a bit of one stored block of eight through /proc; the read answers CHECKSUM, the
+    Method: flip a bit of one stored block of eight through /proc; the read returns CHECKSUM, the
     block is dropped, and counters move; it can be stored again.
     """
     marker, scope, blocks = stored_blocks(wire, name, seed)
@@ -247,24 +255,26 @@ def test_a_bit_flipped_in_one_replica_is_read_from_another(
     """
     marker, contents = payloads(seed)
     tokens = draw_tokens(BLOCKS * 16, seed)
-    client = connect(proxied.endpoints, name, OPAQUE, zone="a", policy=EVERYWHERE, settings=PATIENT)
-    assert client.store(tokens, contents, deadline_s=PATIENCE_S).stored == BLOCKS
+    client = connect(
+        proxied.endpoints, name, OPAQUE, zone="a", policy=EVERYWHERE, settings=NO_HEDGING
+    )
+    assert client.store(tokens, contents, deadline_s=TIMEOUT_S).stored == BLOCKS
     settled(client, tokens)
     assert flip_in_arena(proxied.pid("kvorum-a-0"), marker) == 1
 
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
-    fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
+    fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
 
     assert (contents_of(fetched), fetched.reason) == (contents, None)
     assert set(fetched.bytes_by_zone) > {"a"}
     settled(client, tokens)
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
-    again = client.fetch(hit, deadline_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
+    again = client.fetch(hit, deadline_s=TIMEOUT_S)
     assert (contents_of(again), set(again.bytes_by_zone)) == (contents, {"a"})
 
 
-def test_one_item_of_eight_is_unknown(wire: Wire, name: str, seed: int) -> None:
-    """Goal: every item has a status of its own. Method: ask for eight keys, one never stored."""
+def test_missing_item_does_not_affect_the_others_in_a_get(wire: Wire, name: str, seed: int) -> None:
+    """Goal: every item has its own status. Method: request eight keys, one never stored."""
     scope = wire.create(name, OPAQUE)
     blocks = [Block(draw_bytes(64, seed, i), draw_bytes(9000, seed, i)) for i in range(BLOCKS)]
     wire.put(scope, blocks[:BAD] + blocks[BAD + 1 :])

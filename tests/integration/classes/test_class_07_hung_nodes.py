@@ -1,4 +1,4 @@
-"""Bug class 7, hung is not dead: a node that neither answers nor dies harms nobody else.
+"""Hung nodes: a node that neither responds nor exits does not affect the rest of the cluster.
 
 The node hangs until the calls have returned, so a call that ignores its deadline hangs the test.
 """
@@ -15,7 +15,7 @@ from kvorum.client import Client, Hit, NamespacePolicy
 from kvorum.placement import Member
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import START_S, ProxiedCluster
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.proxy import BlackHole
 from tests.integration.support.settling import eventually
 from tests.integration.support.wire import Wire
@@ -30,7 +30,7 @@ Hang = Callable[[ProxiedCluster], AbstractContextManager[None]]
 
 
 def stopped(proxied: ProxiedCluster) -> Iterator[None]:
-    """SIGSTOP: the kernel still takes connections, and nothing answers."""
+    """SIGSTOP: the kernel still accepts connections, but the node does not respond."""
     proxied.processes[HUNG].pause()
     try:
         yield
@@ -39,7 +39,7 @@ def stopped(proxied: ProxiedCluster) -> Iterator[None]:
 
 
 def swallowed(proxied: ProxiedCluster) -> Iterator[None]:
-    """A black hole: the network takes every byte and brings none."""
+    """A black hole: the network accepts every byte and delivers none."""
     proxied.proxies[HUNG].arm(BlackHole())
     try:
         yield
@@ -57,12 +57,12 @@ def killed(proxied: ProxiedCluster) -> Iterator[None]:
         proxied.processes[HUNG].wait_ready(time.monotonic() + START_S)
 
 
-both_ways = pytest.mark.parametrize(
+hang_modes = pytest.mark.parametrize(
     "hang", [contextmanager(stopped), contextmanager(swallowed)], ids=["SIGSTOP", "black hole"]
 )
 
 
-any_way = pytest.mark.parametrize(
+failure_modes = pytest.mark.parametrize(
     "hang",
     [contextmanager(stopped), contextmanager(swallowed), contextmanager(killed)],
     ids=["SIGSTOP", "black hole", "SIGKILL"],
@@ -88,14 +88,14 @@ def stored_prompts(client: Client, seed: int) -> list[Prompt]:
 
 
 def within_deadline(client: Client, prompt: Prompt) -> bool:
-    """Look up and fetch by a deadline; whether all of it came, and it may be nothing else."""
+    """Look up and fetch within a deadline; return whether all arrived. Wrong bytes fail."""
     hit = client.lookup(prompt.tokens, budget_s=DEADLINE_S)
     fetched = client.fetch(hit, deadline_s=DEADLINE_S)
     assert fetched.tokens == 0 or same_kv(fetched, prompt)
     return fetched.tokens == len(prompt.tokens)
 
 
-@any_way
+@failure_modes
 def test_a_hung_node_costs_no_hits(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int, hang: Hang
 ) -> None:
@@ -107,7 +107,7 @@ def test_a_hung_node_costs_no_hits(
     """
     client = connect(proxied.endpoints, name, policy=NamespacePolicy(replicas=2))
     prompts = stored_prompts(client, seed)
-    hits = [client.lookup(prompt.tokens, budget_s=PATIENCE_S) for prompt in prompts]
+    hits = [client.lookup(prompt.tokens, budget_s=TIMEOUT_S) for prompt in prompts]
     concerned = [HUNG in {member.name for member in holders(proxied, hit, 2)} for hit in hits]
     assert any(concerned)
     assert not all(concerned)
@@ -129,20 +129,20 @@ def test_a_hung_node_costs_no_hits(
         assert same_kv(load(reader, fresh.tokens), fresh)
 
 
-@both_ways
-def test_a_key_that_only_the_hung_node_holds_comes_back_by_itself(
+@hang_modes
+def test_key_held_only_by_the_hung_node_hits_again_after_it_resumes(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int, hang: Hang
 ) -> None:
     """Goal: a load that failed on an idle system resolves without a restart or other traffic.
 
     Method: with one replica, prompts of the hung node miss, inside the deadline and with a reason;
-    after it goes on, the same client finds them again.
+    after it resumes, the same client finds them again.
     """
     client = connect(proxied.endpoints, name, policy=NamespacePolicy(replicas=1))
     prompts = [Prompt.draw(2, seed, i) for i in range(PROMPTS)]
     for prompt in prompts:
         store(client, prompt)
-    hits = [client.lookup(prompt.tokens, budget_s=PATIENCE_S) for prompt in prompts]
+    hits = [client.lookup(prompt.tokens, budget_s=TIMEOUT_S) for prompt in prompts]
     lone = next(
         prompt
         for prompt, hit in zip(prompts, hits, strict=True)
@@ -159,9 +159,11 @@ def test_a_key_that_only_the_hung_node_holds_comes_back_by_itself(
     assert same_kv(fetched, lone)
 
 
-@any_way
-def test_the_others_say_who_is_down_and_who_is_back(proxied: ProxiedCluster, hang: Hang) -> None:
-    """Goal: operators see a hung node as down, in bounded time. Method: ask another node."""
+@failure_modes
+def test_topology_reports_a_hung_node_as_down_and_then_up(
+    proxied: ProxiedCluster, hang: Hang
+) -> None:
+    """Goal: operators see a hung node as down in bounded time. Method: query another node."""
     with Wire(proxied.endpoints[0]) as wire:
 
         def state() -> int:

@@ -1,4 +1,4 @@
-"""Bug class 8, silent under-replication: an acknowledgement says what was achieved, no more."""
+"""Replication: acknowledgements name only zones that hold the block, and replicas catch up."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.core.layout import BlockLayout
 from kvorum.v1 import cluster_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import ProxiedCluster
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 from tests.integration.support.wire import Wire
@@ -22,13 +22,13 @@ def zones_of(client: Client, prompt: Prompt) -> list[tuple[str, ...]]:
     return [tuple(sorted(stat.zones)) for stat in client.stat(prompt.tokens)]
 
 
-def test_replicas_lie_in_different_zones(
+def test_replicas_are_placed_in_distinct_zones(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: as many replicas as were asked for, in distinct zones, where the map says.
+    """Goal: the requested number of replicas is placed in distinct zones, according to the map.
 
     Method: store prompts with one, two and three replicas; compare what nodes hold with the map,
-    and what they say that they carried into other zones with what was stored.
+    and their reported cross-zone bytes with what was stored.
     """
     for replicas in (1, 2, 3):
         policy = NamespacePolicy(replicas=replicas)
@@ -39,7 +39,7 @@ def test_replicas_lie_in_different_zones(
             result = store(client, prompt)
             assert {block.replicas for block in result.blocks} == {replicas}
             stored_bytes += prompt.kv.nbytes
-            hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+            hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
             members = proxied.file.map.replicas(hit.blocks[0].slot, replicas)
             wanted = tuple(sorted(member.zone for member in members))
             assert len(set(wanted)) == replicas
@@ -60,7 +60,7 @@ def test_an_acknowledgement_names_only_zones_that_hold_the_block(
     """Goal: with a zone hung, no store claims it; what it lacks is counted; it catches up.
 
     Method: stop the node of zone c, store with three replicas: the acknowledgement states three
-    wanted and does not name c; the gauge of the storing node counts what c lacks. Let it go on:
+    wanted and does not name c; the gauge of the storing node counts what c lacks. Resume it:
     the count returns to zero and c holds the same bytes.
     """
     policy = NamespacePolicy(replicas=3)
@@ -91,9 +91,9 @@ def test_an_acknowledgement_names_only_zones_that_hold_the_block(
             "nothing is lacking",
             holds=lambda lags: not any(lags),
         )
-    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=PATIENT)
-    hit = reader.lookup(prompt.tokens, budget_s=PATIENCE_S)
-    fetched = reader.fetch(hit, deadline_s=PATIENCE_S)
+    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=NO_HEDGING)
+    hit = reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
+    fetched = reader.fetch(hit, deadline_s=TIMEOUT_S)
     assert same_kv(fetched, prompt)
     assert set(fetched.bytes_by_zone) == {"c"}
 
@@ -101,9 +101,9 @@ def test_an_acknowledgement_names_only_zones_that_hold_the_block(
 def test_a_delete_reaches_a_node_that_was_hung(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a deleted block is no ghost. Method: delete while a replica is stopped.
+    """Goal: a deleted block does not reappear. Method: delete while a replica is stopped.
 
-    When the replica goes on, it drops the block, and no zone has it any more, for good.
+    When the replica resumes, it drops the block, and no zone has it afterwards.
     """
     client = connect(proxied.endpoints, name, zone="a", policy=NamespacePolicy(replicas=3))
     prompt = Prompt.draw(3, seed)
@@ -122,7 +122,7 @@ def test_a_delete_reaches_a_node_that_was_hung(
     )
     for zone in "abc":
         reader = connect(proxied.endpoints, name, zone=zone, create=False)
-        assert not reader.lookup(prompt.tokens, budget_s=PATIENCE_S)
+        assert not reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     again = prompt.other_kv(seed, 1)
     assert store(client, again).stored == 3
     eventually(lambda: zones_of(client, prompt), "all zones hold the next", holds=in_all_zones)
@@ -131,9 +131,9 @@ def test_a_delete_reaches_a_node_that_was_hung(
 def test_an_overwrite_reaches_a_node_that_was_hung(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a node that slept through an overwrite does not keep the old value.
+    """Goal: a node that was stopped during an overwrite does not keep the old value.
 
-    Method: overwrite while a replica is stopped; when it goes on, its zone serves the new bytes,
+    Method: overwrite while a replica is stopped; when it resumes, its zone serves the new bytes,
     and at no time a mixture.
     """
     client = connect(proxied.endpoints, name, zone="a", policy=NamespacePolicy(replicas=3))
@@ -146,7 +146,7 @@ def test_an_overwrite_reaches_a_node_that_was_hung(
     assert store(client, new, overwrite=True).stored == 3
     hung.resume()
 
-    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=PATIENT)
+    reader = connect(proxied.endpoints, name, zone="c", create=False, settings=NO_HEDGING)
 
     def served() -> bool:
         fetched = load(reader, old.tokens)

@@ -1,4 +1,4 @@
-"""Bug class 9, overwrite semantics: a second value is refused or replaces, never mixes."""
+"""Overwrites: a second value is refused or replaces the first, and the two never mix."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.client import NamespacePolicy, StoreOutcome
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.parked_writer import Torn, parked
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, generator
 from tests.integration.support.wire import Block, Scope, Wire, put_messages
@@ -33,8 +33,8 @@ def read(wire: Wire, scope: Scope, block: Block) -> bytes:
     return bytes(wire.get_blocks(scope, [block])[0].data)
 
 
-def test_another_group_is_already_stored(wire: Wire, name: str, seed: int) -> None:
-    """Goal: the first group stays, and the second writer is told. Method: store other bytes."""
+def test_second_store_of_a_key_returns_already_stored(wire: Wire, name: str, seed: int) -> None:
+    """Goal: the first group stays, and the second writer gets ALREADY_STORED."""
     scope = wire.create(name, OPAQUE)
     key = draw_bytes(64, seed)
     first, second = (Block(key, draw_bytes(50_000, seed, i)) for i in range(2))
@@ -47,7 +47,9 @@ def test_another_group_is_already_stored(wire: Wire, name: str, seed: int) -> No
     assert read(wire, scope, first) == first.payload
 
 
-def test_overwrite_and_if_group(wire: Wire, name: str, seed: int) -> None:
+def test_overwrite_replaces_and_if_group_requires_the_current_group(
+    wire: Wire, name: str, seed: int
+) -> None:
     """Goal: an overwrite replaces; a conditional one only what its writer saw.
 
     Method: overwrite, then try with a group that is no longer there, then with the present one.
@@ -72,12 +74,10 @@ def test_overwrite_and_if_group(wire: Wire, name: str, seed: int) -> None:
     assert read(wire, scope, first) == third.payload
 
 
-def test_a_reader_that_means_a_replaced_group_gets_no_bytes(
-    wire: Wire, name: str, seed: int
-) -> None:
+def test_get_of_a_replaced_group_is_invalidated(wire: Wire, name: str, seed: int) -> None:
     """Goal: ranks that read one group after the other cannot get parts of two.
 
-    Method: overwrite a block, then ask for it by the group of before.
+    Method: overwrite a block, then request it by its previous group.
     """
     scope = wire.create(name, OPAQUE)
     key = draw_bytes(64, seed)
@@ -94,7 +94,7 @@ def test_a_reader_that_means_a_replaced_group_gets_no_bytes(
 
 
 @pytest.mark.slow
-def test_a_reader_never_sees_a_mix(wire: Wire, name: str, seed: int) -> None:
+def test_reader_never_sees_a_mix_of_two_versions(wire: Wire, name: str, seed: int) -> None:
     """Goal: an overwrite is atomic. Method: readers read a block of three frames all the while.
 
     Every version is one byte repeated, so a mix of two versions shows at once.
@@ -159,7 +159,7 @@ def test_a_writer_killed_in_mid_overwrite_leaves_the_old_value(
 
 
 @pytest.mark.slow
-def test_two_honest_workers_race(
+def test_concurrent_stores_converge_on_one_group(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: workers that computed KV with other last bits: one group wins everywhere, none mixes.
@@ -207,7 +207,9 @@ def test_two_honest_workers_race(
         assert_one_of(load(readers[0], pair[0].tokens).blocks, pair)
 
 
-def test_two_overwrites_race(cluster: LocalCluster, connect: Connect, name: str, seed: int) -> None:
+def test_concurrent_overwrites_converge_on_one_group(
+    cluster: LocalCluster, connect: Connect, name: str, seed: int
+) -> None:
     """Goal: replicas that took different overwrites end with the same one, whole.
 
     Method: two clients in two zones overwrite the same prompt at the same moment, many times; in
@@ -258,13 +260,13 @@ def replica_state(address: str, name: str, prompt: Prompt) -> tuple[tuple[int, i
 def test_an_overwrite_reaches_every_replica(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: no replica keeps the old group for ever. Method: overwrite, then read every zone."""
+    """Goal: no replica keeps the old group forever. Method: overwrite, then read every zone."""
     policy = NamespacePolicy(replicas=3)
     client = connect(cluster.endpoints, name, policy=policy)
     old = Prompt.draw(3, seed)
     new = old.other_kv(seed, 1)
     store(client, old)
-    assert client.store(new.tokens, new.kv, deadline_s=PATIENCE_S).already_stored == 3
+    assert client.store(new.tokens, new.kv, deadline_s=TIMEOUT_S).already_stored == 3
     assert same_kv(load(client, old.tokens), old)
     assert store(client, new, overwrite=True).stored == 3
     for zone in "abc":

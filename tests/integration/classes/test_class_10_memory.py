@@ -1,4 +1,4 @@
-"""Bug class 10, unbounded memory: the arena is a hard limit, whatever is stored and pinned."""
+"""Memory bounds: the arena is a hard limit, whatever is stored and pinned."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.v1 import cache_pb2, cluster_pb2, status
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB, ProxiedCluster, pid_of
 from tests.integration.support.memory import resident_bytes
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 from tests.integration.support.wire import Block, Scope, Wire, put_messages, request_context
@@ -39,7 +39,7 @@ def small() -> Iterator[LocalCluster]:
 
 @contextmanager
 def watched(pid: int) -> Iterator[list[int]]:
-    """Sample the resident memory of a process all the while; the list grows."""
+    """Sample the resident memory of a process continuously into the yielded list."""
     samples = [resident_bytes(pid)]
     done = threading.Event()
 
@@ -79,8 +79,10 @@ def pin_until_refused(wire: Wire, scope: Scope, seed: int, payload: bytes) -> li
     raise AssertionError("more than the arena was pinned")
 
 
-def test_twenty_times_the_capacity(small: LocalCluster, name: str, seed: int) -> None:
-    """Goal: resident memory stays within arena + 150 MB; eviction goes on; pinned blocks stay.
+def test_memory_stays_bounded_while_writing_twenty_times_the_arena(
+    small: LocalCluster, name: str, seed: int
+) -> None:
+    """Goal: resident memory stays within arena + 150 MB; eviction continues; pinned blocks stay.
 
     Method: pin as much as the node allows, then write twenty times the arena in huge blocks and
     in tiny ones, in turn, while a thread samples the resident memory of the process.
@@ -112,7 +114,7 @@ def test_twenty_times_the_capacity(small: LocalCluster, name: str, seed: int) ->
     assert max(samples) <= ARENA + OVERHEAD, f"peak {max(samples) / MIB:.0f} MiB"
 
 
-def test_a_full_arena_is_a_typed_error_and_unpinning_heals_it(
+def test_full_arena_is_a_typed_error_until_blocks_are_unpinned(
     small: LocalCluster, name: str, seed: int
 ) -> None:
     """Goal: what cannot be stored is refused as ARENA_FULL, at once, and nothing is lost.
@@ -150,7 +152,7 @@ def store_until_refused(
     raise AssertionError("more than the arena was leased")
 
 
-def test_a_promise_of_much_costs_nothing(small: LocalCluster, name: str, seed: int) -> None:
+def test_announced_sizes_do_not_consume_memory(small: LocalCluster, name: str, seed: int) -> None:
     """Goal: announced sizes alone take no memory, and one too large is refused by type.
 
     Method: announce a thousand parts of the largest size and send nothing; then announce one of
@@ -183,7 +185,7 @@ def test_a_promise_of_much_costs_nothing(small: LocalCluster, name: str, seed: i
 
 
 def test_the_largest_part_can_be_stored(small: LocalCluster, name: str, seed: int) -> None:
-    """Goal: what the limits allow works. Method: store and read the largest part there may be."""
+    """Goal: a part of the maximum size can be stored and read."""
     payload = draw_bytes(PART_MAX, seed)
     with Wire(small.endpoints[0]) as wire:
         scope = wire.create(name, OPAQUE)
@@ -193,13 +195,13 @@ def test_the_largest_part_can_be_stored(small: LocalCluster, name: str, seed: in
         assert bytes(wire.get_blocks(scope, [block])[0].data) == payload
 
 
-def test_a_hung_peer_costs_no_memory(
+def test_memory_stays_bounded_while_a_peer_hangs(
     proxied: ProxiedCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: what waits for a peer is bounded; the rest is counted, and the peer catches up.
+    """Goal: the backlog for a peer is bounded; the rest is counted, and the peer catches up.
 
     Method: stop one of three nodes and store five times the arena for all three zones; the nodes
-    that store stay within arena + 150 MB. When the peer goes on, nothing is waiting any more.
+    that store stay within arena + 150 MB. When the peer resumes, the backlog drains.
     """
     payload = draw_bytes(HUGE, seed)
     client = connect(proxied.endpoints, name, OPAQUE, policy=NamespacePolicy(replicas=3))
@@ -211,7 +213,7 @@ def test_a_hung_peer_costs_no_memory(
         hung.pause()
         for number in range(5 * arena // (4 * HUGE)):
             tokens = draw_tokens(4 * 16, seed, number)
-            result = client.store(tokens, [payload] * 4, deadline_s=PATIENCE_S)
+            result = client.store(tokens, [payload] * 4, deadline_s=TIMEOUT_S)
             assert not result.refused, result.errors
         lags = [
             peer.lag_entries + peer.overflowed_entries
@@ -237,10 +239,10 @@ def status_of(proxied: ProxiedCluster, name: str) -> cluster_pb2.GetNodeStatusRe
         return wire.status()
 
 
-def test_a_reader_that_does_not_read_costs_no_memory(
+def test_memory_stays_bounded_with_stalled_readers(
     small: LocalCluster, name: str, seed: int
 ) -> None:
-    """Goal: slow readers slow themselves. Method: open reads of 16 MiB each and read nothing."""
+    """Goal: slow readers affect only themselves. Method: open 16 MiB reads and stop reading."""
     payload = draw_bytes(HUGE, seed)
     with Wire(small.endpoints[0]) as wire, watched(pid_of(small, "kvorum-a-0")) as samples:
         scope = wire.create(name, OPAQUE)

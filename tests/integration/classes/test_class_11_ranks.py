@@ -1,4 +1,4 @@
-"""Bug class 11, rank inconsistency: a block is whole for every rank, or missing for every rank."""
+"""Tensor-parallel ranks: a block is complete for every rank, or missing for every rank."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.v1 import common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import pid_of
 from tests.integration.support.memory import flip_in_arena
-from tests.integration.support.prompts import PATIENCE_S, PATIENT
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.values import (
     OPAQUE,
     TENSORS,
@@ -54,7 +54,7 @@ def engine(
 
 def lookups(clients: list[Client], tokens: list[int]) -> list[Hit]:
     """Return what each rank finds."""
-    return [client.lookup(tokens, budget_s=PATIENCE_S) for client in clients]
+    return [client.lookup(tokens, budget_s=TIMEOUT_S) for client in clients]
 
 
 @ranks
@@ -69,7 +69,7 @@ def test_a_block_is_visible_only_with_all_its_parts(
     tokens = draw_tokens(BLOCKS * 16, seed)
     for part, client in enumerate(clients):
         assert [hit.tokens for hit in lookups(clients, tokens)] == [0] * size
-        result = client.store(tokens, part_kv(size, seed, part), deadline_s=PATIENCE_S)
+        result = client.store(tokens, part_kv(size, seed, part), deadline_s=TIMEOUT_S)
         last = part == size - 1
         assert (result.staged, result.stored) == ((0, BLOCKS) if last else (BLOCKS, 0))
 
@@ -77,13 +77,13 @@ def test_a_block_is_visible_only_with_all_its_parts(
     assert [hit.tokens for hit in hits] == [len(tokens)] * size
     assert len({tuple(block.group for block in hit.blocks) for hit in hits}) == 1
     for part, (client, hit) in enumerate(zip(clients, hits, strict=True)):
-        fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+        fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
         assert fetched.kv is not None
         assert fetched.kv.tobytes() == part_kv(size, seed, part).tobytes()
 
 
 @ranks
-def test_ranks_in_different_zones_meet(
+def test_ranks_in_different_zones_complete_one_block(
     cluster: LocalCluster, connect: Connect, name: str, seed: int, size: int
 ) -> None:
     """Goal: an engine whose ranks are spread over zones fills the cache too.
@@ -100,17 +100,17 @@ def test_ranks_in_different_zones_meet(
             part=part,
             writer="engine-1",
             zone=zone,
-            settings=PATIENT,
+            settings=NO_HEDGING,
         )
         for part, zone in enumerate(zones)
     ]
     for number in range(6):
         tokens = draw_tokens(BLOCKS * 16, seed, number)
         for part, client in enumerate(clients):
-            client.store(tokens, part_kv(size, seed, number, part), deadline_s=PATIENCE_S)
+            client.store(tokens, part_kv(size, seed, number, part), deadline_s=TIMEOUT_S)
         for part, client in enumerate(clients):
             [hit] = lookups([client], tokens)
-            fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+            fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
             assert fetched.kv is not None
             assert fetched.kv.tobytes() == part_kv(size, seed, number, part).tobytes()
 
@@ -128,20 +128,20 @@ def test_parts_of_two_engines_never_mix(
     second = engine(connect, cluster, name, size, "engine-2")
     tokens = draw_tokens(BLOCKS * 16, seed)
     for part in range(size - 1):
-        first[part].store(tokens, part_kv(size, seed, 1, part), deadline_s=PATIENCE_S)
+        first[part].store(tokens, part_kv(size, seed, 1, part), deadline_s=TIMEOUT_S)
     for part in range(1, size):
-        second[part].store(tokens, part_kv(size, seed, 2, part), deadline_s=PATIENCE_S)
+        second[part].store(tokens, part_kv(size, seed, 2, part), deadline_s=TIMEOUT_S)
     assert [hit.tokens for hit in lookups(first + second, tokens)] == [0] * (2 * size)
 
-    last = first[-1].store(tokens, part_kv(size, seed, 1, size - 1), deadline_s=PATIENCE_S)
+    last = first[-1].store(tokens, part_kv(size, seed, 1, size - 1), deadline_s=TIMEOUT_S)
     assert last.stored == BLOCKS
     for clients in (first, second):
         for part, client in enumerate(clients):
             [hit] = lookups([client], tokens)
-            fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+            fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
             assert fetched.kv is not None
             assert fetched.kv.tobytes() == part_kv(size, seed, 1, part).tobytes()
-    late = second[0].store(tokens, part_kv(size, seed, 2, 0), deadline_s=PATIENCE_S)
+    late = second[0].store(tokens, part_kv(size, seed, 2, 0), deadline_s=TIMEOUT_S)
     assert late.already_stored == BLOCKS
 
 
@@ -158,13 +158,13 @@ def test_ranks_that_share_a_hit_read_one_group(
     tokens = draw_tokens(BLOCKS * 16, seed)
 
     for part, client in enumerate(clients):
-        client.store(tokens, part_kv(size, seed, 1, part), deadline_s=PATIENCE_S)
-    hit = clients[0].lookup(tokens, budget_s=PATIENCE_S)
-    assert clients[0].fetch(hit, deadline_s=PATIENCE_S).tokens == len(tokens)
+        client.store(tokens, part_kv(size, seed, 1, part), deadline_s=TIMEOUT_S)
+    hit = clients[0].lookup(tokens, budget_s=TIMEOUT_S)
+    assert clients[0].fetch(hit, deadline_s=TIMEOUT_S).tokens == len(tokens)
     for part, client in enumerate(clients):
-        client.store(tokens, part_kv(size, seed, 2, part), overwrite=True, deadline_s=PATIENCE_S)
+        client.store(tokens, part_kv(size, seed, 2, part), overwrite=True, deadline_s=TIMEOUT_S)
     for part, client in enumerate(clients[1:], start=1):
-        fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+        fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
         old = part_kv(size, seed, 1, part)[:, :, :, : fetched.tokens]
         assert fetched.kv is not None
         assert fetched.kv.tobytes() == old.tobytes()
@@ -172,10 +172,10 @@ def test_ranks_that_share_a_hit_read_one_group(
 
 
 @ranks
-def test_one_damaged_part_takes_the_block_from_all_ranks(
+def test_one_corrupt_part_makes_the_block_a_miss_for_all_ranks(
     single: LocalCluster, wire: Wire, name: str, seed: int, size: int
 ) -> None:
-    """Goal: no rank goes on with a block that another rank cannot read.
+    """Goal: no rank continues with a block that another rank cannot read.
 
     Method: flip a bit of the last rank's part in the node's memory; that rank reads CHECKSUM, and
     from then on no rank finds the block.
@@ -207,7 +207,9 @@ def test_one_damaged_part_takes_the_block_from_all_ranks(
     assert (answer.present_blocks, answer.blocks[0].miss) == (0, checksum)
 
 
-def test_a_part_that_never_comes_gives_its_memory_back(wire: Wire, name: str, seed: int) -> None:
+def test_restaged_part_replaces_the_earlier_one_and_frees_its_memory(
+    wire: Wire, name: str, seed: int
+) -> None:
     """Goal: a lost rank leaves neither a block nor memory; its writer may start over.
 
     Method: stage one of two parts, then stage it again with other bytes (the rank restarted), then
@@ -228,7 +230,7 @@ def test_a_part_that_never_comes_gives_its_memory_back(wire: Wire, name: str, se
     assert wire.status().staged_bytes == before
 
 
-def test_parts_must_be_as_many_as_the_fingerprint_says(
+def test_part_count_must_match_the_fingerprint(
     cluster: LocalCluster, connect: Connect, wire: Wire, name: str, seed: int
 ) -> None:
     """Goal: a worker with another split is refused. Method: other `parts` than the fingerprint."""
@@ -237,5 +239,5 @@ def test_parts_must_be_as_many_as_the_fingerprint_says(
     error = wire.refusal(scope, [block])
     assert "parts" in error.field
     client = connect(cluster.endpoints, name, fingerprint(2), part=0, writer="engine-1")
-    hit = client.lookup(draw_tokens(32, seed), budget_s=PATIENCE_S)
+    hit = client.lookup(draw_tokens(32, seed), budget_s=TIMEOUT_S)
     assert (hit.tokens, hit.reason) == (0, MissReason.NEVER_STORED)

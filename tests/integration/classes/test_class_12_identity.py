@@ -1,4 +1,4 @@
-"""Bug class 12, identity poisoning: a node that comes back is what it holds, not what it was."""
+"""Node identity: restarted or foreign nodes and recreated namespaces serve no stale blocks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvorum.placement import ClusterFile, NamespaceSpec
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB, START_S, new_file, node_process
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS, draw_tokens
 from tests.integration.support.wire import CALL_S, Scope, Wire, put_messages, request_context, typed
@@ -37,13 +37,13 @@ def mortal() -> Iterator[LocalCluster]:
         yield running
 
 
-def test_a_node_that_restarts_empty_serves_no_ghost(
+def test_restarted_empty_node_serves_no_stale_blocks(
     mortal: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a new life has a new number, holds nothing, and breaks the leases of the old one.
+    """Goal: a restarted node has a new incarnation, holds nothing, and voids the old leases.
 
     Method: lease blocks on one node, restart it on its address, read under the old lease; other
-    replicas serve all the while, and the new life takes stores again.
+    replicas serve throughout, and the new incarnation accepts stores again.
     """
     client = connect(mortal.endpoints, name, zone="a", policy=NamespacePolicy(replicas=3))
     prompt = Prompt.draw(3, seed)
@@ -85,7 +85,7 @@ def test_a_node_that_restarts_empty_serves_no_ghost(
 
 
 def opened(wire: Wire, name: str) -> Scope | None:
-    """Return a namespace, or None while the node has not heard of it."""
+    """Return a namespace, or None while the node does not know it yet."""
     try:
         return wire.open(name, TENSORS)
     except NamespaceNotFoundError:
@@ -104,9 +104,9 @@ def test_a_node_of_another_cluster_is_refused(
 ) -> None:
     """Goal: a node with another map on a member's address gets and gives nothing.
 
-    Method: replace one node by one with another cluster file: calls with the right map's digest
-    are refused as MAP_MISMATCH, peers do not connect, clients go on with the other zones; then the
-    right node comes back and is accepted.
+    Method: replace one node by one with another cluster file: calls with the right map's digest are
+    refused as MAP_MISMATCH, peers do not connect, clients continue with the other zones; then the
+    right node returns and is accepted.
     """
     client = connect(mortal.endpoints, name, zone="b", policy=NamespacePolicy(replicas=3))
     prompt = Prompt.draw(3, seed)
@@ -131,7 +131,8 @@ def test_a_node_of_another_cluster_is_refused(
                 wire.get(scope, [cache_pb2.GetItem(block=blocks[0].ref)], context=context)
             with pytest.raises(MapMismatchError):
                 wire.send(put_messages(scope, blocks, context=context))
-            # What it would serve if it were asked without a map must not reach this client.
+            # Blocks that the foreign node would serve without a map check must not reach this
+            # client.
             wire.put(scope, blocks)
             assert same_kv(load(client, prompt.tokens), prompt)
             more = Prompt.draw(2, seed, 1)
@@ -155,7 +156,7 @@ def test_a_node_of_another_cluster_is_refused(
 
 
 def test_a_client_of_another_cluster_is_refused(mortal: LocalCluster, name: str, seed: int) -> None:
-    """Goal: a caller with another map learns it by type. Method: send another digest."""
+    """Goal: a caller with another map gets a typed error. Method: send another digest."""
     other = impostor_file(mortal, name).digest()
     with Wire(mortal.endpoints[0]) as wire:
         scope = wire.create(name, TENSORS)
@@ -166,10 +167,10 @@ def test_a_client_of_another_cluster_is_refused(mortal: LocalCluster, name: str,
         assert wire.lookup(scope, [block.key]).present_blocks == 0
 
 
-def test_a_node_that_comes_back_for_another_model_gives_no_old_block(
+def test_namespace_recreated_for_another_model_serves_no_old_block(
     mortal: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a namespace deleted and made anew for another model holds nothing of the old one.
+    """Goal: a namespace deleted and recreated for another model holds nothing of the old one.
 
     Method: delete the namespace, make it with another fingerprint, look the old tokens up.
     """
@@ -185,8 +186,8 @@ def test_a_node_that_comes_back_for_another_model_gives_no_old_block(
             )
         wire.create(name, other)
     reader = connect(mortal.endpoints, name, other)
-    hit = reader.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    hit = reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     assert hit.tokens == 0
     assert hit.reason in {MissReason.NEVER_STORED, MissReason.INVALIDATED}
-    old = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    old = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     assert (old.tokens, old.reason) == (0, MissReason.FINGERPRINT)

@@ -1,4 +1,4 @@
-"""Bug classes 2, 3 and 9 through the `kvorum` command, in processes of its own."""
+"""The `kvorum` command in separate processes: killed overwrites and deterministic keys."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def test_a_put_that_is_killed_leaves_the_old_file(
 ) -> None:
     """Goal: `kvorum put --overwrite` killed at any moment: readers get the old file, whole.
 
-    Method: a slow network, so that there is time to kill the process with some of its bytes on
-    their way; before any file was stored, `get` says that there is none.
+    Method: a slow network, so that there is time to kill the process with some of its bytes in
+    flight; before any file was stored, `get` says that there is none.
     """
     paths = [tmp_path / f"file-{number}" for number in range(5)]
     for number, path in enumerate(paths):

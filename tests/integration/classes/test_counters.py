@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvorum.cli import LocalCluster
 from kvorum.client import Client, MissReason, NamespacePolicy
 from tests.integration.classes.conftest import Connect
-from tests.integration.support.prompts import PATIENCE_S, Prompt, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, store
 from tests.integration.support.values import OPAQUE, draw_bytes, generator, with_field
 from tests.integration.support.wire import Block, Wire
 
@@ -15,7 +15,7 @@ BLOCKS = 5
 
 
 def run_workload(client: Client, seed: int) -> tuple[int, int, int]:
-    """Store, look up, fetch and delete at random; return lookups, blocks asked and blocks found."""
+    """Store, look up, fetch and delete at random; return lookups, blocks requested and found."""
     draw = generator(seed)
     prompts = [Prompt.draw(BLOCKS, seed, i) for i in range(PROMPTS)]
     lookups = asked = found = 0
@@ -28,20 +28,21 @@ def run_workload(client: Client, seed: int) -> tuple[int, int, int]:
                 client.delete(prompt.tokens)
             case kind:
                 tokens = prompt.tokens[: int(draw.integers(1, len(prompt.tokens) + 1))]
-                hit = client.lookup(tokens, budget_s=PATIENCE_S)
+                hit = client.lookup(tokens, budget_s=TIMEOUT_S)
                 lookups, asked = lookups + 1, asked + len(tokens) // 16
                 found += len(hit.blocks)
                 if kind == "fetch":
-                    client.fetch(hit, deadline_s=PATIENCE_S)
+                    client.fetch(hit, deadline_s=TIMEOUT_S)
     return lookups, asked, found
 
 
-def test_a_nodes_hits_and_misses_are_its_lookups(
+def test_node_hits_and_misses_add_up_to_its_lookups(
     single: LocalCluster, connect: Connect, wire: Wire, name: str, seed: int
 ) -> None:
     """Goal: hits + misses = blocks looked up, to the unit, on the node, its namespace, the client.
 
-    Method: a random workload through one client on one node; compare three books with the tally.
+    Method: a random workload through one client on one node; compare the three sets of counters
+    with the tally.
     """
     client = connect(single.endpoints, name)
     client.connect()
@@ -61,7 +62,7 @@ def test_a_nodes_hits_and_misses_are_its_lookups(
     assert stats.found_blocks + sum(stats.missing_blocks.values()) == asked
 
 
-def test_a_clients_books_balance_on_three_zones(
+def test_client_counters_add_up_on_three_zones(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: the client's numbers add up whatever nodes, hedges and retries did.

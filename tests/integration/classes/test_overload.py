@@ -1,4 +1,4 @@
-"""Overload: more work than a node takes is refused at once and by type, and leaves no trace."""
+"""Overload: requests beyond a node's limits get an immediate typed error and leave no state."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def narrow() -> Iterator[Wire]:
 def test_stores_beyond_the_bound_are_refused(narrow: Wire, name: str, seed: int) -> None:
     """Goal: a full queue is an error, not a wait; when it empties, the next store succeeds.
 
-    Method: a process opens as many stores as the node takes, and stands; one more is refused as
-    OVERLOADED with a hint when to retry; reads go on; the process is killed.
+    Method: a process opens as many stores as the node allows, and stalls; one more is refused as
+    OVERLOADED with a hint when to retry; reads continue; the process is killed.
     """
     scope = narrow.create(name, OPAQUE)
     block = Block(draw_bytes(64, seed), draw_bytes(SIZE, seed))
@@ -55,7 +55,7 @@ def test_stores_beyond_the_bound_are_refused(narrow: Wire, name: str, seed: int)
 
 
 def test_reads_beyond_the_bound_are_refused(narrow: Wire, name: str, seed: int) -> None:
-    """Goal: the same for reads. Method: readers of 4 MiB that do not read on, and one more."""
+    """Goal: excess reads are refused. Method: stalled readers of 4 MiB, and one more."""
     scope = narrow.create(name, OPAQUE)
     block = Block(draw_bytes(64, seed), draw_bytes(4 * MIB, seed))
     narrow.put(scope, [block])
@@ -88,7 +88,7 @@ def refused_or_read(wire: Wire, scope: Scope, block: Block) -> bytes:
 
 
 def test_a_callers_deadline_ends_its_call(narrow: Wire, name: str, seed: int) -> None:
-    """Goal: a store that stands still ends at its caller's deadline, and its memory comes back.
+    """Goal: a store that stalls ends at its caller's deadline, and its memory is released.
 
     Method: a store with a deadline of half a second that never sends its last byte.
     """

@@ -1,4 +1,4 @@
-"""Several shards: a prompt over many nodes is one prefix, and no node speaks for another's keys."""
+"""Several shards: a prompt across nodes is one prefix, and each node serves only its own keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.core.errors import NotOwnerError
 from kvorum.v1 import common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB, map_of
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 from tests.integration.support.wire import Block, Wire
@@ -43,7 +43,7 @@ def spread_prompt(sharded: LocalCluster, client: Client, seed: int) -> Prompt:
     for attempt in range(20):
         prompt = Prompt.draw(BLOCKS, seed, attempt)
         assert store(client, prompt).stored == BLOCKS
-        hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+        hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
         assert hit.tokens == len(prompt.tokens)
         if {owners.shard_of(block.slot) for block in hit.blocks} == {0, 1}:
             return prompt
@@ -60,22 +60,22 @@ def test_a_prompt_over_two_shards_is_one_prefix(
     assert cut.tokens == 3 * 2_048 + 32
     assert same_kv(cut, prompt)
     room = np.zeros_like(prompt.kv)
-    hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
-    client.fetch(hit, into=room, deadline_s=PATIENCE_S)
+    hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
+    client.fetch(hit, into=room, deadline_s=TIMEOUT_S)
     assert room.tobytes() == prompt.kv.tobytes()
 
 
-def test_a_segment_in_the_middle_ends_the_prefix(
+def test_lost_segment_in_the_middle_ends_the_prefix(
     sharded: LocalCluster, client: Client, seed: int
 ) -> None:
-    """Goal: no hole is ever jumped over. Method: lose the blocks of one whole shard.
+    """Goal: a hit never skips a gap. Method: lose the blocks of one whole shard.
 
-    Both its nodes are killed: the prefix ends where its first segment begins, with a reason; what
-    comes is right. Started again, empty, the shard takes the rest anew.
+    Both its nodes are killed: the prefix ends, with a reason, where its first segment begins, and
+    the returned bytes are correct. After restarting empty, the shard accepts the rest again.
     """
     prompt = spread_prompt(sharded, client, seed)
     owners = map_of(sharded)
-    hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     lost = owners.shard_of(hit.blocks[-1].slot)
     first = next(i for i, b in enumerate(hit.blocks) if owners.shard_of(b.slot) == lost)
     nodes = [member.name for member in owners.shard_members(lost)]
@@ -92,19 +92,19 @@ def test_a_segment_in_the_middle_ends_the_prefix(
         for node in nodes:
             sharded.restart(node)
     eventually(
-        lambda: client.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S).refused,
+        lambda: client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S).refused,
         "the shard takes stores again",
         holds=lambda refused: refused == 0,
     )
     assert same_kv(load(client, prompt.tokens), prompt)
 
 
-def test_a_node_refuses_what_another_shard_owns(
+def test_node_refuses_keys_of_another_shard(
     sharded: LocalCluster, client: Client, name: str, seed: int
 ) -> None:
-    """Goal: a wrong address is a typed answer. Method: ask each node for the other shard's keys."""
+    """Goal: a misrouted request gets a typed error. Method: send each node foreign keys."""
     prompt = spread_prompt(sharded, client, seed)
-    hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     owners = map_of(sharded)
     for member in sharded.members:
         foreign = next(b for b in hit.blocks if owners.shard_of(b.slot) != member.shard)

@@ -1,4 +1,4 @@
-"""Small gets: no timer of TCP holds an answer back."""
+"""Small gets: no TCP timer delays a response."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Everything at once: workers in three zones while nodes die, hang, and the network lies.
+"""Combined faults: workers in three zones while nodes die or hang and the network flips bits.
 
-The bug classes apart from one another are tested in their own files; this looks for what only
-their mixture shows. Whatever happens, no fetch ever returns a byte that nobody stored.
+Each kind of fault has its own test file; this one looks for defects that only their combination
+reveals. No fetch may ever return a byte that was not stored.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Worker:
         return "fetched" if fetched else "missed"
 
     def check(self, number: int, fetched: Fetched) -> None:
-        """Check that each block is, whole, one that somebody stored."""
+        """Check that each block equals one stored version in full."""
         for index, block in enumerate(fetched.blocks):
             known = [
                 LAYOUT.split(kv[:, :, :, index * 16 : (index + 1) * 16], 1).tobytes()
@@ -114,8 +114,8 @@ class Worker:
         return "deleted"
 
 
-def harm(proxied: ProxiedCluster, seed: int, step: int) -> None:
-    """Do one bad thing to one node for a while."""
+def inject_fault(proxied: ProxiedCluster, seed: int, step: int) -> None:
+    """Inject one fault into one node for a while."""
     draw = generator(seed, step)
     name = proxied.members[draw.integers(len(proxied.members))].name
     process, proxy = proxied.processes[name], proxied.proxies[name]
@@ -145,12 +145,14 @@ def harm(proxied: ProxiedCluster, seed: int, step: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_storm(proxied: ProxiedCluster, connect: Connect, name: str, seed: int) -> None:
-    """Goal: no wrong byte, no call beyond its deadline, balanced books, and a whole cluster after.
+def test_random_faults_cause_no_wrong_bytes_or_missed_deadlines(
+    proxied: ProxiedCluster, connect: Connect, name: str, seed: int
+) -> None:
+    """Goal: no wrong byte, no call beyond its deadline, consistent counters, and full recovery.
 
     Method: three workers store, fetch and delete prompts that begin alike, in two versions, while
     nodes are stopped, killed and cut off, and bits of their connections flip. What a fetch brings
-    is compared with all that anybody stores under the key.
+    is compared with every version stored under the key.
     """
     policy = NamespacePolicy(replicas=2)
     prompts = draw_prompts(seed)
@@ -166,7 +168,7 @@ def test_a_storm(proxied: ProxiedCluster, connect: Connect, name: str, seed: int
         try:
             end, step = time.monotonic() + STORM_S, 0
             while time.monotonic() < end and not any(one.done() for one in running):
-                harm(proxied, seed, step)
+                inject_fault(proxied, seed, step)
                 step += 1
         finally:
             stop.set()
@@ -180,11 +182,11 @@ def test_a_storm(proxied: ProxiedCluster, connect: Connect, name: str, seed: int
         assert stats.lookups == stats.hits + sum(stats.misses.values())
         assert stats.lookup_blocks == stats.found_blocks + sum(stats.missing_blocks.values())
         assert stats.fetch_blocks == stats.fetched_blocks + sum(stats.unfetched_blocks.values())
-    check_calm(proxied, workers)
+    check_recovered(proxied, workers)
 
 
-def check_calm(proxied: ProxiedCluster, workers: list[Worker]) -> None:
-    """After the storm everything works again, by itself, and no memory is lost."""
+def check_recovered(proxied: ProxiedCluster, workers: list[Worker]) -> None:
+    """Check that the cluster recovers by itself after the faults and leaks no memory."""
     for number in range(PROMPTS):
         for worker in workers:
             eventually(

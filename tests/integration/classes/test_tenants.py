@@ -1,4 +1,4 @@
-"""Tenants: what one stores, names or counts does not exist for another."""
+"""Tenant isolation: blocks, namespaces and counters of one tenant are invisible to another."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2, replication_pb2
 from kvorum.v1.replication_pb2_grpc import ReplicationServiceStub
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 from tests.integration.support.wire import CALL_S, Scope, Wire, request_context, typed
 
@@ -49,7 +49,7 @@ def blue(shared: LocalCluster) -> Iterator[Wire]:
         yield wire
 
 
-def test_two_tenants_use_one_name(
+def test_tenants_with_equal_namespace_names_share_nothing(
     shared: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
     """Goal: equal names and equal prompts do not meet. Method: both store the same tokens."""
@@ -58,7 +58,7 @@ def test_two_tenants_use_one_name(
     first = connect(shared.endpoints, name, token=RED)
     second = connect(shared.endpoints, name, token=BLUE)
     store(first, prompt)
-    missed = second.lookup(prompt.tokens, budget_s=PATIENCE_S)
+    missed = second.lookup(prompt.tokens, budget_s=TIMEOUT_S)
     assert (missed.tokens, missed.reason) == (0, MissReason.NEVER_STORED)
     assert store(second, other).stored == 2
     assert same_kv(load(first, prompt.tokens), prompt)
@@ -77,11 +77,11 @@ def test_keys_are_salted(red: Wire, blue: Wire, name: str, seed: int) -> None:
     assert not {b.key for b in mine} & {b.key for b in theirs}
 
 
-def test_a_stolen_key_opens_nothing(red: Wire, blue: Wire, name: str, seed: int) -> None:
-    """Goal: even with a tenant's keys another one reads, changes and learns nothing.
+def test_another_tenants_keys_give_no_access(red: Wire, blue: Wire, name: str, seed: int) -> None:
+    """Goal: even with a tenant's keys, another tenant reads, changes and learns nothing.
 
-    Method: blue asks with red's keys, in a namespace of the same name, for everything there is;
-    what it is told of red's block is what it is told of a block that never was.
+    Method: blue makes every kind of request with red's keys, in a namespace of the same name. The
+    responses for red's block equal those for a block that was never stored.
     """
     scope, own = red.create(name, TENSORS), blue.create(name, TENSORS)
     block = scope.blocks(draw_tokens(16, seed), [draw_bytes(4096, seed)])[0]
@@ -99,10 +99,12 @@ def test_a_stolen_key_opens_nothing(red: Wire, blue: Wire, name: str, seed: int)
     assert bytes(red.get_blocks(scope, [block])[0].data) == block.payload
 
 
-def test_a_foreign_namespace_does_not_exist(red: Wire, blue: Wire, name: str, seed: int) -> None:
-    """Goal: no answer says that another tenant has a name.
+def test_another_tenants_namespace_is_not_found(
+    red: Wire, blue: Wire, name: str, seed: int
+) -> None:
+    """Goal: no response reveals that another tenant has a namespace.
 
-    Method: ask for red's namespace, and for a name that nobody has; compare every answer.
+    Method: request red's namespace and a nonexistent one; compare every response.
     """
     scope = red.create(name, TENSORS)
     block = scope.blocks(draw_tokens(16, seed), [draw_bytes(4096, seed)])[0]
@@ -130,7 +132,9 @@ def test_a_foreign_namespace_does_not_exist(red: Wire, blue: Wire, name: str, se
     assert {text.split()[0] for text in foreign} == {NamespaceNotFoundError.__name__}
 
 
-def test_lists_and_counters_are_ones_own(red: Wire, blue: Wire, name: str, seed: int) -> None:
+def test_namespace_lists_and_counters_are_per_tenant(
+    red: Wire, blue: Wire, name: str, seed: int
+) -> None:
     """Goal: neither names nor numbers of a tenant reach another.
 
     Method: red makes a namespace and works in it; blue's list, and blue's view of the node, do not
@@ -157,8 +161,10 @@ def test_lists_and_counters_are_ones_own(red: Wire, blue: Wire, name: str, seed:
     assert (own.blocks, own.lookup_hits) == (1, 1)
 
 
-def test_a_quota_is_ones_own(shared: LocalCluster, connect: Connect, name: str, seed: int) -> None:
-    """Goal: who stores much evicts their own blocks, and never another's.
+def test_quota_evicts_only_the_tenants_own_blocks(
+    shared: LocalCluster, connect: Connect, name: str, seed: int
+) -> None:
+    """Goal: a tenant over its quota evicts its own blocks, and never another's.
 
     Method: a namespace of 1 MiB takes four; the other tenant's prompt stays. Pinned to its quota,
     the next store is refused as QUOTA, and unpinned it succeeds.
@@ -171,7 +177,7 @@ def test_a_quota_is_ones_own(shared: LocalCluster, connect: Connect, name: str, 
     )
     tokens = [draw_tokens(16, seed, i) for i in range(64)]
     for one in tokens:
-        assert limited.store(one, [draw_bytes(64 << 10, seed)], deadline_s=PATIENCE_S).stored
+        assert limited.store(one, [draw_bytes(64 << 10, seed)], deadline_s=TIMEOUT_S).stored
     status = next(iter(limited.status()))
     [use] = [use for use in status.namespaces if use.name == name]
     assert 0 < use.used_bytes <= MIB
@@ -183,7 +189,7 @@ def test_a_quota_is_ones_own(shared: LocalCluster, connect: Connect, name: str, 
     assert pinned
     for one in pinned:
         assert limited.unpin(one) == 1
-    again = limited.store(draw_tokens(16, seed, 99), [bytes(64 << 10)], deadline_s=PATIENCE_S)
+    again = limited.store(draw_tokens(16, seed, 99), [bytes(64 << 10)], deadline_s=TIMEOUT_S)
     assert again.stored == 1
 
 
@@ -191,7 +197,7 @@ def test_a_quota_is_ones_own(shared: LocalCluster, connect: Connect, name: str, 
 def test_a_wrong_token_is_a_typed_error(
     shared: LocalCluster, name: str, seed: int, token: str | None
 ) -> None:
-    """Goal: who is nobody gets nothing, by type. Method: no token, and tokens that nobody has."""
+    """Goal: an unauthenticated caller gets a typed error. Method: no token, and invalid tokens."""
     with Wire(shared.endpoints[0], token) as wire:
         with pytest.raises(UnauthenticatedError) as caught:
             wire.create(name, TENSORS)
@@ -201,17 +207,17 @@ def test_a_wrong_token_is_a_typed_error(
             wire.lookup(Scope(name, TENSORS), [draw_bytes(64, seed)])
 
 
-def test_a_client_with_a_wrong_token_is_told(
+def test_wrong_token_fails_connect_and_makes_lookups_denied_misses(
     shared: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
-    """Goal: a worker with a wrong token fails loudly where it may, and computes where it must not.
+    """Goal: a worker with a wrong token gets an error at startup, and misses while serving.
 
     Method: connect raises; a lookup is a miss with the reason DENIED.
     """
     client = connect(shared.endpoints, name, token="nobody-has-this-token")  # noqa: S106
     with pytest.raises(UnauthenticatedError):
         client.connect()
-    hit = client.lookup(draw_tokens(32, seed), budget_s=PATIENCE_S)
+    hit = client.lookup(draw_tokens(32, seed), budget_s=TIMEOUT_S)
     assert (hit.tokens, hit.reason) == (0, MissReason.DENIED)
 
 

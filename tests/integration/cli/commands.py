@@ -1,4 +1,4 @@
-"""A `kvorum` to call, and the processes of a cluster to look at."""
+"""Runs the `kvorum` command, and inspects the processes of a cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SMALL = LocalSettings(zones=3, memory_bytes=64 * MIB)
 
 @dataclass(frozen=True)
 class Called:
-    """What a call of the command came to."""
+    """The result of running the command."""
 
     code: int
     out: str

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from kvorum.client import Client
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, store
 from tests.integration.support.values import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 LARGE = replace(TENSORS, head_size=128)  # nodes sample blocks in proportion to their size
 
 
-def test_advice(cluster, kvorum, tmp_path):
+def test_advise_recommends_a_size_for_idle_and_loaded_clusters(cluster, kvorum, tmp_path):
     command = ("autoscale", "advise", "--cluster", str(cluster.cluster_file), "--window", "0.5s")
     idle = kvorum(*command, "--json").value
     assert (idle["shards"], idle["recommended_shards"]) == (1, 1)
@@ -21,9 +21,9 @@ def test_advice(cluster, kvorum, tmp_path):
     assert "too few lookups" in idle["warnings"][1]
 
     with Client(
-        cluster.endpoints, namespace="advise", fingerprint=LARGE, zone="a", settings=PATIENT
+        cluster.endpoints, namespace="advise", fingerprint=LARGE, zone="a", settings=NO_HEDGING
     ) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         prompts = [Prompt.draw(4, seed, fingerprint=LARGE) for seed in range(25)]
         for prompt in prompts:
             store(client, prompt)

@@ -13,7 +13,7 @@ def trace(tmp_path):
     return str(path)
 
 
-def test_json(here, trace):
+def test_json_compares_the_three_controllers(here, trace):
     flags = ("--trace", trace, "--set", "control.shards_max=40", "--json")
     result = here("autoscale", "simulate", *flags).value
     assert (result["trace"]["hours"], result["trace"]["peak_shards"]) == (1.5, 20)
@@ -28,7 +28,7 @@ def test_json(here, trace):
 
 
 @pytest.mark.slow
-def test_text_and_plot(here, trace, tmp_path):
+def test_text_summary_and_plot_are_written(here, trace, tmp_path):
     called = here("autoscale", "simulate", "--trace", trace, "--plot", str(tmp_path / "load.svg"))
     assert "within 2 % of Kvorum's node-hours" in called.out
     assert "hpa: " in (tmp_path / "load.svg").read_text()
@@ -43,7 +43,7 @@ def test_text_and_plot(here, trace, tmp_path):
         (("--plot", "missing/load.png"), "no such directory"),
     ],
 )
-def test_bad_input(here, trace, flags, message):
+def test_invalid_input_is_a_usage_error(here, trace, flags, message):
     called = here("autoscale", "simulate", "--trace", trace, *flags)
     assert (called.code, called.out) == (2, "")
     assert message in called.err

@@ -26,7 +26,7 @@ from tests.integration.node.rig import OPAQUE, TENSORS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 TOKENS = {"alpha": "alpha-token-0123456789", "beta": "beta-token-0123456789"}
 STRONG = NamespacePolicy(tier="strong")
 RANKS = replace(TENSORS, tp_size=2)
@@ -54,7 +54,7 @@ class Site:
         client = Client(
             self.endpoints, namespace=name, token=TOKENS[tenant], tls=self.tls, **options
         )
-        client.connect(timeout_s=PATIENCE_S)
+        client.connect(timeout_s=TIMEOUT_S)
         return client
 
 
@@ -105,10 +105,10 @@ def fill(site: Site) -> int:
     """Store blocks, values and a block of two ranks; return the highest version."""
     for part in range(2):
         with site.client("beta", "ranks", fingerprint=RANKS, part=part, writer="w") as client:
-            client.store([1] * 32, rank_kv(part), deadline_s=PATIENCE_S)
+            client.store([1] * 32, rank_kv(part), deadline_s=TIMEOUT_S)
     with site.client("alpha", "data") as client:
         for number in range(PROMPTS):
-            assert client.store([number] * 32, blocks(number), deadline_s=PATIENCE_S)
+            assert client.store([number] * 32, blocks(number), deadline_s=TIMEOUT_S)
         NamedValues(client).put("deleted", b"x")
         NamedValues(client).delete("deleted")
         return max(NamedValues(client).put(name, value).version for name, value in VALUES.items())
@@ -119,12 +119,12 @@ def check(site: Site, old_version: int) -> None:
     for part in range(2):
         with site.client("beta", "ranks", fingerprint=RANKS, part=part, writer="r") as client:
             target = np.zeros_like(rank_kv(part))
-            client.fetch(client.lookup([1] * 32, budget_s=5.0), into=target, deadline_s=PATIENCE_S)
+            client.fetch(client.lookup([1] * 32, budget_s=5.0), into=target, deadline_s=TIMEOUT_S)
             assert np.array_equal(target, rank_kv(part))
     with site.client("alpha", "data", create=False) as client:
         for number in range(PROMPTS):
             hit = client.lookup([number] * 32, budget_s=5.0)
-            assert client.fetch(hit, deadline_s=PATIENCE_S).blocks == blocks(number)
+            assert client.fetch(hit, deadline_s=TIMEOUT_S).blocks == blocks(number)
         assert NamedValues(client).get("deleted") is None
         for name, value in VALUES.items():
             found = NamedValues(client).get(name)
@@ -204,7 +204,7 @@ def test_a_quota_counts_and_caps_both_tiers() -> None:
         data = [bytes(256 << 10)]
         with site.client("beta", "one") as one, site.client("beta", "two") as two:
             assert NamedValues(one).put("value", bytes(MIB - 5)).applied
-            results = [two.store([number] * 16, data, deadline_s=PATIENCE_S) for number in range(6)]
+            results = [two.store([number] * 16, data, deadline_s=TIMEOUT_S) for number in range(6)]
             assert [result.stored for result in results] == [1, 1, 1, 1, 0, 0]
             assert isinstance(results[-1].blocks[0].error, QuotaError)
             with pytest.raises(QuotaError, match="tenant beta"):
@@ -212,13 +212,13 @@ def test_a_quota_counts_and_caps_both_tiers() -> None:
             used = {use.name: use.used_bytes for use in one.status()[0].namespaces}
             assert used == {"one": MIB, "two": MIB}
             with site.client("beta", "cache", policy=NamespacePolicy()) as cache:
-                end_s = time.monotonic() + PATIENCE_S
+                end_s = time.monotonic() + TIMEOUT_S
                 while cache.store([round(time.monotonic() * 1000) % 2**31] * 16, [b"x"]).stored:
                     assert time.monotonic() < end_s
                 assert NamedValues(one).delete("value").applied
                 while not cache.store([7] * 16, data):
                     assert time.monotonic() < end_s
-            assert two.store([9] * 16, data, deadline_s=PATIENCE_S).stored == 1
+            assert two.store([9] * 16, data, deadline_s=TIMEOUT_S).stored == 1
         with site.client("alpha", "one") as other:
             assert NamedValues(other).put("value", bytes(3 * MIB)).applied
             site.run("namespace", "update", "one", "--tenant", "alpha", "--quota", "1MiB")

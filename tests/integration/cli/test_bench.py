@@ -1,4 +1,4 @@
-"""Goal: the benchmarks run and say what they promise to; what they measure is not judged."""
+"""Goal: the benchmarks run and report their documented fields; timings are not checked."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def bench(module: str, *flags: str) -> dict[str, Any]:
     return value
 
 
-def test_memory_says_how_much_a_node_took() -> None:
+def test_memory_bench_reports_resident_memory() -> None:
     value = bench("memory", "--memory", "16MiB", "--times", "3")
     assert value["written_bytes"] >= 48 << 20
     assert value["resident_bytes_max"] >= value["resident_bytes_at_start"] > value["arena_bytes"]
@@ -42,8 +42,8 @@ def test_memory_says_how_much_a_node_took() -> None:
 
 
 @pytest.mark.parametrize(("size", "arena"), [("1KiB", "16MiB"), ("4MiB", "64MiB")])
-def test_memory_holds_with_nearly_all_pinned(size: str, arena: str) -> None:
-    """Goal: configured memory and 150 MB more suffice, and no pinned block goes.
+def test_memory_bound_holds_with_nearly_all_blocks_pinned(size: str, arena: str) -> None:
+    """Goal: configured memory and 150 MB more suffice, and no pinned block is evicted.
 
     Method: the benchmark's short form, with the default policy; it reads all pinned blocks back.
     """
@@ -71,7 +71,7 @@ def kvorum_bench(*flags: str) -> tuple[int, dict[str, Any]]:
     return done.returncode, value
 
 
-def test_bench_measures_and_says_what_it_skipped(tmp_path: Path) -> None:
+def test_bench_reports_results_and_skipped_systems(tmp_path: Path) -> None:
     picture = tmp_path / "rates.svg"
     status, value = kvorum_bench(
         *("--rounds", "1", "--clients", "1", "--crc", "on", "--size", "1MiB"),
@@ -198,7 +198,7 @@ def test_strong_compares_with_redis() -> None:
     assert puts["kvorum+tls"]["over_redis"] == round(ratio, 2)
 
 
-def test_bench_check_fails_if_a_promise_was_not_measured() -> None:
+def test_bench_check_fails_if_a_target_was_not_measured() -> None:
     status, value = kvorum_bench(
         "--rounds", "1", "--clients", "1", "--size", "64KiB", "--system", "memcpy", "--check"
     )
@@ -207,7 +207,7 @@ def test_bench_check_fails_if_a_promise_was_not_measured() -> None:
     assert not any(verdict["holds"] for verdict in value["check"])
 
 
-def test_bench_that_is_told_to_stop_leaves_no_server_behind() -> None:
+def test_terminated_bench_leaves_no_server_running() -> None:
     flags = ["--system", "socket", "--system", "memcpy", "--size", "64KiB", "--rounds", "100"]
     command = [sys.executable, "-m", "kvorum.cli.main", "bench", *flags]
     with subprocess.Popen(command, stderr=subprocess.PIPE, env=environment(), text=True) as bench:

@@ -1,4 +1,4 @@
-"""Goal: `kvorum chaos` hurts a cluster, says what became of it, and asks before it does."""
+"""Goal: `kvorum chaos` injects faults, reports the outcome, and requires permission to do so."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> 
     lost = ("acked_lost", "blocks_lost", "wrong_bytes", "impossible_keys")
     assert [measured[name] for name in lost] == [0, 0, 0, 0], done
     assert done.value["digests_equal_s"] is not None
-    # How fast it was is the machine's business as well.
+    # Timing criteria also depend on the machine.
     assert done.code == (0 if done.value["passed"] else 1)
     assert "<svg" in plot.read_text()
     histories = [str(path) for path in logs.glob("*.jsonl")]
@@ -38,7 +38,7 @@ def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> 
 
 
 @pytest.mark.timeout(400)
-def test_a_given_cluster_is_hurt_with_permission_only(
+def test_faults_on_an_existing_cluster_require_permit_faults(
     kvorum: Kvorum, cluster: LocalCluster
 ) -> None:
     given = ["--cluster", str(cluster.cluster_file), "--duration", "5s", "--json"]

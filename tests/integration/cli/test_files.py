@@ -1,4 +1,4 @@
-"""Goal: any file goes in and comes out as it was, or a typed answer says why not."""
+"""Goal: any file round-trips unchanged, or the command fails with a typed error."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_file_comes_back_as_it_was(kvorum: Kvorum, tmp_path: Path, size: int) 
 
 
 @pytest.mark.slow
-def test_a_file_larger_than_a_block_may_be(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_file_larger_than_the_block_limit_round_trips(kvorum: Kvorum, tmp_path: Path) -> None:
     content = write(tmp_path / "in", 30 * MIB)
     assert kvorum("put", str(tmp_path / "in"), "--name", "large", "--replicas", "1").code == 0
     assert kvorum("get", "large", "-o", str(tmp_path / "out")).code == 0
@@ -66,7 +66,7 @@ def test_a_file_larger_than_a_block_may_be(kvorum: Kvorum, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_pipes_work_both_ways(cluster: LocalCluster) -> None:
+def test_put_reads_stdin_and_get_writes_stdout(cluster: LocalCluster) -> None:
     stored = call("put", "-", "--name", "piped", endpoints=cluster.endpoints, stdin=b"\x00\xff")
     assert stored.code == 0, stored
     done = subprocess.run(
@@ -79,13 +79,13 @@ def test_pipes_work_both_ways(cluster: LocalCluster) -> None:
     assert call("lookup", "piped", endpoints=cluster.endpoints).code == 0
 
 
-def test_the_name_is_that_of_the_file_unless_told(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_name_defaults_to_the_file_name(kvorum: Kvorum, tmp_path: Path) -> None:
     write(tmp_path / "plain.txt", 10)
     assert kvorum("put", str(tmp_path / "plain.txt"), "--json").value["name"] == "plain.txt"
 
 
 @pytest.mark.slow
-def test_a_file_that_does_not_fit_is_not_said_to_be_stored(
+def test_file_that_does_not_fit_fails_with_arena_full(
     here: Kvorum, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     write(tmp_path / "in", 30 * MIB)
@@ -98,7 +98,7 @@ def test_a_file_that_does_not_fit_is_not_said_to_be_stored(
         assert here("lookup", "too large").code == 3
 
 
-def test_text_says_what_happened(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_text_output_describes_put_lookup_and_get(kvorum: Kvorum, tmp_path: Path) -> None:
     write(tmp_path / "in", 2_048)
     stored = kvorum("put", str(tmp_path / "in"), "--name", "told")
     assert stored.out.startswith("stored told: 2.0 KiB in 1 block, acknowledged by zone ")
@@ -129,7 +129,7 @@ def test_a_name_that_is_taken_needs_overwrite(kvorum: Kvorum, tmp_path: Path) ->
     assert out.read_bytes() == content
 
 
-def test_what_is_not_there_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_missing_file_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
     out, other = tmp_path / "out", tmp_path / "other"
     write(other, 100, seed=1)
     assert kvorum("put", str(other)).code == 0  # the namespace is there, and the name is not
@@ -144,7 +144,7 @@ def test_what_is_not_there_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
     assert line == "kvorum: NOT_FOUND: file 'never stored' not found; reason: NEVER_STORED\n"
 
 
-def test_a_namespace_that_is_not_there_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_missing_namespace_is_not_found(kvorum: Kvorum, tmp_path: Path) -> None:
     missed = kvorum("get", "x", "--namespace", "no-such", "-o", str(tmp_path / "out"), "--json")
     assert missed.code == 3
     assert missed.value["error"]["code"] == "NAMESPACE_NOT_FOUND"
@@ -177,7 +177,7 @@ def test_a_file_under_tokens_is_found_by_every_longer_list(kvorum: Kvorum, tmp_p
     assert kvorum("lookup", "--tokens", shorter, *namespace).code == 0
 
 
-def test_blocks_of_tokens_never_change(kvorum: Kvorum, tmp_path: Path) -> None:
+def test_blocks_stored_under_tokens_are_immutable(kvorum: Kvorum, tmp_path: Path) -> None:
     write(tmp_path / "one", 100, seed=4)
     write(tmp_path / "two", 100, seed=5)
     namespace = ("--namespace", "tokens-fixed")
@@ -223,7 +223,7 @@ def test_bad_input_is_refused_with_its_field(
 
 
 @pytest.mark.parametrize("args", [["put", "{in}"], ["get", "x", "-o", "{out}"], ["lookup", "x"]])
-def test_no_cluster_is_unavailable(here: Kvorum, tmp_path: Path, args: list[str]) -> None:
+def test_unreachable_cluster_is_unavailable(here: Kvorum, tmp_path: Path, args: list[str]) -> None:
     write(tmp_path / "in", 10)
     words = [word.format(**{"in": tmp_path / "in", "out": tmp_path / "out"}) for word in args]
     failed = here(*words, "--endpoint", "127.0.0.1:1", "--timeout", "0.5", "--json")
@@ -235,7 +235,7 @@ def test_no_cluster_is_unavailable(here: Kvorum, tmp_path: Path, args: list[str]
 
 
 @pytest.mark.slow
-def test_a_lost_zone_is_not_noticed(
+def test_file_is_readable_after_a_zone_is_lost(
     here: Kvorum, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = write(tmp_path / "in", 6 * MIB)

@@ -21,7 +21,7 @@ from tests.integration.support.settling import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PROMPTS = 60
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 POLICIES = {
     "two": NamespacePolicy(replicas=2),
     "one": NamespacePolicy(replicas=1),
@@ -40,7 +40,7 @@ def wait_ready(cluster: LocalCluster, *names: str) -> None:
 
 def connect(cluster: LocalCluster, name: str) -> Client:
     client = Client(cluster.endpoints, namespace=name, fingerprint=OPAQUE, policy=POLICIES[name])
-    client.connect(timeout_s=PATIENCE_S)
+    client.connect(timeout_s=TIMEOUT_S)
     return client
 
 
@@ -51,14 +51,14 @@ def blocks(number: int) -> list[bytes]:
 def fill(cluster: LocalCluster, name: str) -> None:
     with connect(cluster, name) as client:
         for number in range(PROMPTS):
-            assert client.store([number] * 32, blocks(number), deadline_s=PATIENCE_S)
+            assert client.store([number] * 32, blocks(number), deadline_s=TIMEOUT_S)
 
 
 def kept(cluster: LocalCluster, name: str) -> int:
     with connect(cluster, name) as client:
         hits = (client.lookup([number] * 32, budget_s=5.0) for number in range(PROMPTS))
         return sum(
-            bool(hit) and client.fetch(hit, deadline_s=PATIENCE_S).blocks == blocks(number)
+            bool(hit) and client.fetch(hit, deadline_s=TIMEOUT_S).blocks == blocks(number)
             for number, hit in enumerate(hits)
         )
 
@@ -73,13 +73,13 @@ def probes(cluster: LocalCluster, name: str) -> dict[str, tuple[int, str]]:
     with grpc.insecure_channel(status.info.address) as channel:
         for service, path in paths.items():
             try:
-                response = opener.open(status.http_url + path, timeout=PATIENCE_S)
+                response = opener.open(status.http_url + path, timeout=TIMEOUT_S)
             except urllib.error.HTTPError as error:
                 response = error
             with response:
                 found[service] = response.status, response.read().decode()
             request = health_pb2.HealthCheckRequest(service=service)
-            updates = health_pb2_grpc.HealthStub(channel).Watch(request, timeout=PATIENCE_S)
+            updates = health_pb2_grpc.HealthStub(channel).Watch(request, timeout=TIMEOUT_S)
             assert any(
                 (update.status == update.SERVING) == (response.status == 200) for update in updates
             )

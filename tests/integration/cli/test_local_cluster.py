@@ -1,4 +1,4 @@
-"""Goal: a local cluster starts, is hurt and ends as asked, and no process outlives it."""
+"""Goal: a local cluster starts, takes faults and stops on request, and no process outlives it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def accepts(address: str) -> bool:
         return False
 
 
-def test_life_of_a_cluster() -> None:
+def test_cluster_starts_pauses_restarts_and_stops_its_nodes() -> None:
     with LocalCluster(SMALL) as cluster:
         names = [member.name for member in cluster.members]
         assert names == ["kvorum-a-0", "kvorum-b-0", "kvorum-c-0"]
@@ -68,23 +68,23 @@ def test_life_of_a_cluster() -> None:
     cluster.stop()
 
 
-def test_a_hurried_stop_kills_what_does_not_end() -> None:
+def test_hurried_stop_kills_nodes_that_do_not_exit() -> None:
     cluster = LocalCluster(LocalSettings(zones=1, memory_bytes=16 * MIB, drain_s=600.0))
     cluster.start()
     (pid,) = pids(cluster).values()
-    os.kill(pid, signal.SIGSTOP)  # behind the cluster's back, so that it is not woken
+    os.kill(pid, signal.SIGSTOP)  # bypass the cluster, so that it is not resumed
     cluster.stop(hurried=lambda: True)
     assert gone(pid)
 
 
-def test_a_start_can_be_given_up(tmp_path: Path) -> None:
+def test_cancelled_start_leaves_no_nodes(tmp_path: Path) -> None:
     cluster = LocalCluster(LocalSettings(directory=tmp_path))
     with pytest.raises(CancelledError):
         cluster.start(cancelled=lambda: True)
     assert nodes_of(tmp_path) == []
 
 
-def test_secrets_are_drawn_anew(tmp_path: Path) -> None:
+def test_each_cluster_gets_new_secrets(tmp_path: Path) -> None:
     one = LocalSettings(zones=1, memory_bytes=16 * MIB, directory=tmp_path)
     texts = []
     for _ in range(2):
@@ -95,7 +95,7 @@ def test_secrets_are_drawn_anew(tmp_path: Path) -> None:
     assert (tmp_path / "kvorum-a-0.log").exists()
 
 
-def test_a_node_that_ends_shows_why_and_takes_the_others_along(tmp_path: Path) -> None:
+def test_node_that_fails_to_start_reports_why_and_stops_the_others(tmp_path: Path) -> None:
     settings = LocalSettings(directory=tmp_path, node_flags={"eviction": "no-such-policy"})
     with pytest.raises(
         InvalidArgumentError, match=r"kvorum-.-0 exited with status \d.*\n.*eviction"
@@ -114,7 +114,7 @@ def test_a_fixed_port_in_use_is_refused(tmp_path: Path) -> None:
     assert nodes_of(tmp_path) == []
 
 
-def test_a_file_that_is_no_cluster_file_is_not_overwritten(tmp_path: Path) -> None:
+def test_unrelated_file_is_not_overwritten_as_cluster_file(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("dear diary")
     settings = LocalSettings(zones=1, cluster_file=path)
@@ -134,7 +134,7 @@ def test_a_file_that_is_no_cluster_file_is_not_overwritten(tmp_path: Path) -> No
         ({"port": 65_535}, "port"),
     ],
 )
-def test_shapes_out_of_range_are_refused(values: dict[str, int], field: str) -> None:
+def test_out_of_range_settings_are_refused(values: dict[str, int], field: str) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         LocalSettings(**values)  # type: ignore[arg-type]
     assert caught.value.field == field

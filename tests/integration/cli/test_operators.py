@@ -1,4 +1,4 @@
-"""What operators do from the command line, on real nodes: namespaces, named values, nodes."""
+"""Operator commands on real nodes: namespaces, named values and nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 PROMPT = list(range(OPAQUE.block_tokens))
 
 
@@ -60,8 +60,8 @@ def test_named_values_are_written_under_conditions_read_listed_and_deleted(
     assert second["version"] > first["version"]
     run(cluster, "named", "get", "head", "-o", str(tmp_path / "out"))
     assert (tmp_path / "out").read_bytes() == b"\0two"
-    told = run(cluster, "named", "get", "head", "--json").value
-    assert told == {
+    output = run(cluster, "named", "get", "head", "--json").value
+    assert output == {
         "name": "head", "version": second["version"], "bytes": 4, "staleness_s": 0.0,
     }  # fmt: skip
     run(cluster, "named", "put", "other", "-", stdin=b"")
@@ -73,7 +73,7 @@ def test_named_values_are_written_under_conditions_read_listed_and_deleted(
     run(cluster, "named", "get", "head", code=3)
 
 
-def test_a_watch_tells_of_changes_until_ctrl_c(cluster: LocalCluster) -> None:
+def test_watch_prints_changes_until_ctrl_c(cluster: LocalCluster) -> None:
     run_when_available(cluster, "named", "put", "watched/0", "-", stdin=b"x")
     process = subprocess.Popen(
         command("named", "watch", "watched/", "--json"),
@@ -82,7 +82,7 @@ def test_a_watch_tells_of_changes_until_ctrl_c(cluster: LocalCluster) -> None:
     )
     try:
         assert process.stdout is not None
-        # It begins at some moment: write until something is heard.
+        # The watch starts at an unknown time, so write until it reports a change.
         put = command("named", "put", "watched/1", "-")
         writing = subprocess.Popen(
             ["/bin/sh", "-c", 'while true; do "$@" >/dev/null; done', "sh", *put],
@@ -95,7 +95,7 @@ def test_a_watch_tells_of_changes_until_ctrl_c(cluster: LocalCluster) -> None:
             writing.wait()
         assert (change["name"], change["bytes"]) == ("watched/1", 0)
         process.send_signal(signal.SIGINT)
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 0
     finally:
         process.kill()
@@ -109,9 +109,9 @@ def test_namespaces_are_listed_changed_invalidated_and_deleted(cluster: LocalClu
         fingerprint=OPAQUE,
         policy=NamespacePolicy(replicas=3),
     ) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         assert client.store(PROMPT, [b"kv"]).stored == 1
-        assert client.lookup(PROMPT, budget_s=PATIENCE_S)
+        assert client.lookup(PROMPT, budget_s=TIMEOUT_S)
         names = [
             one["name"] for one in run(cluster, "namespace", "list", "--json").value["namespaces"]
         ]
@@ -129,20 +129,22 @@ def test_namespaces_are_listed_changed_invalidated_and_deleted(cluster: LocalClu
         assert done == {"name": "models", "generation": 2, "behind": []}
         flags = ("models", "--if-generation", "1")
         assert "NAMESPACE_CONFLICT" in run(cluster, "namespace", "invalidate", *flags, code=1).err
-        assert not client.lookup(PROMPT, budget_s=PATIENCE_S)
-    run(cluster, "namespace", "delete", "models", code=2)  # nobody says yes
+        assert not client.lookup(PROMPT, budget_s=TIMEOUT_S)
+    run(cluster, "namespace", "delete", "models", code=2)  # not confirmed
     run(cluster, "namespace", "delete", "models", "--yes")
     run(cluster, "namespace", "delete", "models", "--yes", code=3)
     run(cluster, "namespace", "show", "models", code=3)
 
 
-def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
+def test_tenant_quota_is_shared_by_its_namespaces(cluster: LocalCluster) -> None:
     """Goal: two namespaces share a quota. Method: it holds two blocks, and three are stored."""
     file = ("--cluster", str(cluster.cluster_file))
     size = 64 << 10
     quota = 2 * size + 1_000  # the named values of other tests count too
-    told = run_when_available(cluster, "quota", "set", "default", str(quota), *file, "--json").value
-    assert told == {"tenant": "default", "quota_bytes": quota, "behind": []}
+    output = run_when_available(
+        cluster, "quota", "set", "default", str(quota), *file, "--json"
+    ).value
+    assert output == {"tenant": "default", "quota_bytes": quota, "behind": []}
     try:
         assert run(cluster, "quota", "list", *file, "--json").value["quotas"] == {"default": quota}
         assert "unknown tenant" in run(cluster, "quota", "set", "nobody", "1", *file, code=2).err
@@ -153,15 +155,15 @@ def test_a_tenant_is_bounded_on_every_node(cluster: LocalCluster) -> None:
                 fingerprint=OPAQUE,
                 policy=NamespacePolicy(replicas=1),
             ) as client:
-                client.connect(PATIENCE_S)
-                assert client.store(PROMPT, [bytes(size)], deadline_s=PATIENCE_S).stored == 1
+                client.connect(TIMEOUT_S)
+                assert client.store(PROMPT, [bytes(size)], deadline_s=TIMEOUT_S).stored == 1
         nodes = run(cluster, "status", "--json").value["nodes"]
         assert sum(node["used_bytes"] for node in nodes) == 2 * size  # all went to one node
     finally:
         run(cluster, "quota", "set", "default", "0", *file)
 
 
-def test_a_node_is_drained_by_whoever_has_the_operators_token() -> None:
+def test_drain_requires_the_admin_token() -> None:
     with LocalCluster(SMALL) as cluster:
         name = cluster.members[1].name
         run_when_available(cluster, "named", "put", "x", "-", stdin=b"x")  # the groups have leaders
@@ -191,7 +193,7 @@ def test_an_operator_readmits_a_lost_disk(tmp_path: Path) -> None:
         state.rename(tmp_path / "lost")
         process._command.append("--auto-readmit=false")
         process.start()
-        process.wait_ready(time.monotonic() + PATIENCE_S)
+        process.wait_ready(time.monotonic() + TIMEOUT_S)
         file = ("--cluster", str(cluster.cluster_file))
         for group in ("control", "shard-0"):
             number = _refused_incarnation(cluster, group, name)

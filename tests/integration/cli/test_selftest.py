@@ -31,7 +31,7 @@ def token_file(secured, monkeypatch, tmp_path):
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("token_file")
-def test_it_passes_repeatedly_with_a_workers_credentials_and_leaves_nothing(here):
+def test_selftest_passes_repeatedly_with_a_workers_credentials_and_cleans_up(here):
     before = here("namespace", "list", "--json").value
     for _ in range(2):
         done = here("selftest", "--json")
@@ -41,7 +41,7 @@ def test_it_passes_repeatedly_with_a_workers_credentials_and_leaves_nothing(here
 
 
 @pytest.mark.usefixtures("token_file")
-def test_a_wrong_byte_fails_it_and_leaves_nothing(here, monkeypatch):
+def test_selftest_fails_on_a_wrong_byte_and_cleans_up(here, monkeypatch):
     store = AsyncClient.store
     monkeypatch.setattr(
         AsyncClient, "store", lambda self, tokens, _, **more: store(self, tokens, [b"x"], **more)
@@ -65,7 +65,7 @@ async def test_clients_without_endpoints_connect_and_follow_the_token_file(token
         assert await admin.namespaces() == []
 
 
-def test_it_covers_every_shard_and_names_what_is_down(here):
+def test_selftest_covers_every_shard_and_names_nodes_that_are_down(here):
     settings = LocalSettings(zones=1, shards=3, memory_bytes=16 << 20, drain_s=1)
     with LocalCluster(settings) as cluster:
         command = ("selftest", "--endpoint", ",".join(cluster.endpoints))

@@ -1,4 +1,4 @@
-"""Goal: status tells the truth about a cluster, as JSON and as text, and never hangs on a loss."""
+"""Goal: `kvorum status` is accurate as JSON and as text, and never hangs on a lost node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.integration.cli.commands import MIB, SMALL, Kvorum, call, command, en
 pytestmark = pytest.mark.slow
 
 
-def test_json_has_every_part(cluster: LocalCluster, kvorum: Kvorum) -> None:
+def test_json_status_has_every_section(cluster: LocalCluster, kvorum: Kvorum) -> None:
     assert kvorum("put", "-", "--name", "seen", stdin=b"x" * MIB).code == 0
     assert kvorum("lookup", "seen").code == 0
     assert kvorum("lookup", "unseen").code == 3
@@ -43,7 +43,7 @@ def test_json_has_every_part(cluster: LocalCluster, kvorum: Kvorum) -> None:
     assert [use["name"] for use in value["namespaces"]] == ["files"]
 
 
-def test_text_is_plain_where_nobody_watches(kvorum: Kvorum) -> None:
+def test_text_has_no_escape_codes_without_a_terminal(kvorum: Kvorum) -> None:
     called = kvorum("status")
     assert called.code == 0
     assert called.out.startswith("cluster local, epoch 1: 3 of 3 nodes up in 3 zones and 1 shard")
@@ -51,7 +51,7 @@ def test_text_is_plain_where_nobody_watches(kvorum: Kvorum) -> None:
     assert called.err == ""
 
 
-def test_a_lost_and_a_hung_node_show() -> None:
+def test_dead_and_hung_nodes_are_reported_as_down() -> None:
     with LocalCluster(SMALL) as cluster:
         cluster.kill("kvorum-a-0")
         cluster.pause("kvorum-b-0")
@@ -64,7 +64,7 @@ def test_a_lost_and_a_hung_node_show() -> None:
         assert call(*flags, endpoints=cluster.endpoints).code == 0
 
 
-def test_watch_goes_on_until_ctrl_c(cluster: LocalCluster, kvorum: Kvorum) -> None:
+def test_watch_repeats_until_ctrl_c(cluster: LocalCluster, kvorum: Kvorum) -> None:
     assert kvorum("health", "--wait", "50s").code == 0
     process = subprocess.Popen(
         command("status", "--watch", "--interval", "0.1", "--json"),
@@ -83,7 +83,7 @@ def test_watch_goes_on_until_ctrl_c(cluster: LocalCluster, kvorum: Kvorum) -> No
         process.communicate()
 
 
-def test_no_cluster_is_unavailable() -> None:
+def test_unreachable_cluster_is_unavailable() -> None:
     called = call("status", "--endpoint", "127.0.0.1:1", "--timeout", "0.5")
     assert called.code == 4
     assert called.out == ""
@@ -91,7 +91,7 @@ def test_no_cluster_is_unavailable() -> None:
     assert called.err.count("\n") == 1
 
 
-def test_ctrl_c_is_told_by_the_exit_code() -> None:
+def test_ctrl_c_exits_with_130() -> None:
     with LocalCluster(SMALL) as cluster:
         for member in cluster.members:
             cluster.pause(member.name)

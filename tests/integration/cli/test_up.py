@@ -1,4 +1,4 @@
-"""Goal: `kvorum up` says when it serves, and whatever ends it leaves nothing behind."""
+"""Goal: `kvorum up` reports readiness, and leaves no process behind however it ends."""
 
 from __future__ import annotations
 
@@ -51,9 +51,7 @@ def line_of(process: subprocess.Popen[bytes]) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_it_serves_until_it_is_asked_to_stop(
-    up: Up, tmp_path: Path, number: signal.Signals
-) -> None:
+def test_up_serves_until_a_signal_stops_it(up: Up, tmp_path: Path, number: signal.Signals) -> None:
     file = tmp_path / "kept" / "cluster.toml"
     process = up(*SMALL, "--json", "--cluster-file", str(file), "--log-dir", str(tmp_path / "logs"))
     value = json.loads(line_of(process))
@@ -76,7 +74,7 @@ def test_it_serves_until_it_is_asked_to_stop(
 
 
 @pytest.mark.slow
-def test_people_are_told_what_to_try(up: Up) -> None:
+def test_text_output_suggests_next_steps(up: Up) -> None:
     process = up(*SMALL, "--zones", "1")
     lines = [line_of(process).decode()]
     while "Ctrl-C" not in lines[-1]:
@@ -94,7 +92,7 @@ def test_people_are_told_what_to_try(up: Up) -> None:
 
 
 @pytest.mark.slow
-def test_redis_clients_are_served_on_request(up: Up) -> None:
+def test_resp_flag_opens_a_redis_port(up: Up) -> None:
     process = up(*SMALL, "--zones", "1", "--json", "--resp", "0")
     (endpoint,) = json.loads(line_of(process))["resp_endpoints"]
     with Wire(endpoint) as wire:
@@ -128,7 +126,7 @@ def test_ctrl_c_during_the_start_leaves_nothing(up: Up, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_lost_nodes_are_told_and_the_last_ends_it(up: Up) -> None:
+def test_node_exits_are_reported_and_the_last_one_ends_up(up: Up) -> None:
     process = up(*SMALL, "--zones", "2", "--json")
     members = json.loads(line_of(process))["members"]
     assert process.stderr is not None
@@ -170,7 +168,7 @@ def test_bad_flags_are_refused(here: Kvorum, flags: list[str], code: str, field:
 
 
 @pytest.mark.slow
-def test_what_a_node_does_not_accept_is_bad_input() -> None:
+def test_setting_rejected_by_a_node_is_a_usage_error() -> None:
     refused = call("up", "--json", "--port", "0", "--memory", "4KiB")
     assert refused.code == 2, refused
     assert "field: memory; limit: " in refused.value["error"]["message"]
@@ -186,7 +184,7 @@ def test_what_a_node_does_not_accept_is_bad_input() -> None:
         (["--name", "x"], "INVALID_ARGUMENT", "--cluster"),
     ],
 )
-def test_a_node_that_cannot_be_is_refused(
+def test_node_with_invalid_flags_or_cluster_file_is_refused(
     here: Kvorum, tmp_path: Path, flags: list[str], code: str, field: str | None
 ) -> None:
     secret, ports = b"s" * 32, free_ports(1)

@@ -1,4 +1,4 @@
-"""Clusters that lie, and clients of them."""
+"""Clusters of fake nodes with injectable faults, and their clients."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvorum.core.layout import BlockLayout
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
-PATIENT: Final = ClientSettings(
+LONG_TIMEOUTS: Final = ClientSettings(
     lookup_budget_s=20.0, fetch_deadline_s=20.0, stall_s=10.0, hedge_budget=0.0, hedge_burst=0
 )
-"""Where a test is not about time: nothing is late, and nothing is hedged."""
+"""Settings for tests that are not about timing: long timeouts and no hedging."""
 
 EVERYWHERE: Final = NamespacePolicy(replicas=3)
 
@@ -50,7 +50,7 @@ async def connect() -> AsyncIterator[Connect]:
                 "namespace": "n",
                 "zone": "a",
                 "policy": EVERYWHERE,
-                "settings": PATIENT,
+                "settings": LONG_TIMEOUTS,
             }
             client = AsyncClient(cluster.endpoints, fingerprint=fingerprint, **(chosen | options))
             await stack.enter_async_context(client)

@@ -1,4 +1,4 @@
-"""A cluster of lying nodes behind real gRPC servers on loopback."""
+"""A cluster of fake nodes behind real gRPC servers on loopback."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.integration.client.lying_node import (
 
 
 class LyingCluster(Cluster):
-    """All nodes, with what tests do to them."""
+    """All fake nodes, and the operations that tests apply to them."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -45,7 +45,7 @@ class LyingCluster(Cluster):
             change(node.faults)
 
     def copy(self, source: LyingNode, *targets: LyingNode) -> None:
-        """Give other nodes what one holds, as the pipe would."""
+        """Copy one node's blocks to others, as replication would."""
         for target in targets:
             target.blocks.update(source.blocks)
 
@@ -139,7 +139,7 @@ async def stop(node: LyingNode) -> None:
 
 
 async def restart(node: LyingNode) -> None:
-    """Start a stopped node again on its address, empty and with a later birth number."""
+    """Restart a stopped node on its address, empty and with a higher incarnation."""
     node.blocks.clear()
     node.incarnation += 1
     await _serve(node, node.member.address, None)

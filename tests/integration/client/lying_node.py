@@ -1,8 +1,8 @@
-"""Nodes in this process that can be told to lie, fail and hang.
+"""In-process fake nodes that can return wrong responses, fail and hang.
 
-It speaks the protocol over real gRPC and keeps blocks in a dictionary, so that a test can put any
-answer before a client: what a broken node, a broken wire or an attacker might send. What real
-nodes do is tested against real nodes.
+A fake node speaks the protocol over real gRPC and keeps blocks in a dictionary, so that a test can
+give a client any response that a broken node, a broken network or an attacker might send. The
+behaviour of real nodes is tested against real nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvorum.v1.status import abort, to_detail
 
 Message: TypeAlias = "Frame[cache_pb2.GetResponse]"
 Lie: TypeAlias = "Callable[[list[Message], int], Sequence[Message | bytes | float | asyncio.Event]]"
-"""Changes the messages of an answer, given the index of the item to lie about.
+"""Changes the messages of a response, given the index of the item to corrupt.
 
 Bytes are sent as they are, a number is a pause in seconds, and an event is awaited.
 """
@@ -37,7 +37,7 @@ SALT: Final = bytes(range(32))
 DIGEST: Final = b"d" * 32
 CHUNK_BYTES: Final = 1_000
 HANG: Final = b"hang"
-"""Among the messages of a lie: from here on nothing comes."""
+"""Among the messages of a faulty response: hang from here on."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class Stored:
     group: int
 
     def header(self) -> cache_pb2.ItemHeader:
-        """Return what a get says first."""
+        """Return the header of a get response."""
         sums = frame_checksums(memoryview(self.data), self.frame_sizes)
         return cache_pb2.ItemHeader(
             frame_sizes=self.frame_sizes, frame_crc32c=sums, group=self.group
@@ -58,13 +58,13 @@ class Stored:
 
 @dataclass
 class Faults:
-    """What a node does instead of answering.
+    """The faults that a node injects.
 
     Attributes:
         errors: the error of each method that fails.
         hung: methods that never answer.
         delays_s: seconds that methods wait first.
-        lie: changes the messages of every get that asks for `victim`.
+        lie: changes the messages of every get that requests `victim`.
         victim: key of the block to lie about.
         refuse: the error of each block of a store, by index of the item.
         stop_reading_after: messages after which a put answers without reading on.
@@ -107,11 +107,11 @@ class LyingNode:
         member: name, zone, shard and address.
         blocks: what it holds, by key.
         missing: why it does not hold a block, by key.
-        faults: what it does instead of answering.
+        faults: the faults that it injects.
         calls: calls that came, by method.
         openings: what every put announced.
         metadata: the metadata of the last call.
-        incarnation: its birth number.
+        incarnation: a number that grows with each restart.
     """
 
     def __init__(self, cluster: Cluster, member: Member) -> None:
@@ -128,7 +128,7 @@ class LyingNode:
         self.server: grpc.aio.Server | None = None
 
     def answerer(self) -> common_pb2.Answerer:
-        """Return who answers."""
+        """Return the identity that responses carry."""
         return common_pb2.Answerer(
             node=self.faults.name or self.member.name,
             zone=self.member.zone,
@@ -136,7 +136,7 @@ class LyingNode:
         )
 
     async def enter(self, method: str, context: Context) -> None:
-        """Count a call, and fail or hang if told to."""
+        """Count a call, and apply its configured error or hang."""
         self.calls[method] += 1
         self.metadata = dict(context.invocation_metadata() or ())
         await asyncio.sleep(self.faults.delays_s.get(method, 0))
@@ -146,7 +146,7 @@ class LyingNode:
             await abort(context, self.faults.errors[method])
 
     def state(self, key: bytes) -> cache_pb2.BlockState:
-        """Return a block as a lookup answers it."""
+        """Return a block's state as a lookup reports it."""
         block = self.blocks.get(key)
         if block is None:
             miss = self.missing.get(key, common_pb2.MISS_REASON_NEVER_STORED)
@@ -159,7 +159,7 @@ class LyingNode:
         )
 
     def messages(self, items: Iterable[cache_pb2.GetItem]) -> list[Message]:
-        """Return the honest answer to a get, in messages of one chunk each."""
+        """Return the correct response to a get, in messages of one chunk each."""
         made: list[Message] = []
         for index, item in enumerate(items):
             block = self.blocks.get(item.block.key)
@@ -261,7 +261,7 @@ class Blocks:
 
 
 class Payload:
-    """`Get` and `Put`, as raw messages, so that an answer need not be one."""
+    """`Get` and `Put` on raw bytes, so that a response can be malformed."""
 
     def __init__(self, node: LyingNode) -> None:
         self.node = node

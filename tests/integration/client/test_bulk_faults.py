@@ -1,7 +1,7 @@
-"""Bulk transfers while nodes die, hang, and wires flip bits: no wrong byte, and no long wait.
+"""Bulk transfers while nodes die or hang and bits flip: no wrong bytes, and no long waits.
 
-Method: real nodes; large blocks, so that signals hit in the middle of transfers; a proxy before the
-TCP side of a node's bulk plane flips a bit, or holds everything back.
+Method: real nodes, and large blocks so that signals arrive in mid-transfer. A proxy in front of a
+node's bulk TCP port flips a bit or drops all traffic.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvorum.client.transport.bulk import sessions
 from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
 from kvorum.placement import Member
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.proxy import BlackHole, Direction, FaultProxy, FlipBit, Proxies
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, marked
@@ -34,7 +34,7 @@ BLOCKS = 6
 
 @pytest.fixture
 def nodes() -> Iterator[LocalCluster]:
-    """A cluster that a test may hurt."""
+    """A cluster into which a test may inject faults."""
     with LocalCluster(LocalSettings(zones=2, memory_bytes=64 * MIB)) as running:
         yield running
 
@@ -50,7 +50,7 @@ def open_client(nodes: LocalCluster, way: str, stall_s: float = 0.5) -> Client:
             transport=way, lookup_budget_s=0.5, fetch_deadline_s=5.0, stall_s=stall_s
         ),
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
@@ -71,7 +71,7 @@ def stored(client: Client, *seeds: int, marker: bytes = b"") -> tuple[list[int],
 
 @pytest.mark.parametrize("way", ["tcp", "shm"])
 @pytest.mark.parametrize("hurt", ["kill", "pause"])
-def test_a_node_that_ends_in_the_middle_of_transfers(
+def test_node_failure_during_fetches_yields_no_wrong_bytes(
     nodes: LocalCluster, way: str, hurt: str
 ) -> None:
     with open_client(nodes, way) as client:
@@ -94,16 +94,16 @@ def test_a_node_that_ends_in_the_middle_of_transfers(
         time.sleep(2.0)
         end.set()
         for reader in readers:
-            reader.join(PATIENCE_S)
+            reader.join(TIMEOUT_S)
             assert not reader.is_alive()
-        hit = client.lookup(tokens, budget_s=PATIENCE_S)
-        again = client.fetch(hit, deadline_s=PATIENCE_S)
+        hit = client.lookup(tokens, budget_s=TIMEOUT_S)
+        again = client.fetch(hit, deadline_s=TIMEOUT_S)
         assert (hit.reason, again.reason) == (None, None)
         assert [bytes(block) for block in again.blocks] == contents
         assert not wrong
 
 
-def test_a_hung_node_costs_stores_a_stall_each_at_most(nodes: LocalCluster) -> None:
+def test_store_fails_over_from_a_hung_node_within_its_deadline(nodes: LocalCluster) -> None:
     with open_client(nodes, "tcp") as client:
         stored(client, 2)
         nodes.pause(VICTIM)
@@ -134,13 +134,15 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultProxy]:
         yield before
 
 
-def test_a_bit_that_flips_on_the_way_to_the_reader(nodes: LocalCluster, proxy: FaultProxy) -> None:
+def test_block_corrupted_in_transit_to_the_reader_is_refetched(
+    nodes: LocalCluster, proxy: FaultProxy
+) -> None:
     marker = draw_bytes(24, 4, 99)
     with open_client(nodes, "tcp", stall_s=5.0) as client:
         tokens, contents = stored(client, 4, marker=marker)
         proxy.arm(FlipBit(Direction.TO_CLIENT, marker))
-        end = time.monotonic() + PATIENCE_S
-        while True:  # a victim that is late on a busy machine has another node asked in its place
+        end = time.monotonic() + TIMEOUT_S
+        while True:  # on a busy machine, a hedge to another node may bypass the proxy
             fetched = client.fetch(client.lookup(tokens))
             assert [bytes(block) for block in fetched.blocks] == contents
             if proxy.trips or time.monotonic() > end:
@@ -150,7 +152,9 @@ def test_a_bit_that_flips_on_the_way_to_the_reader(nodes: LocalCluster, proxy: F
         assert fetched.bytes_by_zone.keys() == {"a", "b"}
 
 
-def test_a_bit_that_flips_on_the_way_to_the_node(nodes: LocalCluster, proxy: FaultProxy) -> None:
+def test_block_corrupted_in_transit_to_the_node_is_still_stored_intact(
+    nodes: LocalCluster, proxy: FaultProxy
+) -> None:
     marker = draw_bytes(24, 5, 99)
     with open_client(nodes, "tcp", stall_s=5.0) as client:
         proxy.arm(FlipBit(Direction.TO_NODE, marker))
@@ -170,7 +174,7 @@ def test_a_bit_that_flips_on_the_way_to_the_node(nodes: LocalCluster, proxy: Fau
         assert [bytes(block) for block in fetched.blocks] == contents
 
 
-def test_a_wire_that_holds_everything_back_costs_a_hedge(
+def test_fetch_is_hedged_past_a_black_holed_connection(
     nodes: LocalCluster, proxy: FaultProxy
 ) -> None:
     with open_client(nodes, "tcp") as client:

@@ -1,7 +1,7 @@
-"""What a node that hangs or has ended may hold of a client: no call, no thread, no memory.
+"""A hung or dead node must not tie up a client's calls, threads or memory.
 
-Method: real nodes, and deadlines far beyond the test's patience, so that a call which sits one out
-fails the test however fast the machine is.
+Method: real nodes, and deadlines far beyond the test's timeout, so that a call that waits for its
+deadline fails the test however fast the machine is.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -27,8 +27,8 @@ pytestmark = pytest.mark.slow
 
 NEAREST = "kvorum-a-0"
 CALLS = 12
-LONG_S = 2 * PATIENCE_S
-ENDURING = ClientSettings(
+LONG_S = 2 * TIMEOUT_S
+LONG_TIMEOUTS = ClientSettings(
     transport="tcp", lookup_budget_s=LONG_S, fetch_deadline_s=LONG_S, stall_s=LONG_S
 )
 PROMPT = Prompt.draw(3, 1)
@@ -52,48 +52,48 @@ def store_in_both(client: Client, prompt: Prompt) -> None:
 def nodes() -> Iterator[LocalCluster]:
     """Two zones that both hold the prompt."""
     with LocalCluster(LocalSettings(zones=2, memory_bytes=64 * MIB)) as running:
-        with Client(running.endpoints, settings=ENDURING, **NAMESPACE) as client:
-            client.connect(PATIENCE_S)
+        with Client(running.endpoints, settings=LONG_TIMEOUTS, **NAMESPACE) as client:
+            client.connect(TIMEOUT_S)
             store_in_both(client, PROMPT)
         yield running
         running.kill(NEAREST)
 
 
-async def test_many_lookups_end_when_their_hedges_are_answered(nodes: LocalCluster) -> None:
-    async with AsyncClient(nodes.endpoints, settings=ENDURING, **NAMESPACE) as client:
-        await client.connect(PATIENCE_S)
+async def test_concurrent_lookups_return_when_their_hedges_respond(nodes: LocalCluster) -> None:
+    async with AsyncClient(nodes.endpoints, settings=LONG_TIMEOUTS, **NAMESPACE) as client:
+        await client.connect(TIMEOUT_S)
         nodes.pause(NEAREST)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             hits = await asyncio.gather(*(client.lookup(PROMPT.tokens) for _ in range(CALLS)))
     assert [hit.tokens for hit in hits] == [len(PROMPT.tokens)] * CALLS
 
 
-async def test_fetches_do_not_wait_for_connections_that_they_need_no_more(
+async def test_fetches_do_not_wait_for_connections_to_a_hung_node(
     nodes: LocalCluster,
 ) -> None:
-    settings = replace(ENDURING, hedge_lookup_s=LONG_S, hedge_max_s=LONG_S)
+    settings = replace(LONG_TIMEOUTS, hedge_lookup_s=LONG_S, hedge_max_s=LONG_S)
     async with AsyncClient(nodes.endpoints, settings=settings, **NAMESPACE) as client:
-        await client.connect(PATIENCE_S)
+        await client.connect(TIMEOUT_S)
         hit = await client.lookup(PROMPT.tokens)
         assert hit.blocks[0].nodes == (NEAREST,)
         nodes.pause(NEAREST)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             fetched = await asyncio.gather(*(client.fetch(hit) for _ in range(CALLS)))
     assert [one.tokens for one in fetched] == [len(PROMPT.tokens)] * CALLS
     assert all(same_kv(one, PROMPT) for one in fetched)
 
 
 @pytest.mark.parametrize("earlier_lookups", [0, 1])
-def test_a_lookup_in_the_callers_thread_goes_elsewhere_without_a_hedge_to_spend(
+def test_sync_lookup_fails_over_without_hedge_budget(
     nodes: LocalCluster, earlier_lookups: int
 ) -> None:
-    settings = replace(ENDURING, hedge_budget=0.0, hedge_burst=0)
+    settings = replace(LONG_TIMEOUTS, hedge_budget=0.0, hedge_burst=0)
     with Client(nodes.endpoints, settings=settings, **NAMESPACE) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         for _ in range(earlier_lookups):
             client.lookup(PROMPT.tokens)
         nodes.pause(NEAREST)
-        assert client.lookup(PROMPT.tokens, budget_s=PATIENCE_S).tokens == len(PROMPT.tokens)
+        assert client.lookup(PROMPT.tokens, budget_s=TIMEOUT_S).tokens == len(PROMPT.tokens)
         assert client.stats.hedges == 0
 
 
@@ -111,13 +111,13 @@ def no_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("no_collector")
-def test_the_arena_of_a_node_that_ended_is_given_back(nodes: LocalCluster) -> None:
+def test_arena_of_a_dead_node_is_unmapped(nodes: LocalCluster) -> None:
     others = mapped_arenas()
     with Client(nodes.endpoints, **NAMESPACE) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         eventually(lambda: len(mapped_arenas() - others) == 2, "both arenas are mapped")
         assert same_kv(load(client, PROMPT.tokens), PROMPT)
-        nodes.pause(NEAREST)  # a late answer leaves an error behind, and that its channel
+        nodes.pause(NEAREST)  # a late response leaves an error that references its channel
         assert same_kv(load(client, PROMPT.tokens), PROMPT)
         nodes.kill(NEAREST)
 
@@ -128,22 +128,25 @@ def test_the_arena_of_a_node_that_ended_is_given_back(nodes: LocalCluster) -> No
         eventually(mapped_after_a_load, "one arena is left", holds=lambda count: count == 1)
 
 
-def test_stores_that_a_hung_node_finds_when_it_wakes_undo_no_delete(nodes: LocalCluster) -> None:
+def test_stale_stores_at_a_resumed_node_do_not_undo_a_delete(nodes: LocalCluster) -> None:
     """Each waits in the node's socket while it is done in the other zone, and deleted there."""
-    prompts = {way: Prompt.draw(2, 2, at) for at, way in enumerate(("shm", "unix", "tcp", "grpc"))}
+    prompts = {
+        transport: Prompt.draw(2, 2, at)
+        for at, transport in enumerate(("shm", "unix", "tcp", "grpc"))
+    }
     with ExitStack() as stack:
         clients = {}
-        for way in prompts:
-            settings = ClientSettings(transport=way, lookup_budget_s=PATIENCE_S)
+        for transport in prompts:
+            settings = ClientSettings(transport=transport, lookup_budget_s=TIMEOUT_S)
             client = stack.enter_context(Client(nodes.endpoints, settings=settings, **NAMESPACE))
-            client.connect(PATIENCE_S)
+            client.connect(TIMEOUT_S)
             store(client, PROMPT)
-            clients[way] = client
+            clients[transport] = client
         nodes.pause(NEAREST)
-        for way, client in clients.items():
-            assert store(client, prompts[way]).zones == ("b",)
-        for way, client in clients.items():
-            assert client.delete(prompts[way].tokens) == 2
+        for transport, client in clients.items():
+            assert store(client, prompts[transport]).zones == ("b",)
+        for transport, client in clients.items():
+            assert client.delete(prompts[transport].tokens) == 2
         nodes.resume(NEAREST)
         store_in_both(client, Prompt.draw(3, 3))  # behind all that waited
-        assert [way for way, one in prompts.items() if client.lookup(one.tokens)] == []
+        assert [transport for transport, one in prompts.items() if client.lookup(one.tokens)] == []

@@ -1,7 +1,6 @@
-"""The bulk plane of real nodes: whatever carries the bytes, a client sees the same.
+"""The bulk plane of real nodes behaves the same over every transport.
 
-Method: three zones of real nodes; one client for each way that bytes can travel, and the same
-calls with each.
+Method: three zones of real nodes, one client per transport, and the same calls with each.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from kvorum.client import (
     NamespacePolicy,
 )
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, same_kv
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
-WAYS = ("grpc", "tcp", "unix", "shm")
+TRANSPORTS = ("grpc", "tcp", "unix", "shm")
 BLOCKS = 6
 
 
@@ -36,9 +35,9 @@ def nodes() -> Iterator[LocalCluster]:
 
 
 def settings(way: str) -> ClientSettings:
-    """Return settings of a client that waits for its own zone, and goes one way alone."""
+    """Return settings for a client that waits for its own zone and uses only one transport."""
     return ClientSettings(
-        transport=way, lookup_budget_s=PATIENCE_S, hedge_budget=0.0, hedge_burst=0, stall_s=5.0
+        transport=way, lookup_budget_s=TIMEOUT_S, hedge_budget=0.0, hedge_burst=0, stall_s=5.0
     )
 
 
@@ -51,14 +50,16 @@ def open_client(nodes: LocalCluster, way: str, fingerprint: Fingerprint = TENSOR
         policy=NamespacePolicy(replicas=2),
         settings=settings(way),
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("other", WAYS)
-def test_what_went_one_way_comes_back_by_any(nodes: LocalCluster, way: str, other: str) -> None:
-    prompt = Prompt.draw(BLOCKS, WAYS.index(way), WAYS.index(other))
+@pytest.mark.parametrize("way", TRANSPORTS)
+@pytest.mark.parametrize("other", TRANSPORTS)
+def test_blocks_stored_over_one_transport_are_fetched_over_any_other(
+    nodes: LocalCluster, way: str, other: str
+) -> None:
+    prompt = Prompt.draw(BLOCKS, TRANSPORTS.index(way), TRANSPORTS.index(other))
     with open_client(nodes, way) as writer, open_client(nodes, other) as reader:
         result = writer.store(prompt.tokens, prompt.kv)
         assert result.stored == BLOCKS, result.errors
@@ -73,8 +74,8 @@ def test_what_went_one_way_comes_back_by_any(nodes: LocalCluster, way: str, othe
         assert not writer.stats.errors | reader.stats.errors
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_bytes_land_in_whatever_memory_a_caller_passes(nodes: LocalCluster, way: str) -> None:
+@pytest.mark.parametrize("way", TRANSPORTS)
+def test_fetch_fills_any_destination_layout(nodes: LocalCluster, way: str) -> None:
     prompt = Prompt.draw(BLOCKS, 50)
     layers, _, heads, tokens, size = prompt.kv.shape
     with open_client(nodes, way) as client:
@@ -97,9 +98,9 @@ def test_bytes_land_in_whatever_memory_a_caller_passes(nodes: LocalCluster, way:
         assert some.kv.tobytes() == prompt.kv[1:].tobytes()
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", TRANSPORTS)
 def test_opaque_blocks_keep_their_sizes(nodes: LocalCluster, way: str) -> None:
-    seed = 60 + WAYS.index(way)
+    seed = 60 + TRANSPORTS.index(way)
     tokens = draw_tokens(4 * OPAQUE.block_tokens, seed)
     contents = [draw_bytes(size, seed, size) for size in (1, 100_000, 3 * MIB, 70_001)]
     with open_client(nodes, way, OPAQUE) as client:
@@ -111,9 +112,9 @@ def test_opaque_blocks_keep_their_sizes(nodes: LocalCluster, way: str) -> None:
             assert view.shared is (way == "shm")
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_miss_has_the_same_reason(nodes: LocalCluster, way: str) -> None:
-    prompt = Prompt.draw(BLOCKS, 70, WAYS.index(way))
+@pytest.mark.parametrize("way", TRANSPORTS)
+def test_miss_reasons_are_the_same_on_every_transport(nodes: LocalCluster, way: str) -> None:
+    prompt = Prompt.draw(BLOCKS, 70, TRANSPORTS.index(way))
     with open_client(nodes, way) as client:
         assert client.lookup(prompt.tokens).reason is MissReason.NEVER_STORED
         client.store(prompt.tokens, prompt.kv)
@@ -127,9 +128,9 @@ def test_a_miss_has_the_same_reason(nodes: LocalCluster, way: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
-async def test_many_calls_at_once_on_one_event_loop(nodes: LocalCluster, way: str) -> None:
-    prompts = [Prompt.draw(BLOCKS, 80, WAYS.index(way), at) for at in range(24)]
+@pytest.mark.parametrize("way", TRANSPORTS)
+async def test_concurrent_calls_on_one_event_loop_succeed(nodes: LocalCluster, way: str) -> None:
+    prompts = [Prompt.draw(BLOCKS, 80, TRANSPORTS.index(way), at) for at in range(24)]
     async with AsyncClient(
         nodes.endpoints,
         namespace="bulk-many",
@@ -137,7 +138,7 @@ async def test_many_calls_at_once_on_one_event_loop(nodes: LocalCluster, way: st
         zone="a",
         settings=settings(way),
     ) as client:
-        await client.connect(PATIENCE_S)
+        await client.connect(TIMEOUT_S)
 
         async def there_and_back(prompt: Prompt) -> bool:
             result = await client.store(prompt.tokens, prompt.kv)
@@ -149,14 +150,14 @@ async def test_many_calls_at_once_on_one_event_loop(nodes: LocalCluster, way: st
 
 
 @pytest.mark.slow
-def test_a_forgotten_session_is_opened_anew(nodes: LocalCluster) -> None:
+def test_session_is_reopened_after_a_node_restart(nodes: LocalCluster) -> None:
     prompt = Prompt.draw(BLOCKS, 90)
     with open_client(nodes, "shm") as client:
         client.store(prompt.tokens, prompt.kv)
         for name in [member.name for member in nodes.members if member.zone == "a"]:
             nodes.kill(name)
             nodes.restart(name)
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         for _ in range(200):
             hit = client.lookup(prompt.tokens)
             assert same_kv(client.fetch(hit), prompt)
@@ -168,10 +169,10 @@ def test_a_forgotten_session_is_opened_anew(nodes: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("way", ["tcp", "shm"])
-async def test_a_fetch_that_is_cancelled_leaves_the_memory_alone(
+async def test_cancelled_fetch_stops_writing_to_the_destination(
     nodes: LocalCluster, way: str
 ) -> None:
-    """Once the caller has its memory back, nothing is written to it, and the client goes on."""
+    """After cancellation nothing is written to the buffer, and the client stays usable."""
     tokens = draw_tokens(8 * OPAQUE.block_tokens, 91)
     contents = [draw_bytes(MIB, 91, at) for at in range(8)]
     async with AsyncClient(
@@ -181,7 +182,7 @@ async def test_a_fetch_that_is_cancelled_leaves_the_memory_alone(
         zone="a",
         settings=settings(way),
     ) as client:
-        await client.connect(PATIENCE_S)
+        await client.connect(TIMEOUT_S)
         await client.store(tokens, contents)
         hit = await client.lookup(tokens)
         into = np.empty(8 * MIB, dtype=np.uint8)
@@ -198,8 +199,8 @@ async def test_a_fetch_that_is_cancelled_leaves_the_memory_alone(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
-def test_a_fetch_without_time_brings_what_came(nodes: LocalCluster, way: str) -> None:
+@pytest.mark.parametrize("way", TRANSPORTS)
+def test_expired_fetch_returns_the_blocks_that_arrived(nodes: LocalCluster, way: str) -> None:
     tokens = draw_tokens(8 * OPAQUE.block_tokens, 92)
     contents = [draw_bytes(MIB, 92, at) for at in range(8)]
     with open_client(nodes, way, OPAQUE) as client:

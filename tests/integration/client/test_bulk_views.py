@@ -1,4 +1,4 @@
-"""Views of a real node's shared memory: read-only, valid for their lease, and given back."""
+"""Views of a real node's shared memory: read-only, valid for their lease, and released."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def blocks_of(prompt: Prompt) -> list[bytes]:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("verify", [True, False])
-def test_a_view_shows_what_was_stored_and_cannot_be_written(client: Client, verify: bool) -> None:
+def test_view_exposes_the_stored_bytes_read_only(client: Client, verify: bool) -> None:
     prompt = Prompt.draw(BLOCKS, 1, verify)
     client.store(prompt.tokens, prompt.kv)
     with client.view(client.lookup(prompt.tokens), verify=verify) as view:
@@ -53,7 +53,7 @@ def test_a_view_shows_what_was_stored_and_cannot_be_written(client: Client, veri
     assert client.stats.views == 1
 
 
-def test_a_range_of_layers_is_shown_alone(client: Client) -> None:
+def test_view_can_cover_a_range_of_layers(client: Client) -> None:
     prompt = Prompt.draw(BLOCKS, 2)
     client.store(prompt.tokens, prompt.kv)
     with client.view(client.lookup(prompt.tokens), layers=(1, 2)) as view:
@@ -61,7 +61,7 @@ def test_a_range_of_layers_is_shown_alone(client: Client) -> None:
         assert shown.tobytes() == prompt.kv[1:2].tobytes()
 
 
-def test_blocks_that_are_deleted_and_written_over_stay_while_a_view_keeps_them(
+def test_view_keeps_deleted_blocks_from_being_overwritten(
     client: Client,
 ) -> None:
     prompt = Prompt.draw(BLOCKS, 3)
@@ -75,7 +75,7 @@ def test_blocks_that_are_deleted_and_written_over_stay_while_a_view_keeps_them(
         view.check()
 
 
-def test_a_view_that_only_the_lookup_keeps_ends_with_its_blocks(client: Client) -> None:
+def test_view_under_the_lookups_lease_is_invalidated_by_a_delete(client: Client) -> None:
     prompt = Prompt.draw(BLOCKS, 8)
     client.store(prompt.tokens, prompt.kv)
     view = client.view(client.lookup(prompt.tokens))
@@ -86,7 +86,7 @@ def test_a_view_that_only_the_lookup_keeps_ends_with_its_blocks(client: Client) 
         view.check()
 
 
-def test_a_lease_that_ended_is_noticed(client: Client) -> None:
+def test_view_with_an_expired_lease_raises(client: Client) -> None:
     prompt = Prompt.draw(BLOCKS, 5)
     client.store(prompt.tokens, prompt.kv)
     hit = client.lookup(prompt.tokens)
@@ -102,7 +102,7 @@ def test_a_lease_that_ended_is_noticed(client: Client) -> None:
     again.close()
 
 
-def test_an_error_in_the_block_is_not_hidden_by_the_lease(client: Client) -> None:
+def test_lease_error_does_not_mask_an_exception_in_the_with_block(client: Client) -> None:
     prompt = Prompt.draw(BLOCKS, 6)
     client.store(prompt.tokens, prompt.kv)
 
@@ -115,7 +115,7 @@ def test_an_error_in_the_block_is_not_hidden_by_the_lease(client: Client) -> Non
         fail(client.view(client.lookup(prompt.tokens)))
 
 
-def test_memory_that_is_seen_comes_back(client: Client) -> None:
+def test_closed_views_are_released(client: Client) -> None:
     """However many views come and go, the node has room for the next."""
     prompt = Prompt.draw(BLOCKS, 7)
     client.store(prompt.tokens, prompt.kv)
@@ -126,7 +126,9 @@ def test_memory_that_is_seen_comes_back(client: Client) -> None:
         assert view.shared
 
 
-def test_a_flipped_bit_is_not_shown(nodes: LocalCluster, client: Client) -> None:
+def test_view_of_a_corrupt_block_falls_back_to_another_replica(
+    nodes: LocalCluster, client: Client
+) -> None:
     prompt = Prompt.draw(BLOCKS, 8)
     client.store(prompt.tokens, prompt.kv)
     eventually(

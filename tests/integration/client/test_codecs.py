@@ -1,6 +1,6 @@
 """Codecs end to end: what a namespace's policy does to stores and fetches on real nodes.
 
-Goal: lossless namespaces give back every bit, over every way, in whole and by layer; lossy ones are
+Goal: lossless namespaces return every bit over every transport, whole and by layer; lossy ones are
 within their error and refused where the fingerprint does not name them; "auto" is observable.
 Method: one node process; a client for each policy and transport.
 """
@@ -143,7 +143,7 @@ def test_mixed_without_a_calibration_stores_nothing(nodes: LocalCluster) -> None
         assert all(isinstance(block.error, InvalidArgumentError) for block in result.blocks)
 
 
-def test_auto_looks_first_then_probes_and_says_so(nodes: LocalCluster) -> None:
+def test_auto_starts_raw_then_probes_and_reports_its_choices(nodes: LocalCluster) -> None:
     kv = smooth(4)
     with connect(nodes, "auto") as client:
         for seed in range(4):

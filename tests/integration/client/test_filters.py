@@ -1,8 +1,8 @@
-"""Goal: filters spare lookups that must miss their calls, and hide nothing for longer than told.
+"""Goal: filters avoid requests for certain misses, and are never staler than configured.
 
-Method: three zones of real nodes, over gRPC alone and over the bulk plane. One client has filters,
-another stores; what counts is that the first sees every block in the time that its setting says,
-its own at once, and that it asks whenever it cannot know.
+Method: three zones of real nodes, over gRPC alone and over the bulk plane. One client has filters
+and another stores. The first must see every block within its configured age, see its own at once,
+and send a request whenever its filters cannot decide.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AGE_S = 4.0
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[LocalCluster]:
-    """A cluster that no test hurts."""
+    """A cluster without injected faults."""
     with LocalCluster(LocalSettings(zones=3, memory_bytes=64 * MIB)) as running:
         yield running
 
@@ -48,7 +48,7 @@ def open_client(nodes: LocalCluster, transport: str, age_s: float) -> Client:
 
 
 def is_filtered(client: Client, prompt: Prompt) -> bool:
-    """Look a prompt up that nobody stored; return whether filters said so."""
+    """Look up a prompt that was never stored; return whether the filters answered."""
     before = client.stats.filtered_lookups
     hit = client.lookup(prompt.tokens)
     assert not hit
@@ -57,7 +57,7 @@ def is_filtered(client: Client, prompt: Prompt) -> bool:
 
 
 def numbers() -> Iterator[int]:
-    """Numbers of prompts that nobody has seen."""
+    """Numbers for prompts that have not been used yet."""
     return iter(range(time.monotonic_ns() % 10**9, 10**10))
 
 
@@ -67,7 +67,7 @@ def fresh(client: Client, number: Iterator[int]) -> None:
 
 
 @pytest.mark.parametrize("transport", ["grpc", "auto"])
-def test_a_miss_costs_no_call_and_no_block_stays_hidden(
+def test_filtered_miss_sends_no_request_and_new_blocks_become_visible(
     nodes: LocalCluster, transport: str
 ) -> None:
     number = numbers()
@@ -87,7 +87,7 @@ def test_a_miss_costs_no_call_and_no_block_stays_hidden(
         assert stats.lookups == stats.hits + stats.misses.total()
 
 
-def test_fewer_than_one_absent_block_in_a_thousand_seems_present(nodes: LocalCluster) -> None:
+def test_false_positive_rate_is_below_one_in_a_thousand(nodes: LocalCluster) -> None:
     number = numbers()
     with open_client(nodes, "auto", AGE_S) as client:
         for _ in range(8):

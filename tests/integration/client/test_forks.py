@@ -36,7 +36,7 @@ def endpoint():
         "data_loader",
     ],
 )
-def test_fork(endpoint, scenario, prelude):
+def test_forked_children_finish_and_the_parent_keeps_working(endpoint, scenario, prelude):
     if scenario == "data_loader" and not importlib.util.find_spec("torch"):
         pytest.skip("needs torch")
     if scenario == "async_exit" and sys.version_info >= (3, 12):

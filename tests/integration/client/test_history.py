@@ -1,8 +1,8 @@
-"""Clients of real nodes write down what they do, and the checker judges it.
+"""Clients of real nodes record their operations, and the checker verifies the history.
 
-Goal: what really happened passes, on every way that payload takes; and one byte of a difference
-between what was stored and what was fetched does not.
-Method: three zones of real nodes, synchronous and asynchronous clients, one history for all.
+Goal: a real history passes on every transport, and one in which fetched bytes differ from the
+stored ones fails. Method: three zones of real nodes, synchronous and asynchronous clients, and one
+shared history.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy
 from kvorum.client.history import Kind, Outcome, check, read_histories
 from kvorum.core.errors import InvalidArgumentError
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, same_kv
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -42,27 +42,27 @@ def arguments(nodes: LocalCluster, path: Path, transport: str) -> dict[str, obje
 
 
 @pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
-async def test_what_happened_is_written_down_and_holds(
+async def test_recorded_history_passes_the_checker(
     nodes: LocalCluster, tmp_path: Path, transport: str
 ) -> None:
     path = tmp_path / "history.jsonl"
     prompt = Prompt.draw(BLOCKS, ["auto", "tcp", "grpc"].index(transport), 4_711)
     given = arguments(nodes, path, transport)
     with Client(**given) as client:  # type: ignore[arg-type]  # as above
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         assert client.store(prompt.tokens, prompt.kv).stored == BLOCKS
-        hit = client.lookup(prompt.tokens, budget_s=PATIENCE_S)
+        hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
         assert client.fetch(hit).tokens == len(prompt.tokens)
     async with AsyncClient(**given) as other:  # type: ignore[arg-type]  # as above
-        await other.connect(PATIENCE_S)
+        await other.connect(TIMEOUT_S)
         assert (await other.store(prompt.tokens, prompt.kv)).already_stored == BLOCKS
-        hit = await other.lookup(prompt.tokens, budget_s=PATIENCE_S)
+        hit = await other.lookup(prompt.tokens, budget_s=TIMEOUT_S)
         assert same_kv(await other.fetch(hit), prompt)
     history = read_histories([path])
     assert len(history.by_key) == BLOCKS
     for operations in history.by_key.values():
-        told = [(one.op, one.outcome) for one in operations]
-        assert sorted(told) == [
+        recorded = [(one.op, one.outcome) for one in operations]
+        assert sorted(recorded) == [
             (Kind.GET, Outcome.OK), (Kind.GET, Outcome.OK),
             (Kind.PUT_IF_ABSENT, Outcome.OK), (Kind.PUT_IF_ABSENT, Outcome.UNKNOWN),
         ]  # fmt: skip
@@ -72,25 +72,25 @@ async def test_what_happened_is_written_down_and_holds(
     assert check(history.by_key).ok
 
 
-def test_what_one_client_stored_another_finds_in_the_history(
+def test_readers_history_passes_only_together_with_the_writers(
     nodes: LocalCluster, tmp_path: Path
 ) -> None:
     prompt = Prompt.draw(BLOCKS, 9, 4_712)
     with Client(**arguments(nodes, tmp_path / "w", "auto")) as writer:  # type: ignore[arg-type]
-        writer.connect(PATIENCE_S)
+        writer.connect(TIMEOUT_S)
         writer.store(prompt.tokens, prompt.kv, overwrite=True)
     with Client(**arguments(nodes, tmp_path / "r", "auto")) as reader:  # type: ignore[arg-type]
-        reader.connect(PATIENCE_S)
+        reader.connect(TIMEOUT_S)
         whole = len(prompt.tokens)
         eventually(lambda: reader.lookup(prompt.tokens).tokens == whole, "the prompt is found")
-        reader.fetch(reader.lookup(prompt.tokens, budget_s=PATIENCE_S))
+        reader.fetch(reader.lookup(prompt.tokens, budget_s=TIMEOUT_S))
     both = read_histories([tmp_path / "w", tmp_path / "r"])
     assert check(both.by_key).ok
     alone = check(read_histories([tmp_path / "r"]).by_key)
-    assert alone.violated == BLOCKS  # values that nobody wrote
+    assert alone.violated == BLOCKS  # reads without a recorded write
 
 
-def test_a_history_that_cannot_be_is_refused(tmp_path: Path) -> None:
+def test_invalid_history_settings_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgumentError, match="cannot be opened"):
         Client(
             "127.0.0.1:1", namespace="n", fingerprint=TENSORS,

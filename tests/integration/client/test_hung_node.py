@@ -1,4 +1,4 @@
-"""A hung node holds no caller, and undoes nothing when it resumes.
+"""A hung node blocks no caller, and undoes nothing when it resumes.
 
 Method: real nodes, of which the nearest is stopped. Stall limits and deadlines are longer than the
 test's time limit, so a call that waits for one fails the test however fast the machine is.
@@ -25,7 +25,7 @@ from kvorum.cli.main import run
 from kvorum.client import AsyncClient, Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from tests.integration.cli.test_init import NodeProcess
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS
 
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow
 HUNG = "kvorum-a-0"
 LONG_S = 3_000.0
 SETTINGS = ClientSettings(
-    lookup_budget_s=PATIENCE_S,
+    lookup_budget_s=TIMEOUT_S,
     fetch_deadline_s=LONG_S,
     store_deadline_s=LONG_S,
     call_deadline_s=LONG_S,
@@ -61,7 +61,7 @@ def space(request: pytest.FixtureRequest) -> dict[str, Any]:
 @contextmanager
 def connected(nodes: LocalCluster, space: dict[str, Any], **settings: Any) -> Iterator[Client]:
     with Client(nodes.endpoints, settings=replace(SETTINGS, **settings), **space) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         yield client
 
 
@@ -112,7 +112,7 @@ async def test_concurrent_async_stores_fail_over(
     prompts = [Prompt.draw(3, 4, number) for number in range(4)]
     settings = replace(SETTINGS, transport=transport)
     async with AsyncClient(nodes.endpoints, settings=settings, **space) as client:
-        await client.connect(PATIENCE_S)
+        await client.connect(TIMEOUT_S)
         with hung(nodes):
             results = await asyncio.gather(*(client.store(p.tokens, p.kv) for p in prompts))
             assert [result.stored for result in results] == [3] * len(prompts)
@@ -122,7 +122,9 @@ async def test_concurrent_async_stores_fail_over(
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("call", ["view", "touch", "stat", "status"])
-def test_the_first_read_returns(nodes: LocalCluster, space: dict[str, Any], call: str) -> None:
+def test_first_read_after_a_node_hangs_returns(
+    nodes: LocalCluster, space: dict[str, Any], call: str
+) -> None:
     with connected(nodes, space, hedge_lookup_s=0.25) as client:
         prompt = replicated(client, 5)
         hit = client.lookup(prompt.tokens)
@@ -234,7 +236,7 @@ def test_stores_over_tls_fail_over(
             node.wait_for("ready n")
         settings = replace(SETTINGS, transport="tcp")
         client = stack.enter_context(Client(setup["endpoints"], settings=settings, **space))
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         assert client.store(first, [b"kv"]).stored == 1
         control = started[0].process.pid
         children = Path(f"/proc/{control}/task/{control}/children").read_text().split()

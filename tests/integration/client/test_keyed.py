@@ -35,7 +35,7 @@ def cluster():
 
 @pytest.fixture
 def open_store(cluster, monkeypatch):
-    """Open stores of one namespace, whose lookups outwait a busy machine."""
+    """Open stores of one namespace, with a lookup budget long enough for a busy machine."""
     namespace = f"keyed-{next(_namespaces)}"
     with ExitStack() as stack:
 

@@ -1,8 +1,9 @@
-"""Whatever a node answers to a get, no wrong byte is handed out.
+"""A client never returns wrong bytes, whatever a node responds to a get.
 
-Goal: every lie costs at most the block that it is about: another zone delivers it, and if every
-zone lies the prefix ends before it, the reason says so and the caller's buffer has zeros there.
-Method: three zones hold the same eight blocks; the nearest one, or all, change their answers.
+Goal: a faulty response costs at most the affected block, which another zone then delivers. If every
+zone is faulty, the prefix ends before that block with a reason, and the rest of the caller's buffer
+is zeroed. Method: three zones hold the same eight blocks; the nearest one, or all, corrupt their
+responses.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def longer(messages: list[Message], bad: int) -> list[Message]:
 
 
 def abort_late(messages: list[Message], bad: int) -> list[Message]:
-    """Say in the middle of the bad block that it failed."""
+    """Report a failure in the middle of the bad block."""
     at = of_item(messages, bad)[1]
     chunk = cache_pb2.GetChunk(item=bad, aborted=common_pb2.MISS_REASON_CHECKSUM)
     messages.insert(at, Frame(cache_pb2.GetResponse(chunks=[chunk])))
@@ -130,24 +131,24 @@ ABOUT_ONE_BLOCK: list[Lie] = [
 
 
 def twice(messages: list[Message], bad: int) -> list[Message]:
-    """Answer the bad block a second time, with other bytes."""
+    """Send the bad block a second time, with other bytes."""
     end = of_item(messages, bad)[-1] + 1
     again = [messages[at] for at in of_item(messages, bad)]
     return [*messages[:end], *flip(again, bad), *messages[end:]]
 
 
 def truncated(messages: list[Message], bad: int) -> list[Message]:
-    """End the answer in the middle of the bad block."""
+    """End the response in the middle of the bad block."""
     return messages[: of_item(messages, bad)[1]]
 
 
 def garbage(messages: list[Message], bad: int) -> Sequence[Message | bytes]:
-    """Send bytes that are no message."""
+    """Send unparsable bytes."""
     return [*messages[: of_item(messages, bad)[1]], b"\xff\xff\xff\xff"]
 
 
 def unknown_item(messages: list[Message], bad: int) -> list[Message]:
-    """Answer an item that was not asked for."""
+    """Return an item that was not requested."""
     messages[of_item(messages, bad)[0]].head.chunks[0].item = 10_000
     return messages
 
@@ -160,7 +161,7 @@ def uncovered(messages: list[Message], bad: int) -> list[Message]:
 
 
 def silence(messages: list[Message], bad: int) -> list[Message]:
-    """Answer nothing from the bad block on, and end well."""
+    """Omit everything from the bad block on, and end with an OK status."""
     return messages[: of_item(messages, bad)[0]]
 
 
@@ -183,7 +184,7 @@ async def prepared(cluster: LyingCluster, connect: Connect) -> Prepared:
 
 
 @pytest.mark.parametrize("lie", [*ABOUT_ONE_BLOCK, *ABOUT_THE_ANSWER], ids=name_of)
-async def test_another_zone_delivers_what_one_spoils(
+async def test_block_from_a_faulty_response_is_refetched_from_another_zone(
     cluster: LyingCluster, prepared: Prepared, lie: Lie
 ) -> None:
     client, case, hit = prepared
@@ -196,10 +197,10 @@ async def test_another_zone_delivers_what_one_spoils(
 
 
 @pytest.mark.parametrize("lie", ABOUT_ONE_BLOCK, ids=name_of)
-async def test_a_lie_about_one_block_costs_no_other(
+async def test_only_the_faulty_block_is_refetched(
     cluster: LyingCluster, prepared: Prepared, lie: Lie
 ) -> None:
-    """The other zone is asked for the bad block alone."""
+    """Only the bad block is requested from the other zone."""
     client, case, hit = prepared
     cluster.node("a").faults.lie = lie
     fetched = await client.fetch(hit)
@@ -210,7 +211,7 @@ async def test_a_lie_about_one_block_costs_no_other(
 
 
 @pytest.mark.parametrize("lie", [*ABOUT_ONE_BLOCK, *ABOUT_THE_ANSWER[1:]], ids=name_of)
-async def test_if_every_zone_lies_the_prefix_ends_before_the_lie(
+async def test_prefix_ends_before_a_block_that_is_faulty_in_every_zone(
     cluster: LyingCluster, prepared: Prepared, lie: Lie
 ) -> None:
     client, case, hit = prepared
@@ -233,10 +234,10 @@ async def test_corrupt_blocks_are_counted(cluster: LyingCluster, prepared: Prepa
     assert client.stats.fetched_blocks == BLOCKS
 
 
-async def test_a_lookup_that_lies_about_sizes_leads_to_no_wrong_byte(
+async def test_size_mismatch_between_lookup_and_get_is_a_checksum_miss(
     cluster: LyingCluster, prepared: Prepared
 ) -> None:
-    """The hit says other sizes and groups than the node then delivers."""
+    """The node delivers other sizes than the hit reported."""
     client, case, hit = prepared
     good = cluster.node("a").blocks
     for key in list(good):

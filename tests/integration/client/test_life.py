@@ -1,4 +1,4 @@
-"""Life of a client: threads, loops, forks and ends; credentials; nothing is left behind."""
+"""Client lifecycle: threads, loops, forks, shutdown, credentials and leaks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import trustme
 
 from kvorum.client import AsyncClient, Client, ClientSettings, Fetched, MissReason, Tls
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from tests.integration.client.conftest import PATIENT, Case, Connect
+from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
@@ -28,7 +28,7 @@ SOON_S = 20.0
 
 
 def sync_client(cluster: LyingCluster, **options: Any) -> Client:
-    chosen: dict[str, Any] = {"namespace": "n", "zone": "a", "settings": PATIENT}
+    chosen: dict[str, Any] = {"namespace": "n", "zone": "a", "settings": LONG_TIMEOUTS}
     return Client(cluster.endpoints, fingerprint=OPAQUE, **(chosen | options))
 
 
@@ -56,10 +56,10 @@ async def test_many_threads_share_one_client(cluster: LyingCluster) -> None:
     assert "kvorum-client" not in threads()
 
 
-async def test_a_closed_client_leaves_nothing_to_other_loops(
+async def test_closed_client_causes_no_errors_in_other_event_loops(
     cluster: LyingCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Goal: no traceback in a loop that gRPC hands the leavings of a closed one to.
+    """Goal: no traceback when gRPC delivers a closed loop's events to another loop.
 
     Method: a node is gone, so that clients end while they connect to it.
     """
@@ -135,7 +135,7 @@ async def test_closing_does_not_wait_for_a_black_hole(
         assert not running.result()
 
 
-async def test_a_cancelled_call_leaves_no_task_and_no_byte(
+async def test_cancelled_fetch_leaves_no_task_and_zeroes_the_buffer(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
@@ -164,7 +164,7 @@ async def test_a_client_that_is_closed_leaves_no_task(cluster: LyingCluster) -> 
     assert not ours()
 
 
-async def test_a_client_that_is_forgotten_ends_its_thread(cluster: LyingCluster) -> None:
+async def test_garbage_collected_client_ends_its_thread(cluster: LyingCluster) -> None:
     def run() -> None:
         client = sync_client(cluster)
         client.connect(SOON_S)
@@ -180,7 +180,7 @@ async def test_a_client_that_is_forgotten_ends_its_thread(cluster: LyingCluster)
 
 
 @pytest.mark.slow
-def test_a_process_that_forgets_to_close_ends_all_the_same() -> None:
+def test_process_exits_cleanly_without_closing_its_client() -> None:
     code = """
 from kvorum.client import Client
 from tests.integration.support.values import OPAQUE
@@ -199,7 +199,7 @@ print(client.lookup(range(64)).tokens)
     assert "Warning" not in done.stderr
 
 
-def test_a_forked_child_is_told_so() -> None:
+def test_client_raises_in_a_forked_child() -> None:
     """In a process of its own: forking one with gRPC's threads is the test's subject."""
     code = """
 import os, sys, warnings
@@ -239,7 +239,7 @@ async def test_an_async_client_belongs_to_one_loop(cluster: LyingCluster, connec
         await client.lookup(range(64))
 
 
-async def test_the_token_travels_with_every_call(cluster: LyingCluster, connect: Connect) -> None:
+async def test_token_is_sent_with_every_call(cluster: LyingCluster, connect: Connect) -> None:
     secret = draw_bytes(16, 1).hex()
     client, case = await connect(cluster, token=secret), Case(1)
     for call in (
@@ -285,7 +285,9 @@ async def guarded() -> AsyncIterator[tuple[LyingCluster, Authority]]:
         yield cluster, authority
 
 
-async def test_mutual_tls(guarded: tuple[LyingCluster, Authority], connect: Connect) -> None:
+async def test_store_and_fetch_work_over_mutual_tls(
+    guarded: tuple[LyingCluster, Authority], connect: Connect
+) -> None:
     cluster, authority = guarded
     client, case = await connect(cluster, tls=authority.tls()), Case(2)
     await case.store(client)
@@ -293,7 +295,7 @@ async def test_mutual_tls(guarded: tuple[LyingCluster, Authority], connect: Conn
 
 
 @pytest.mark.parametrize("who", ["plain", "stranger", "other authority"])
-async def test_whoever_has_not_the_right_certificate_gets_nothing(
+async def test_client_without_a_valid_certificate_cannot_connect(
     guarded: tuple[LyingCluster, Authority], who: str
 ) -> None:
     cluster, authority = guarded

@@ -11,7 +11,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, MissReason
 from kvorum.core.errors import ArenaFullError
-from tests.integration.support.prompts import PATIENCE_S, PATIENT
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
@@ -34,9 +34,9 @@ def open_client(cluster, **settings):
         namespace="long",
         fingerprint=FINGERPRINT,
         zone="a",
-        settings=replace(PATIENT, **settings),
+        settings=replace(NO_HEDGING, **settings),
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
@@ -46,7 +46,7 @@ def draw(segments, seed):
 
 def held_and_reachable(client, prompts):
     held = sum(bool(block.zones) for tokens in prompts for block in client.stat(tokens))
-    hits = [client.lookup(tokens, budget_s=PATIENCE_S, lease_s=0) for tokens in prompts]
+    hits = [client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=0) for tokens in prompts]
     return held, sum(len(hit.blocks) for hit in hits)
 
 
@@ -71,7 +71,7 @@ def test_only_the_usable_prefix_is_leased(cluster, transport):
     with open_client(cluster, transport=transport) as client:
         assert client.store(tokens[: 3 * 2048], [b"x"] * 3 * SEGMENT)
         assert client.store(tokens, [b"x"] * 4 * SEGMENT, first_block=4 * SEGMENT)
-        hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=60)
+        hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=60)
         assert (hit.tokens, hit.reason) == (3 * 2048, MissReason.NEVER_STORED)
         assert hit.leases
         leased = [block.lease_s > 0 for block in client.stat(tokens)]
@@ -101,11 +101,11 @@ def test_a_fetch_releases_its_destination_without_the_collector(cluster, transpo
     tokens, buffers = draw(segments, "gc"), weakref.WeakValueDictionary()
     with open_client(cluster, transport=transport) as client:
         assert client.store(tokens, [b"x"] * segments * SEGMENT)
-        hit = client.lookup(tokens, budget_s=PATIENCE_S, lease_s=0)
-        for deadline_s in (PATIENCE_S, *np.geomspace(1e-2, 1e-5, 12).tolist()):
+        hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=0)
+        for deadline_s in (TIMEOUT_S, *np.geomspace(1e-2, 1e-5, 12).tolist()):
             into = buffers[deadline_s] = np.empty(segments * SEGMENT, np.uint8)
             fetched = client.fetch(hit, into=into, deadline_s=deadline_s).tokens
-            assert fetched == len(tokens) or deadline_s < PATIENCE_S
+            assert fetched == len(tokens) or deadline_s < TIMEOUT_S
             del into
         eventually(lambda: list(buffers), "every destination is freed", holds=lambda kept: not kept)
 
@@ -118,7 +118,7 @@ def test_a_local_fetch_may_exceed_the_limit_on_open_views():
         open_client(single) as client,
     ):
         assert client.store(tokens, blocks)
-        fetched = client.fetch(client.lookup(tokens, budget_s=PATIENCE_S))
+        fetched = client.fetch(client.lookup(tokens, budget_s=TIMEOUT_S))
         assert [bytes(block) for block in fetched.blocks] == blocks
         assert "OverloadedError" not in client.stats.errors
 
@@ -144,7 +144,7 @@ def test_a_prompt_larger_than_the_arena_keeps_its_beginning(caplog):
         open_client(single) as client,
     ):
         result = client.store(tokens, blocks)
-        fetched = client.fetch(client.lookup(tokens, budget_s=PATIENCE_S))
+        fetched = client.fetch(client.lookup(tokens, budget_s=TIMEOUT_S))
     assert [bytes(block) for block in fetched.blocks] == blocks[:16]
     assert {type(block.error) for block in result.blocks[16:]} == {ArenaFullError}
     assert "store incomplete: refused=48 blocks=64 first_refused=16" in caplog.text

@@ -1,4 +1,4 @@
-"""Lookups: the longest prefix that anyone knows, within the budget, and free when all is lost."""
+"""Lookups: the longest prefix on any replica, within the budget, and instant during an outage."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from tests.integration.client.conftest import EVERYWHERE, PATIENT, Case, Connect
+from tests.integration.client.conftest import EVERYWHERE, LONG_TIMEOUTS, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
@@ -28,9 +28,7 @@ HEDGED = ClientSettings(
 )
 
 
-async def test_the_own_zone_is_asked_and_nobody_else(
-    cluster: LyingCluster, connect: Connect
-) -> None:
+async def test_full_hit_queries_only_the_own_zone(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(4)
     await case.store(client)
     hit = await case.find(client)
@@ -43,7 +41,7 @@ async def test_the_own_zone_is_asked_and_nobody_else(
     assert 0 < hit.lease_until - time.monotonic() <= 10
 
 
-async def test_zones_that_know_different_parts_add_up(
+async def test_partial_hits_from_several_zones_are_merged(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(6)
@@ -60,7 +58,7 @@ async def test_zones_that_know_different_parts_add_up(
     assert case.is_prefix(await client.fetch(hit), 6)
 
 
-async def test_segments_on_several_shards_are_asked_in_parallel(connect: Connect) -> None:
+async def test_segments_on_several_shards_are_looked_up_at_their_owners(connect: Connect) -> None:
     async with lying_cluster(zones="ab", shards=4) as cluster:
         client = await connect(cluster)
         case = Case(128 * 5)
@@ -87,7 +85,7 @@ async def test_a_slow_node_is_hedged(cluster: LyingCluster, connect: Connect) ->
     assert all("n-a-0" not in block.nodes for block in hit.blocks)
 
 
-async def test_without_a_hedge_to_spend_another_replica_is_asked_later(
+async def test_lookup_fails_over_without_hedge_budget(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     settings = ClientSettings(
@@ -105,9 +103,7 @@ async def test_without_a_hedge_to_spend_another_replica_is_asked_later(
     assert client.stats.failovers >= 1
 
 
-async def test_a_node_that_fails_is_replaced_at_once(
-    cluster: LyingCluster, connect: Connect
-) -> None:
+async def test_lookup_fails_over_on_an_error(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
@@ -115,7 +111,7 @@ async def test_a_node_that_fails_is_replaced_at_once(
     assert (await case.find(client)).tokens == 32
 
 
-async def test_a_dead_cluster_costs_nothing_once_that_is_known(
+async def test_lookup_returns_immediately_once_all_breakers_are_open(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     """Kill all; when every breaker is open a lookup with a budget of a minute returns at once."""
@@ -132,7 +128,7 @@ async def test_a_dead_cluster_costs_nothing_once_that_is_known(
             assert (hit.tokens, hit.reason) == (0, MissReason.NODE_DOWN)
 
 
-async def test_a_cluster_that_never_lived_costs_nothing_after_the_first_attempt() -> None:
+async def test_lookup_returns_immediately_after_a_failed_connect() -> None:
     tokens = draw_tokens(64, 1)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=OPAQUE) as client:
         with pytest.raises(UnavailableError):
@@ -145,7 +141,7 @@ async def test_a_cluster_that_never_lived_costs_nothing_after_the_first_attempt(
         assert client.stats.lookups == 100 == client.stats.misses["NODE_DOWN"]
 
 
-async def test_a_prompt_shorter_than_a_block_asks_nobody(
+async def test_prompt_shorter_than_a_block_sends_no_request(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client = await connect(cluster)
@@ -164,7 +160,7 @@ async def test_a_prompt_shorter_than_a_block_asks_nobody(
         (UnavailableError("down"), MissReason.NODE_DOWN),
     ],
 )
-async def test_errors_have_a_reason(
+async def test_lookup_errors_map_to_miss_reasons(
     cluster: LyingCluster, connect: Connect, error: KvorumError, reason: MissReason
 ) -> None:
     client = await connect(cluster)
@@ -182,7 +178,7 @@ async def test_errors_have_a_reason(
     ],
     ids=lambda error: type(error).__name__,
 )
-async def test_connect_says_what_a_retry_cannot_cure_at_once(
+async def test_connect_raises_non_retryable_errors_immediately(
     cluster: LyingCluster, error: KvorumError
 ) -> None:
     cluster.every(lambda faults: faults.errors.update(GetNamespace=error))
@@ -192,7 +188,7 @@ async def test_connect_says_what_a_retry_cannot_cure_at_once(
                 await client.connect(timeout_s=60)
 
 
-async def test_connect_waits_for_a_cluster_that_is_coming(cluster: LyingCluster) -> None:
+async def test_connect_waits_for_a_starting_cluster(cluster: LyingCluster) -> None:
     cluster.every(lambda faults: faults.errors.update(GetTopology=UnavailableError("starting")))
 
     async def heal() -> None:
@@ -216,7 +212,7 @@ async def test_one_good_endpoint_is_enough(cluster: LyingCluster) -> None:
         await client.connect(timeout_s=20)
 
 
-async def test_a_namespace_that_must_exist_is_not_made(cluster: LyingCluster) -> None:
+async def test_missing_namespace_is_not_created_with_create_false(cluster: LyingCluster) -> None:
     client = AsyncClient(cluster.endpoints, namespace="n", fingerprint=OPAQUE, create=False)
     async with client, asyncio.timeout(20):
         with pytest.raises(NamespaceNotFoundError):
@@ -238,10 +234,10 @@ async def test_a_namespace_of_another_model_is_a_conflict(
         assert (hit.tokens, hit.reason) == (0, MissReason.FINGERPRINT)
 
 
-async def test_a_namespace_that_somebody_else_made_meanwhile_is_used(
+async def test_concurrently_created_namespace_is_used(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    """Method: it appears, with another policy, between the question for it and its making."""
+    """Method: it appears, with another policy, between GetNamespace and CreateNamespace."""
     await connect(cluster)
     made = cluster.namespaces.pop("n")
     conflict = NamespaceConflictError("n exists with another policy", field="namespace.policy")
@@ -258,7 +254,7 @@ async def test_a_namespace_that_somebody_else_made_meanwhile_is_used(
     assert cluster.calls("CreateNamespace") > 1
 
 
-async def test_a_stray_node_does_not_lead_the_client_away(
+async def test_client_ignores_a_node_with_a_foreign_map(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     cluster.node("a").faults.digest = b"s" * 32
@@ -274,11 +270,11 @@ async def test_bad_tokens_are_refused_even_when_the_cluster_is_dead(tokens: obje
         assert caught.value.field == "tokens"
 
 
-async def test_two_clients_of_one_zone_share_nothing(
+async def test_client_in_another_zone_reads_from_its_own_replica(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     first = await connect(cluster)
-    second = await connect(cluster, settings=PATIENT, zone="b", policy=EVERYWHERE)
+    second = await connect(cluster, settings=LONG_TIMEOUTS, zone="b", policy=EVERYWHERE)
     case = Case(1)
     await case.store(first)
     cluster.copy(cluster.node("a"), cluster.node("b"))

@@ -1,8 +1,8 @@
 """Real node processes, killed and stopped by signal in the middle of lookups, fetches and stores.
 
-Goal: no wrong byte, no call hangs, and the work goes on in the other zones.
+Goal: no wrong byte, no call hangs, and the work continues in the other zones.
 Method: three zones of real nodes; threads store, look up and fetch without a pause while the
-client's own zone is killed or stopped, and comes back.
+client's own zone is killed or stopped, and recovers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S, Prompt, same_kv
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -32,7 +32,7 @@ VICTIM = "kvorum-a-0"
 
 @pytest.fixture
 def nodes() -> Iterator[LocalCluster]:
-    """A cluster that a test may hurt."""
+    """A cluster into which a test may inject faults."""
     with LocalCluster(LocalSettings(zones=3, memory_bytes=64 * MIB)) as running:
         yield running
 
@@ -50,7 +50,7 @@ def open_client(nodes: LocalCluster, zone: str) -> Client:
 
 @dataclass
 class Worker:
-    """One thread that stores, looks up and fetches until told to end."""
+    """A thread that stores, looks up and fetches until it is stopped."""
 
     client: Client
     old: list[Prompt]
@@ -60,7 +60,7 @@ class Worker:
     stored: int = 0
 
     def run(self) -> None:
-        """Work; whatever is wrong is noted, and nothing may raise."""
+        """Run the workload and record wrong results; no call may raise."""
         number = 0
         while not self.end.is_set():
             number += 1
@@ -87,13 +87,15 @@ def further(workers: list[Worker], what: str) -> None:
 
 
 @pytest.mark.parametrize("harm", ["kill -9", "SIGSTOP"])
-def test_a_zone_is_lost_under_load_and_comes_back(nodes: LocalCluster, harm: str) -> None:
+def test_work_continues_through_the_loss_and_return_of_a_zone(
+    nodes: LocalCluster, harm: str
+) -> None:
     with open_client(nodes, "a") as near, open_client(nodes, "b") as far:
         for client in (near, far):
-            client.connect(PATIENCE_S)
+            client.connect(TIMEOUT_S)
         prompts = [Prompt.draw(BLOCKS, 5, at) for at in range(8)]
         for prompt in prompts:
-            assert near.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S).stored == BLOCKS
+            assert near.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S).stored == BLOCKS
         eventually(
             lambda: [len(s.zones) for p in prompts for s in near.stat(p.tokens)],
             "every block is in three zones",
@@ -111,7 +113,7 @@ def test_a_zone_is_lost_under_load_and_comes_back(nodes: LocalCluster, harm: str
         further(workers, "work goes on with the zone")
         end.set()
         for thread in threads:
-            thread.join(SETTINGS.store_deadline_s + PATIENCE_S)
+            thread.join(SETTINGS.store_deadline_s + TIMEOUT_S)
         assert not any(thread.is_alive() for thread in threads)
         for worker in workers:
             assert worker.wrong == []

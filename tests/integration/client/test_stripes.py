@@ -12,7 +12,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.errors import ArenaFullError
 from tests.integration.support.clusters import MIB
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
@@ -26,9 +26,9 @@ OPTIONS = {
     "policy": NamespacePolicy(replicas=1),
     "settings": ClientSettings(
         transport="tcp",
-        lookup_budget_s=PATIENCE_S,
-        fetch_deadline_s=PATIENCE_S,
-        store_deadline_s=PATIENCE_S,
+        lookup_budget_s=TIMEOUT_S,
+        fetch_deadline_s=TIMEOUT_S,
+        store_deadline_s=TIMEOUT_S,
         stall_s=10.0,
     ),
 }
@@ -46,7 +46,7 @@ def nodes(request):
 @pytest.fixture
 def client(nodes):
     with Client(nodes.endpoints, **OPTIONS) as connected:
-        connected.connect(PATIENCE_S)
+        connected.connect(TIMEOUT_S)
         yield connected
 
 
@@ -63,7 +63,7 @@ def stripe_hook(monkeypatch):
                 if threading.current_thread().name == STRIPE:
                     has_striped.set()
                     hooks[0](getattr(self, "stream", self))
-                assert has_striped.wait(PATIENCE_S)
+                assert has_striped.wait(TIMEOUT_S)
             return original(self, pieces, *args)
 
         monkeypatch.setattr(owner, name, wrapped)
@@ -130,7 +130,7 @@ async def test_a_cancelled_fetch_stops_writing_to_the_callers_memory(nodes, stri
         eventually(lambda: not stream.open, "the abort")
 
     async with AsyncClient(nodes.endpoints, **OPTIONS) as client:
-        await client.connect(PATIENCE_S)
+        await client.connect(TIMEOUT_S)
         await client.store(tokens, blocks)
         hit = await client.lookup(tokens, lease_s=0)
         stripe_hook(cancel)
@@ -154,8 +154,8 @@ def test_a_large_fetch_uses_the_own_zone_or_else_every_replica():
         Client(cluster.endpoints, zone="a", **options) as near,
         Client(cluster.endpoints, **options) as far,
     ):
-        near.connect(PATIENCE_S)
-        far.connect(PATIENCE_S)
+        near.connect(TIMEOUT_S)
+        far.connect(TIMEOUT_S)
         near.store(tokens, blocks)
         eventually(lambda: all(len(block.zones) == 2 for block in near.stat(tokens)))
         assert fetched(near, tokens) == fetched(far, tokens) == blocks

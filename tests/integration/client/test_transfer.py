@@ -1,4 +1,4 @@
-"""Stores and fetches over real gRPC: what travels, in which order, and where it ends up."""
+"""Stores and fetches over real gRPC: request contents, batching and destination buffers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.keys import chain
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import cache_pb2
-from tests.integration.client.conftest import PATIENT, Case, Connect, draw_tensor
+from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect, draw_tensor
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
 from tests.integration.client.lying_node import SALT
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
@@ -21,7 +21,7 @@ from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_t
 LAYOUT = BlockLayout.of(TENSORS)
 
 
-async def test_a_store_announces_exactly_what_the_blocks_are(
+async def test_store_announces_the_key_slot_parent_and_frames_of_each_block(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client = await connect(cluster, TENSORS)
@@ -46,7 +46,7 @@ async def test_a_store_announces_exactly_what_the_blocks_are(
     assert stored == [block.tobytes() for block in LAYOUT.split(kv, 3)]
 
 
-async def test_a_store_may_begin_behind_a_hit(cluster: LyingCluster, connect: Connect) -> None:
+async def test_store_can_start_after_a_hit(cluster: LyingCluster, connect: Connect) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 4, 1), draw_tensor(4, 1)
     await client.store(tokens[:32], kv[:, :, :, :32])
@@ -66,13 +66,15 @@ async def test_a_store_of_no_block_is_empty(cluster: LyingCluster, connect: Conn
     assert cluster.calls("Put") == 0
 
 
-async def test_overwriting_is_asked_for(cluster: LyingCluster, connect: Connect) -> None:
+async def test_overwrite_sets_the_put_condition(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(1)
     await client.store(case.tokens, case.data, overwrite=True)
     assert cluster.node("a").openings[0].condition == cache_pb2.PUT_CONDITION_OVERWRITE
 
 
-async def test_what_is_there_already_is_a_success(cluster: LyingCluster, connect: Connect) -> None:
+async def test_already_stored_blocks_count_as_success(
+    cluster: LyingCluster, connect: Connect
+) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
     result = await client.store(case.tokens, case.data)
@@ -81,8 +83,8 @@ async def test_what_is_there_already_is_a_success(cluster: LyingCluster, connect
     assert client.stats.stored_blocks == {"STORED": 2, "ALREADY_STORED": 2}
 
 
-async def test_large_stores_travel_in_batches(cluster: LyingCluster, connect: Connect) -> None:
-    settings = replace(PATIENT, put_batch_bytes=1 << 20)
+async def test_large_stores_are_sent_in_batches(cluster: LyingCluster, connect: Connect) -> None:
+    settings = replace(LONG_TIMEOUTS, put_batch_bytes=1 << 20)
     client, case = await connect(cluster, settings=settings), Case(7)
     case.data = [draw_bytes(400_000, at) for at in range(7)]
     await case.store(client)
@@ -97,7 +99,7 @@ async def test_large_stores_travel_in_batches(cluster: LyingCluster, connect: Co
 
 
 @pytest.mark.slow
-async def test_more_blocks_than_a_request_may_name(connect: Connect) -> None:
+async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> None:
     async with lying_cluster(zones="a") as cluster:
         client, case = await connect(cluster), Case(2_600)
         case.data = [at.to_bytes(2, "little") for at in range(2_600)]
@@ -111,7 +113,7 @@ async def test_more_blocks_than_a_request_may_name(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("kind", ["none", "array", "window", "scattered", "flat"])
-async def test_a_tensor_comes_back_into_whatever_it_is_wanted_in(
+async def test_tensor_is_fetched_into_any_kind_of_destination(
     cluster: LyingCluster, connect: Connect, kind: str
 ) -> None:
     client = await connect(cluster, TENSORS)
@@ -138,7 +140,7 @@ async def test_a_tensor_comes_back_into_whatever_it_is_wanted_in(
 
 
 @pytest.mark.parametrize("layers", [(0, 1), (1, 2), (0, 2)])
-async def test_a_range_of_layers(
+async def test_fetch_can_read_a_range_of_layers(
     cluster: LyingCluster, connect: Connect, layers: tuple[int, int]
 ) -> None:
     client = await connect(cluster, TENSORS)
@@ -173,7 +175,7 @@ async def test_a_fetch_reads_the_group_that_the_lookup_found(
     assert client.stats.corrupt_blocks == 0
 
 
-async def test_parts_need_a_writer_and_travel_as_parts(
+async def test_partial_store_requires_a_writer_and_announces_its_part(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     two = replace(TENSORS, tp_size=2)
@@ -228,7 +230,7 @@ async def test_a_delete_that_reaches_one_replica_succeeds(
         await client.pin(case.tokens)
 
 
-async def test_a_touch_and_a_stat_never_raise_for_a_cluster_in_trouble(
+async def test_touch_and_stat_do_not_raise_when_all_nodes_fail(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
@@ -247,7 +249,7 @@ async def test_a_touch_and_a_stat_never_raise_for_a_cluster_in_trouble(
 async def test_a_bad_argument_sends_nothing(
     cluster: LyingCluster, connect: Connect, call: str
 ) -> None:
-    client = await connect(cluster, TENSORS, settings=PATIENT)
+    client = await connect(cluster, TENSORS, settings=LONG_TIMEOUTS)
     other = await connect(cluster, OPAQUE, namespace="other")
     tokens, kv = draw_tokens(32, 1), draw_tensor(2, 1)
     await client.store(tokens, kv)

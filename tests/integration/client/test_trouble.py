@@ -1,4 +1,4 @@
-"""Lookups and fetches in trouble: another zone answers, in time, or the miss says why."""
+"""Lookups and fetches under faults: they fail over in time, or return a miss reason."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.core.errors import (
 )
 from kvorum.v1 import common_pb2
 from kvorum.v1.frames import Frame
-from tests.integration.client.conftest import PATIENT, Case, Connect
+from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
 from tests.integration.client.lying_node import CHUNK_BYTES, HANG, Message
 from tests.integration.support.values import draw_bytes
@@ -36,7 +36,7 @@ def name_of(error: KvorumError) -> str:
 
 
 @pytest.mark.parametrize("hung", [["Get"], ["Get", "Lookup", "GetTopology"]], ids=["get", "node"])
-async def test_a_fetch_leaves_a_hung_node_in_time(
+async def test_fetch_fails_over_from_a_hung_node(
     cluster: LyingCluster, connect: Connect, hung: list[str]
 ) -> None:
     client, case = await connect(cluster, settings=QUICK), Case(6)
@@ -48,7 +48,7 @@ async def test_a_fetch_leaves_a_hung_node_in_time(
     assert case.is_prefix(fetched, 6)
 
 
-async def test_a_node_that_stalled_once_is_asked_after_the_others(
+async def test_node_that_stalled_once_is_tried_last(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     """A second fetch, a lookup and a store lose no time with it, though it is not known dead."""
@@ -69,7 +69,7 @@ async def test_a_node_that_stalled_once_is_asked_after_the_others(
     assert client.stats.breaker_opens == 0
 
 
-async def test_a_stream_that_stalls_goes_on_elsewhere(
+async def test_stalled_stream_continues_from_another_zone(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     """What had arrived is kept; only the rest comes from another zone."""
@@ -90,10 +90,10 @@ async def test_a_stream_that_stalls_goes_on_elsewhere(
     assert others == sum(len(data) for data in case.data[4:])
 
 
-async def test_two_answers_never_write_to_one_block(
+async def test_hedged_response_does_not_overwrite_a_delivered_block(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    """A hedge begins a block, the first node brings it, then the hedge goes on with bad bytes.
+    """A hedge starts a block, the first node completes it, then the hedge sends bad bytes.
 
     The first node holds the second block back until then, so that the fetch still runs.
     """
@@ -123,10 +123,12 @@ async def test_two_answers_never_write_to_one_block(
     assert case.is_prefix(fetched, fetched.tokens // 16)
 
 
-async def test_a_deadline_ends_a_fetch_with_what_has_arrived(
+async def test_deadline_ends_a_fetch_with_the_blocks_received(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    settings = replace(PATIENT, fetch_deadline_s=600.0, stall_s=300.0)  # beyond the test's timeout
+    settings = replace(
+        LONG_TIMEOUTS, fetch_deadline_s=600.0, stall_s=300.0
+    )  # beyond the test's timeout
     client, case = await connect(cluster, settings=settings), Case(6)
     await case.store(client)
     hit = await case.find(client)
@@ -173,7 +175,7 @@ async def test_a_block_that_was_evicted_meanwhile_comes_from_another_zone(
     assert short.reason is MissReason.EVICTED
 
 
-async def test_another_node_at_an_address_is_not_believed(
+async def test_response_with_the_wrong_node_name_is_ignored(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
@@ -185,7 +187,7 @@ async def test_another_node_at_an_address_is_not_believed(
     assert all("n-a-0" not in block.nodes for block in hit.blocks)
 
 
-async def test_an_earlier_life_of_a_node_is_not_believed(
+async def test_response_from_an_earlier_incarnation_is_ignored(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
@@ -198,7 +200,7 @@ async def test_an_earlier_life_of_a_node_is_not_believed(
     assert all("n-a-0" not in block.nodes for block in hit.blocks)
 
 
-async def test_the_reason_of_an_eviction_or_a_delete_is_passed_on(
+async def test_miss_reason_prefers_invalidated_to_evicted(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
@@ -215,18 +217,16 @@ async def test_the_reason_of_an_eviction_or_a_delete_is_passed_on(
     assert client.stats.missing_blocks["INVALIDATED"] == 2
 
 
-async def test_settings_that_wait_long_are_not_waited_for_when_an_answer_is_there(
+async def test_unanimous_miss_does_not_wait_for_the_budget(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     """The budget exceeds the test's timeout; a miss that all replicas agree on does not wait."""
-    client = await connect(cluster, settings=replace(PATIENT, lookup_budget_s=600.0))
+    client = await connect(cluster, settings=replace(LONG_TIMEOUTS, lookup_budget_s=600.0))
     hit = await client.lookup(Case(2).tokens)
     assert hit.reason is MissReason.NEVER_STORED
 
 
-async def test_a_busy_node_is_asked_again_before_a_fetch_is_given_up(
-    cluster: LyingCluster, connect: Connect
-) -> None:
+async def test_fetch_retries_an_overloaded_node(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
     hit = await case.find(client)
@@ -244,8 +244,8 @@ async def test_a_busy_node_is_asked_again_before_a_fetch_is_given_up(
     assert 2 <= node.calls["Get"] <= 4  # each of the three blocks may be retried on its own
 
 
-async def test_what_arrived_before_the_map_changed_is_kept(connect: Connect) -> None:
-    """One shard of two answers, the other has another map, and so has every node that is asked."""
+async def test_blocks_fetched_before_a_map_change_are_kept(connect: Connect) -> None:
+    """One of two shards responds; the other reports a map mismatch that no refresh resolves."""
     async with lying_cluster(zones="a", shards=2) as cluster:
         client = await connect(cluster, settings=QUICK)
         case = Case(128 * 4)

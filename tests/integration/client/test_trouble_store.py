@@ -1,4 +1,4 @@
-"""Stores in trouble: blocks go to the replica that takes them, in time, or say why none does."""
+"""Stores under faults: blocks fail over to another replica in time, or report the error."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import chain, slot_of
-from tests.integration.client.conftest import PATIENT, Case, Connect
+from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
 from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, restart, stop
 from tests.integration.client.lying_node import SALT
 from tests.integration.support.values import OPAQUE
@@ -86,7 +86,7 @@ async def test_only_the_blocks_that_were_refused_are_sent_again(
 @pytest.mark.parametrize(
     "error", [FingerprintError("other model"), PermissionDeniedError("not yours")], ids=name_of
 )
-async def test_what_no_zone_would_take_is_refused_at_once(
+async def test_non_retryable_refusal_does_not_fail_over(
     cluster: LyingCluster, connect: Connect, error: KvorumError
 ) -> None:
     client, case = await connect(cluster), Case(2)
@@ -100,7 +100,7 @@ async def test_what_no_zone_would_take_is_refused_at_once(
     assert cluster.node("b").calls["Put"] == cluster.node("c").calls["Put"] == 0
 
 
-async def test_when_every_zone_is_full_each_block_says_so(
+async def test_each_block_reports_arena_full_when_every_zone_is_full(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
@@ -121,7 +121,7 @@ async def test_when_every_zone_is_full_each_block_says_so(
     ],
     ids=str,
 )
-async def test_parts_stay_with_a_node_whose_trouble_passes(
+async def test_part_is_retried_at_the_same_node_after_a_transient_error(
     cluster: LyingCluster, connect: Connect, error: KvorumError, refusals: int
 ) -> None:
     """Another rank may have been a moment later: parts at two nodes never make a whole block."""
@@ -143,7 +143,7 @@ async def test_parts_stay_with_a_node_whose_trouble_passes(
     assert not any(node.calls["Put"] for node in others)
 
 
-async def test_parts_go_to_another_node_if_one_never_hears(
+async def test_part_fails_over_if_a_node_never_learns_the_namespace(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client = await connect(cluster, replace(OPAQUE, tp_size=2), part=0, writer="engine")
@@ -165,10 +165,10 @@ async def test_a_draining_node_is_tried_last_for_a_while(
     assert cluster.node("a").calls["Put"] == 1
 
 
-async def test_a_node_that_takes_no_more_bytes_is_given_up(
+async def test_store_fails_over_from_a_node_that_stops_reading(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    """A hung node's buffers fill, and it never answers."""
+    """A hung node's buffers fill, and it never responds."""
     client, case = await connect(cluster, settings=QUICK), Case(2)
     case.data = [bytes(8 << 20)] * 2
     cluster.node("a").faults.hung.add("Put")
@@ -177,7 +177,7 @@ async def test_a_node_that_takes_no_more_bytes_is_given_up(
     assert result.zones != ("a",)
 
 
-async def test_a_node_that_takes_all_bytes_and_never_answers_is_given_up(
+async def test_store_fails_over_from_a_node_that_never_responds(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster, settings=QUICK), Case(2)
@@ -186,7 +186,7 @@ async def test_a_node_that_takes_all_bytes_and_never_answers_is_given_up(
     assert (result.stored, result.zones) == (2, ("b",)) or result.zones == ("c",)
 
 
-async def test_an_answer_before_the_end_of_a_store_counts(
+async def test_early_response_to_a_store_is_accepted(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     """A node that has all blocks already need not read them again."""
@@ -199,10 +199,10 @@ async def test_an_answer_before_the_end_of_a_store_counts(
     assert result
 
 
-async def test_a_map_that_changed_is_fetched_and_the_call_repeated(
+async def test_map_mismatch_refreshes_the_map_and_retries(
     cluster: LyingCluster, connect: Connect
 ) -> None:
-    """All nodes refuse the old digest; the new map is asked for, and the store succeeds."""
+    """All nodes refuse the old digest; the client fetches the new map, and the store succeeds."""
     client, case = await connect(cluster), Case(2)
     refreshes = client.stats.topology_refreshes
     refusals = 0
@@ -223,9 +223,7 @@ async def test_a_map_that_changed_is_fetched_and_the_call_repeated(
     assert client.stats.topology_refreshes > refreshes
 
 
-async def test_a_namespace_that_a_cluster_lost_is_made_again(
-    cluster: LyingCluster, connect: Connect
-) -> None:
+async def test_lost_namespace_is_recreated(cluster: LyingCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(2)
     gone = NamespaceNotFoundError("there is none")
     cluster.every(lambda faults: faults.errors.update(Put=gone))
@@ -244,9 +242,7 @@ async def test_a_namespace_that_a_cluster_lost_is_made_again(
     assert "n" in cluster.namespaces
 
 
-async def test_a_node_that_comes_back_is_used_again(
-    cluster: LyingCluster, connect: Connect
-) -> None:
+async def test_restarted_node_is_used_again(cluster: LyingCluster, connect: Connect) -> None:
     """Stop one, wait for its breaker, start it again on its address: stores go there again."""
     client = await connect(cluster, settings=QUICK)
     node = cluster.node("a")
@@ -267,7 +263,7 @@ async def test_a_node_that_comes_back_is_used_again(
         zones = (await client.store(case.tokens, case.data)).zones
 
 
-async def test_a_busy_cluster_is_asked_again_before_a_store_is_given_up(
+async def test_store_retries_an_overloaded_cluster(
     connect: Connect,
 ) -> None:
     """The only replica refuses twice, and takes the blocks at the third attempt."""
@@ -291,10 +287,10 @@ async def test_attempts_of_a_store_are_bounded(cluster: LyingCluster, connect: C
     client, case = await connect(cluster), Case(1)
     cluster.every(lambda f: f.errors.update(Put=OverloadedError("busy", retry_after_s=0.01)))
     assert (await client.store(case.tokens, case.data)).refused == 1
-    assert cluster.calls("Put") == PATIENT.attempts_max
+    assert cluster.calls("Put") == LONG_TIMEOUTS.attempts_max
 
 
-async def test_what_was_stored_before_the_map_changed_counts(connect: Connect) -> None:
+async def test_blocks_stored_before_a_map_change_are_reported_as_stored(connect: Connect) -> None:
     """One shard of two takes its blocks, the other has another map and keeps it."""
     async with lying_cluster(zones="a", shards=2) as cluster:
         client, case = await connect(cluster), Case(128 * 4)
@@ -308,7 +304,7 @@ async def test_what_was_stored_before_the_map_changed_counts(connect: Connect) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["wakes", "deadline", "closed"])
-async def test_the_only_live_replica_is_waited_for_while_it_hangs(
+async def test_store_keeps_retrying_the_only_live_replica_while_it_hangs(
     cluster: LyingCluster, connect: Connect, ending: str
 ) -> None:
     """Method: it hangs until its breaker is open and more attempts were made than refusals get."""
@@ -333,10 +329,10 @@ async def test_the_only_live_replica_is_waited_for_while_it_hangs(
 
 
 @pytest.mark.parametrize("error", [OverloadedError("busy"), NotOwnerError("moved")], ids=name_of)
-async def test_a_silent_replica_does_not_hide_one_that_answers(
+async def test_hung_replica_does_not_prevent_retries_at_other_replicas(
     cluster: LyingCluster, connect: Connect, error: KvorumError
 ) -> None:
-    """Goal: who was busy is asked again while the store waits; a moved slot ends the wait."""
+    """Goal: overloaded replicas are retried while the store waits; a moved slot ends the wait."""
     client, case = await connect(cluster, settings=replace(QUICK, stall_s=0.1)), Case(1)
     cluster.node("a").faults.hung.add("Put")
     others = [cluster.node(zone) for zone in "bc"]

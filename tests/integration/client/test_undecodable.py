@@ -1,7 +1,8 @@
 """Blocks whose checksum is right and that do not decode: another replica has to deliver them.
 
-Goal: no wrong byte, one more call, and the node is told. Method: nodes that call raw bytes encoded,
-over gRPC; and a writer that spoils what it encodes before real nodes, over the bulk plane.
+Goal: no wrong byte, one more call, and the block is reported to the node. Method: nodes that label
+raw bytes as encoded, over gRPC; and a writer that corrupts its encoded output to real nodes, over
+the bulk plane.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ pytestmark = pytest.mark.slow
 BLOCKS, BAD = 6, 3
 
 
-def call_it_encoded(messages: list[Message], bad: int) -> list[Message]:
-    """Say of raw bytes that they are encoded."""
+def label_as_encoded(messages: list[Message], bad: int) -> list[Message]:
+    """Label raw bytes as encoded."""
     for message in messages:
         chunk = message.head.chunks[0]
         if chunk.item == bad and chunk.HasField("header"):
@@ -43,11 +44,11 @@ async def prepare(cluster: LyingCluster, connect: Connect) -> tuple[AsyncClient,
     return client, kv, hit
 
 
-async def test_another_zone_delivers_what_does_not_decode(
+async def test_undecodable_block_is_refetched_from_another_zone(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, kv, hit = await prepare(cluster, connect)
-    cluster.node("a").faults.lie = call_it_encoded
+    cluster.node("a").faults.lie = label_as_encoded
     fetched = await client.fetch(hit)
     assert fetched.reason is None
     assert fetched.kv is not None
@@ -57,11 +58,11 @@ async def test_another_zone_delivers_what_does_not_decode(
     assert others == kv.nbytes // BLOCKS
 
 
-async def test_if_no_zone_has_it_the_prefix_ends_before_it(
+async def test_prefix_ends_before_a_block_that_is_undecodable_in_every_zone(
     cluster: LyingCluster, connect: Connect
 ) -> None:
     client, kv, hit = await prepare(cluster, connect)
-    cluster.every(lambda faults: setattr(faults, "lie", call_it_encoded))
+    cluster.every(lambda faults: setattr(faults, "lie", label_as_encoded))
     fetched = await client.fetch(hit)
     assert fetched.reason is MissReason.CHECKSUM
     assert fetched.kv is not None
@@ -71,7 +72,7 @@ async def test_if_no_zone_has_it_the_prefix_ends_before_it(
 
 
 @pytest.mark.parametrize("transport", ["tcp", "shm"])
-def test_the_node_is_told_what_its_writer_spoiled(
+def test_block_corrupted_by_its_writer_is_reported_to_the_node(
     monkeypatch: pytest.MonkeyPatch, transport: str
 ) -> None:
     whole = codec.encode_block

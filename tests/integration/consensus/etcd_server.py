@@ -65,7 +65,7 @@ class EtcdServer:
             self._process = None
 
     def forget(self) -> None:
-        """Lose its data; it must not run."""
+        """Delete its data; it must be stopped."""
         shutil.rmtree(self._folder / "etcd")
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""A group of three replicas in this process, whichever back end they are made of."""
+"""A group of three replicas in this process, on either backend."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _TOKEN = "a token of the peers"  # noqa: S105 - of this test
 
 
 class Group(abc.ABC):
-    """Replicas by name, with their state machines and what they told."""
+    """Replicas by name, with their state machines and the events that they published."""
 
     def __init__(self) -> None:
         self.replicas: dict[str, Consensus] = {}
@@ -62,7 +62,7 @@ class Group(abc.ABC):
         await self.shut()
 
     async def leader(self, *, but: str = "") -> Consensus:
-        """Return who leads, once somebody does whose name isn't `but`."""
+        """Wait for a leader whose name is not `but`, and return it."""
         found: list[Consensus] = []
 
         def led() -> bool:
@@ -77,7 +77,7 @@ class Group(abc.ABC):
         return found[0]
 
     async def write(self, *commands: str) -> None:
-        """Have commands acknowledged, by whoever leads."""
+        """Propose commands at the current leader until they are acknowledged."""
         for command in commands:
             async with asyncio.timeout(DEADLINE_S):
                 while True:

@@ -1,7 +1,7 @@
 """One replica in a process of its own: `python -m tests.integration.consensus.member <JSON>`.
 
-A line in is an order, a line out what came of it; `write` answers with a line for each command
-as soon as it is acknowledged, so that what a kill interrupts is known to the last one.
+Each input line is a request and each output line a result. `write` prints a line for each command
+as soon as it is acknowledged, so the test knows every acknowledgement before a kill.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What every back end promises: the same tests for each of them."""
+"""The guarantees of every consensus backend: the same tests run against each."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_commands_are_applied_once_in_one_order_with_the_same_results(grou
     assert [places[command] for command in commands] == [each.index for each in applied]
 
 
-async def test_one_after_the_other_they_stay_in_order(group: Group) -> None:
+async def test_sequential_proposals_are_applied_in_order(group: Group) -> None:
     await group.start()
     leader = await group.leader()
     indexes = [(await leader.propose(f"k={n}".encode(), 10.0)).index for n in range(20)]
@@ -69,7 +69,7 @@ async def test_one_after_the_other_they_stay_in_order(group: Group) -> None:
     assert group.machines[leader.status().node].values == {"k": "19"}
 
 
-async def test_a_barrier_waits_for_what_was_acknowledged(group: Group) -> None:
+async def test_read_barrier_covers_acknowledged_commands(group: Group) -> None:
     await group.start()
     leader = await group.leader()
     for number in range(10):
@@ -78,13 +78,13 @@ async def test_a_barrier_waits_for_what_was_acknowledged(group: Group) -> None:
         assert min(barriers) >= applied.index
         assert leader.status().applied_index >= applied.index
     other, name = group.replicas[group.other(leader)], leader.status().node
-    await eventually_async(lambda: other.status().leader == name)  # it may not have heard yet
+    await eventually_async(lambda: other.status().leader == name)  # it may not know the leader yet
     with pytest.raises(NotLeaderError) as caught:
         await other.read_barrier(5.0)
     assert caught.value.leader == name
 
 
-async def test_only_the_leader_proposes_and_the_others_say_who_it_is(group: Group) -> None:
+async def test_follower_refuses_proposals_and_names_the_leader(group: Group) -> None:
     await group.start()
     leader = await group.leader()
     name = leader.status().node
@@ -98,7 +98,7 @@ async def test_only_the_leader_proposes_and_the_others_say_who_it_is(group: Grou
     assert "b" not in group.machines[name].values
 
 
-async def test_what_can_never_be_proposed_is_refused(group: Group) -> None:
+async def test_invalid_and_excess_requests_are_refused(group: Group) -> None:
     await group.start(command_bytes_max=100, proposals_max=2, proposals_bytes_max=100, reads_max=1)
     leader = await group.leader()
     with pytest.raises(InvalidArgumentError):
@@ -122,7 +122,7 @@ async def test_what_can_never_be_proposed_is_refused(group: Group) -> None:
     assert [type(each) for each in reads].count(OverloadedError) == 1
 
 
-async def test_when_the_leader_goes_another_one_leads_with_all_that_was_acknowledged(
+async def test_new_leader_has_all_acknowledged_commands(
     group: Group,
 ) -> None:
     await group.start()
@@ -134,13 +134,15 @@ async def test_when_the_leader_goes_another_one_leads_with_all_that_was_acknowle
     await group.write("last=1")
     assert second.status().term > term
     assert set(group.machines[second.status().node].values) >= {f"k{n}" for n in range(20)}
-    told = [each for each in group.events[second.status().node] if isinstance(each, LeaderChanged)]
-    assert told[-1].leader == second.status().node
+    published = [
+        each for each in group.events[second.status().node] if isinstance(each, LeaderChanged)
+    ]
+    assert published[-1].leader == second.status().node
     with pytest.raises(ReplicaStoppedError):
         await first.propose(b"a=1", 5.0)
 
 
-async def test_leadership_moves_to_whom_it_is_sent(group: Group) -> None:
+async def test_transfer_moves_leadership_to_the_target(group: Group) -> None:
     await group.start()
     await group.write("a=1")
     leader = await group.leader()
@@ -158,7 +160,7 @@ async def test_leadership_moves_to_whom_it_is_sent(group: Group) -> None:
     await eventually_async(lambda: leader.is_leader)
 
 
-async def test_leadership_is_not_sent_to_whom_nobody_knows_or_hears(group: Group) -> None:
+async def test_transfer_to_an_unknown_or_disconnected_node_is_refused(group: Group) -> None:
     await group.start()
     await group.write("a=1")
     leader = await group.leader()
@@ -175,7 +177,7 @@ async def test_leadership_is_not_sent_to_whom_nobody_knows_or_hears(group: Group
     await leader.propose(b"b=2", 10.0)
 
 
-async def test_a_replica_that_comes_back_has_what_it_had_and_what_it_missed(group: Group) -> None:
+async def test_restarted_replica_recovers_and_catches_up(group: Group) -> None:
     await group.start()
     await group.write("a=1")
     name = (await group.leader()).status().node
@@ -186,7 +188,7 @@ async def test_a_replica_that_comes_back_has_what_it_had_and_what_it_missed(grou
     assert [command for _, command in group.machines[name].applied] == [b"a=1", b"b=2"]
 
 
-async def test_all_replicas_come_back_with_all_that_was_acknowledged(group: Group) -> None:
+async def test_acknowledged_commands_survive_a_restart_of_all_replicas(group: Group) -> None:
     await group.start()
     await group.write(*(f"k{number}=v" for number in range(20)))
     await group.stop(*NAMES)
@@ -196,7 +198,7 @@ async def test_all_replicas_come_back_with_all_that_was_acknowledged(group: Grou
     assert len(group.machines["n0"].values) == 21
 
 
-async def test_a_late_replica_begins_with_a_snapshot(group: Group) -> None:
+async def test_lagging_replica_is_restored_from_a_snapshot(group: Group) -> None:
     sizes = {"snapshot_entries": 50, "keep_entries": 5}
     await group.start(**sizes)
     leader = await group.leader()
@@ -213,13 +215,13 @@ async def test_a_late_replica_begins_with_a_snapshot(group: Group) -> None:
     machine = group.machines[late]
     assert machine.values == group.machines[leader.status().node].values
     assert len(machine.applied) < 150
-    told = [each for each in group.events[late] if isinstance(each, AppliedThrough)]
-    assert [each.index for each in told] == sorted({each.index for each in told})
+    published = [each for each in group.events[late] if isinstance(each, AppliedThrough)]
+    assert [each.index for each in published] == sorted({each.index for each in published})
     await leader.propose(b"last=1", 10.0)
     await agree(group)
 
 
-async def test_a_command_that_breaks_the_machine_is_a_result_and_the_log_goes_on(
+async def test_state_machine_exception_is_returned_and_the_log_continues(
     group: Group,
 ) -> None:
     await group.start()
@@ -245,7 +247,7 @@ async def test_a_command_of_a_later_version_halts_every_replica(group: Group) ->
         await leader.propose(b"b=2", 5.0)
     with pytest.raises(ReplicaStoppedError):
         await leader.read_barrier(5.0)
-    halted = [True, True, False]  # one that never learns that it is committed goes on alone
+    halted = [True, True, False]  # one replica may never learn of the commit
     await eventually_async(
         lambda: (
             sorted((bool(r.status().halted) for r in group.replicas.values()), reverse=True)

@@ -1,4 +1,4 @@
-"""TLS and passwords, against a real etcd that asks for them."""
+"""TLS and passwords, against a real etcd that requires them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PASSWORD = "correct horse"  # noqa: S105 - of this test
 
 
 class TlsGroup(EtcdGroup):
-    """Replicas whose etcd takes nobody without a certificate."""
+    """Replicas whose etcd requires client certificates."""
 
     def __init__(self, folder: Path, *, jwt: bool = False) -> None:
         super().__init__(folder)
@@ -99,7 +99,7 @@ async def test_replicas_work_over_mutual_tls(group: TlsGroup) -> None:
     await eventually_async(lambda: all(len(each.values) == 2 for each in group.machines.values()))
 
 
-async def test_without_the_right_certificate_there_is_no_answer(group: TlsGroup) -> None:
+async def test_connection_without_a_valid_certificate_fails(group: TlsGroup) -> None:
     stranger = trustme.CA()
     for tls in (
         EtcdTls(group.authority.cert_pem.bytes()),
@@ -111,7 +111,7 @@ async def test_without_the_right_certificate_there_is_no_answer(group: TlsGroup)
         assert code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
 
-async def test_passwords_are_shown_to_etcd_and_to_nobody_else(
+async def test_passwords_authenticate_and_are_never_logged(
     group: TlsGroup, caplog: pytest.LogCaptureFixture
 ) -> None:
     await group.demand_passwords()
@@ -129,12 +129,12 @@ async def test_passwords_are_shown_to_etcd_and_to_nobody_else(
     assert "PRIVATE KEY" not in repr(wrong)
 
 
-async def test_a_token_that_etcd_forgot_is_got_anew(group: TlsGroup) -> None:
+async def test_expired_token_is_renewed(group: TlsGroup) -> None:
     await group.demand_passwords()
     access = {"tls": group.tls(), "username": "root", "password": PASSWORD}
     connection = Connection(group.settings(**access))
     await connection.read(get(b"key"))
-    await asyncio.sleep(4.0)  # this etcd forgets a token after a second without use
+    await asyncio.sleep(4.0)  # this etcd expires a token after one idle second
     found, _ = await connection.read(get(b"key"))
     assert [list(each) for each in found] == [[]]
     await connection.close()

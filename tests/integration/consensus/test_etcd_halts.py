@@ -1,4 +1,4 @@
-"""When a replica on etcd stops itself, and that it says why: etcd's values are never trusted."""
+"""A replica on etcd validates every value, and halts with a reason if one is invalid."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ async def group(tmp_path: Path) -> AsyncIterator[EtcdGroup]:
 
 @pytest.fixture
 async def meddler(group: EtcdGroup) -> AsyncIterator[Connection]:
-    """Somebody who writes to etcd past the group."""
+    """A connection that writes to etcd directly, bypassing the group."""
     connection = Connection(EtcdSettings("c", "g", "m", ("m",), (group.server.endpoint,)))
     yield connection
     await connection.close()
 
 
 async def all_have(group: EtcdGroup, count: int) -> None:
-    """Wait until all follow: what is written behind the head is seen only by who watches."""
+    """Wait until all replicas caught up: entries past the head are seen only through a watch."""
     await eventually_async(lambda: all(each._state.synced for each in group.replicas.values()))  # type: ignore[attr-defined]
     await eventually_async(
         lambda: all(len(each.values) == count for each in group.machines.values())
@@ -52,7 +52,7 @@ async def all_halt(group: EtcdGroup, why: str) -> None:
     assert all(why in each.status().halted for each in group.replicas.values())
 
 
-async def test_a_command_of_a_later_version_halts_a_replica_again_when_it_comes_back(
+async def test_command_of_a_later_version_halts_a_replica_again_after_restart(
     group: EtcdGroup,
 ) -> None:
     await group.start()
@@ -83,7 +83,7 @@ async def test_a_value_that_is_damaged_or_of_a_later_format_halts(
     assert all(set(machine.values) == {"a"} for machine in group.machines.values())
 
 
-async def test_a_value_at_anothers_key_halts(group: EtcdGroup, meddler: Connection) -> None:
+async def test_value_under_the_wrong_key_halts(group: EtcdGroup, meddler: Connection) -> None:
     await group.start()
     await group.write("a=1")
     await all_have(group, 1)
@@ -92,7 +92,7 @@ async def test_a_value_at_anothers_key_halts(group: EtcdGroup, meddler: Connecti
     await all_halt(group, "corrupt")
 
 
-async def test_an_etcd_that_lost_its_data_halts_whoever_knows_better(group: EtcdGroup) -> None:
+async def test_replicas_halt_if_etcd_lost_acknowledged_entries(group: EtcdGroup) -> None:
     await group.start()
     await group.write("a=1", "b=2")
     await all_have(group, 2)
@@ -114,7 +114,7 @@ async def test_keys_of_another_cluster_halt(group: EtcdGroup) -> None:
     assert not group.replicas["n0"].status().halted
 
 
-async def test_of_two_processes_under_one_name_the_older_one_halts(group: EtcdGroup) -> None:
+async def test_older_of_two_processes_with_one_name_halts(group: EtcdGroup) -> None:
     await group.start("n0")
     await group.write("a=1")
     older = group.replicas.pop("n0")
@@ -140,7 +140,7 @@ async def snapshot_made(group: EtcdGroup) -> None:
 
 
 @pytest.mark.parametrize("harm", ["missing", "damaged", "misplaced", "fewer"])
-async def test_a_snapshot_that_is_not_the_one_that_was_made_is_not_restored(
+async def test_corrupt_or_mismatched_snapshot_is_not_restored(
     group: EtcdGroup, meddler: Connection, harm: str
 ) -> None:
     await snapshot_made(group)
@@ -165,7 +165,7 @@ async def test_a_snapshot_that_is_not_the_one_that_was_made_is_not_restored(
     assert not group.replicas["n0"].status().halted
 
 
-async def test_a_log_with_a_hole_that_no_snapshot_fills_halts(
+async def test_log_gap_not_covered_by_a_snapshot_halts(
     group: EtcdGroup, meddler: Connection
 ) -> None:
     await group.start("n0")

@@ -1,4 +1,4 @@
-"""Replicas on a real etcd that is killed, cut off, or answers too late."""
+"""Replicas on a real etcd that is killed, partitioned, or responds too late."""
 
 from __future__ import annotations
 
@@ -69,10 +69,10 @@ async def caught_up(group: EtcdGroup, *names: str) -> None:
 
 
 async def slowed(group: EtcdGroup, proxy: FaultProxy) -> Consensus:
-    """Return n0, for which etcd's answers take longer from now on than a call may.
+    """Return n0, for which etcd's responses now take longer than the call timeout.
 
-    It learns of its own command from the watch, perhaps before etcd's answer to the write. That
-    answer has to be there too: what is proposed next waits for it.
+    It learns of its own command from the watch, perhaps before etcd responds to the write. That
+    response must have arrived too, because the next proposal waits for it.
     """
     leader = group.replicas["n0"]
     await leader.propose(b"a=1", 5.0)
@@ -101,7 +101,7 @@ async def start_writes(group: EtcdGroup, batches: list[asyncio.Task]) -> bool:
     return leader.status().applied_index > target
 
 
-async def test_etcd_is_killed_amid_writes_and_nothing_acknowledged_is_lost(
+async def test_no_acknowledged_write_is_lost_when_etcd_is_killed(
     group: EtcdGroup,
 ) -> None:
     await group.start()
@@ -133,7 +133,7 @@ async def test_etcd_is_killed_amid_writes_and_nothing_acknowledged_is_lost(
     await eventually_async(lambda: first.applied == second.applied == third.applied)
 
 
-async def test_an_answer_that_is_lost_is_unknown_at_the_deadline_and_the_command_stays_one(
+async def test_lost_response_is_unknown_at_the_deadline_and_applied_once(
     group: EtcdGroup, proxy: FaultProxy
 ) -> None:
     leader = await slowed(group, proxy)
@@ -145,7 +145,7 @@ async def test_an_answer_that_is_lost_is_unknown_at_the_deadline_and_the_command
     assert all(counted(group, name)[b"lost=1"] == 1 for name in NAMES)
 
 
-async def test_an_answer_that_is_lost_is_found_out_within_the_deadline(
+async def test_lost_response_is_resolved_within_the_deadline(
     group: EtcdGroup, proxy: FaultProxy
 ) -> None:
     leader = await slowed(group, proxy)
@@ -161,7 +161,7 @@ async def test_an_answer_that_is_lost_is_found_out_within_the_deadline(
 
 @pytest.mark.parametrize("after", [0, 60, 120])
 @pytest.mark.parametrize("direction", list(Direction))
-async def test_a_connection_that_breaks_around_a_command_does_not_double_it(
+async def test_broken_connection_does_not_duplicate_a_command(
     group: EtcdGroup, proxy: FaultProxy, direction: Direction, after: int
 ) -> None:
     leader = group.replicas["n0"]
@@ -176,7 +176,9 @@ async def test_a_connection_that_breaks_around_a_command_does_not_double_it(
         assert (applied.index, b"marked=1") in group.machines[name].applied
 
 
-async def test_who_was_deposed_while_cut_off_writes_nothing_and_says_so(group: EtcdGroup) -> None:
+async def test_partitioned_deposed_leader_writes_nothing_and_returns_not_leader(
+    group: EtcdGroup,
+) -> None:
     proxy = FaultProxy(group.server.port)
     await proxy.start()
     group.endpoints["n0"] = proxy.address
@@ -194,7 +196,7 @@ async def test_who_was_deposed_while_cut_off_writes_nothing_and_says_so(group: E
     assert old.leader() is None
     with pytest.raises(UnavailableError):
         await old.propose(b"refused=1", 0.5)
-    proxy.heal()  # what was held back reaches an etcd whose head is where it was
+    proxy.heal()  # the delayed write reaches etcd with the head unchanged
     with pytest.raises(NotLeaderError):
         await proposing
     await new.propose(b"b=2", 5.0)
@@ -205,7 +207,7 @@ async def test_who_was_deposed_while_cut_off_writes_nothing_and_says_so(group: E
     await proxy.stop()
 
 
-async def test_when_a_leader_dies_without_a_word_another_one_leads_after_its_lease(
+async def test_crashed_leader_is_replaced_after_its_lease_expires(
     group: EtcdGroup,
 ) -> None:
     await group.start()
@@ -213,7 +215,7 @@ async def test_when_a_leader_dies_without_a_word_another_one_leads_after_its_lea
     dead = await group.leader()
     name = dead.status().node
     assert isinstance(dead, EtcdConsensus)
-    dead._election._lease = 0  # as a process that is killed: nobody ends its lease
+    dead._election._lease = 0  # simulate a kill: the lease is not revoked
     await group.stop(name)
     second = await group.leader(but=name)
     await second.propose(b"b=2", 5.0)
@@ -221,7 +223,7 @@ async def test_when_a_leader_dies_without_a_word_another_one_leads_after_its_lea
     await eventually_async(lambda: group.machines[name].values == {"a": "1", "b": "2"})
 
 
-async def test_a_replica_that_was_cut_off_while_etcd_forgot_its_history_catches_up(
+async def test_partitioned_replica_catches_up_after_etcd_compaction(
     group: EtcdGroup, proxy: FaultProxy
 ) -> None:
     await group.replicas["n0"].transfer("n1", 5.0)
@@ -238,7 +240,7 @@ async def test_a_replica_that_was_cut_off_while_etcd_forgot_its_history_catches_
     assert group.machines["n0"].applied == group.machines["n1"].applied
 
 
-async def test_a_transfer_does_not_wait_for_whoever_stopped_waiting(group: EtcdGroup) -> None:
+async def test_transfer_does_not_wait_for_timed_out_proposals(group: EtcdGroup) -> None:
     await group.start(lease_s=20)
     await eventually_async(lambda: all(each.connected for each in peers(group)))
     await group.write("a=1")
@@ -254,7 +256,7 @@ async def test_a_transfer_does_not_wait_for_whoever_stopped_waiting(group: EtcdG
     assert leader.leader() == target
 
 
-async def test_nothing_is_proposed_while_etcd_is_away_and_deadlines_are_kept(
+async def test_calls_time_out_and_propose_nothing_while_etcd_is_down(
     group: EtcdGroup,
 ) -> None:
     await group.start(lease_s=20)

@@ -1,4 +1,4 @@
-"""Processes that are killed at any moment: what was acknowledged is on every replica afterwards."""
+"""Killed processes: every acknowledged command is on every replica afterwards."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NAMES = ("n0", "n1", "n2")
 
 
 class Member:
-    """A process, and what it said."""
+    """A replica process and its output."""
 
     def __init__(self, task: dict[str, object]) -> None:
         self.process = subprocess.Popen(
@@ -154,8 +154,8 @@ def test_no_acknowledged_command_is_lost_to_a_kill(group: Group, victims: str) -
 
 @pytest.mark.smoke
 @pytest.mark.slow
-def test_a_deposed_leader_acknowledges_nothing_that_only_it_has(group: Group) -> None:
-    """The stock library says that all forty are done: pieces of a snapshot commit its tail."""
+def test_deposed_leader_does_not_acknowledge_unreplicated_commands(group: Group) -> None:
+    """The stock library acknowledges all forty, because snapshot chunks commit its tail."""
     deposed = group.leader()
     others = [name for name in NAMES if name != deposed]
     group.kill(*others)

@@ -26,7 +26,7 @@ from kvorum.placement import ClusterFile, Member
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import cache_pb2, cache_pb2_grpc
 from tests.integration.cli.commands import call
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -60,7 +60,7 @@ class Site:
     @contextmanager
     def client(self, tenant: str = "alpha", **options: Any) -> Iterator[Client]:
         with Client(self.cluster.endpoints, **self.options(tenant, **options)) as client:
-            client.connect(timeout_s=PATIENCE_S)
+            client.connect(timeout_s=TIMEOUT_S)
             yield client
 
     def admin(self, work: Callable[[AsyncAdmin], Awaitable[T]], tenant: str = "") -> T:
@@ -103,7 +103,7 @@ class Site:
         def lookup() -> int | str:
             try:
                 metadata = (("authorization", f"Bearer {token}"),)
-                return stub.Lookup(request, timeout=PATIENCE_S, metadata=metadata).present_blocks
+                return stub.Lookup(request, timeout=TIMEOUT_S, metadata=metadata).present_blocks
             except grpc.RpcError as error:
                 return str(error.code().name)
 
@@ -162,7 +162,7 @@ def warm(client: Client, prompt: Prompt) -> Prompt:
 
 def http_status(url: str) -> tuple[int, str]:
     try:
-        with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:  # noqa: S310  # loopback
+        with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:  # noqa: S310  # loopback
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -184,7 +184,7 @@ def test_half_of_the_reads_move_to_the_edge_and_back(site: Site) -> None:
         assert (page["offloaded"], [one["state"] for one in page["edges"]]) == (0.5, ["up"])
         assert "kvorum_edge_hit_blocks_total{" in http_status(f"{edge['http_url']}/metrics")[1]
         assert [http_status(f"{edge['http_url']}/{p}")[0] for p in ("livez", "readyz")] == [200] * 2
-        (report,) = site.admin(lambda admin: admin.load.collect(PATIENCE_S)).edges.values()
+        (report,) = site.admin(lambda admin: admin.load.collect(TIMEOUT_S)).edges.values()
         assert not isinstance(report, Exception)
         assert report.counters.fill_bytes >= 120 * 4_096
         site.offload(0)
@@ -200,13 +200,13 @@ def test_an_async_client_reads_a_prompt_of_several_segments(site: Site, transpor
 
     async def read_until_served_by_the_edge() -> None:
         async with AsyncClient(site.cluster.endpoints, **options) as client, asyncio.timeout(30):
-            await client.connect(timeout_s=PATIENCE_S)
-            assert not (await client.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)).refused
+            await client.connect(timeout_s=TIMEOUT_S)
+            assert not (await client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)).refused
             before = -1
             while client.stats.fetched_edge_blocks - before != 300:
                 before = client.stats.fetched_edge_blocks
-                hit = await client.lookup(prompt.tokens, budget_s=PATIENCE_S)
-                fetched = await client.fetch(hit, deadline_s=PATIENCE_S)
+                hit = await client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
+                fetched = await client.fetch(hit, deadline_s=TIMEOUT_S)
                 assert fetched.tokens == len(prompt.tokens)
                 assert same_kv(fetched, prompt)
 
@@ -225,12 +225,12 @@ def test_offloaded_segments_of_a_long_prompt_come_from_the_edge(site: Site) -> N
 
     with site.client(namespace=options["namespace"]) as client:
         store(client, prompt)
-        eventually(lambda: is_split(client.lookup(prompt.tokens, budget_s=PATIENCE_S)), "a split")
+        eventually(lambda: is_split(client.lookup(prompt.tokens, budget_s=TIMEOUT_S)), "a split")
 
     async def look_up_until_split() -> None:
         async with AsyncClient(site.cluster.endpoints, **options) as client, asyncio.timeout(30):
-            await client.connect(timeout_s=PATIENCE_S)
-            while not is_split(hit := await client.lookup(prompt.tokens, budget_s=PATIENCE_S)):
+            await client.connect(timeout_s=TIMEOUT_S)
+            while not is_split(hit := await client.lookup(prompt.tokens, budget_s=TIMEOUT_S)):
                 assert hit.tokens == len(prompt.tokens)
 
     asyncio.run(look_up_until_split())
@@ -247,7 +247,7 @@ def test_tenants_are_separate_and_a_revoked_token_stops_working(site: Site) -> N
         site.direct(edge, "same", prompt, token) as lookup,
     ):
         warm(alpha, prompt)
-        assert gamma.lookup(prompt.tokens, budget_s=PATIENCE_S).reason is MissReason.NEVER_STORED
+        assert gamma.lookup(prompt.tokens, budget_s=TIMEOUT_S).reason is MissReason.NEVER_STORED
         warm(gamma, prompt.other_kv(3))
         edge_blocks(alpha, [prompt])
         assert lookup() == 2
@@ -259,7 +259,7 @@ def test_deletes_overwrites_invalidations_and_ttls_reach_the_edge(site: Site) ->
     with site.client(namespace="changing") as client:
 
         def found(prompt: Prompt) -> int:
-            return client.lookup(prompt.tokens, budget_s=PATIENCE_S).tokens
+            return client.lookup(prompt.tokens, budget_s=TIMEOUT_S).tokens
 
         deleted, replaced = warm(client, Prompt.draw(3, 4)), warm(client, Prompt.draw(3, 5))
         client.delete(deleted.tokens)
@@ -336,10 +336,10 @@ def test_a_hung_stopped_or_killed_edge_fails_no_read(site: Site) -> None:
         for prompt in prompts:
             warm(client, prompt)
         assert all(edge.status.blocks for edge in site.edges())
-        hits = [client.lookup(prompt.tokens, budget_s=PATIENCE_S) for prompt in prompts]
+        hits = [client.lookup(prompt.tokens, budget_s=TIMEOUT_S) for prompt in prompts]
         cluster.kill(second)
         for hit, prompt in zip(hits, prompts, strict=True):
-            assert client.fetch(hit, deadline_s=PATIENCE_S).tokens == len(prompt.tokens)
+            assert client.fetch(hit, deadline_s=TIMEOUT_S).tokens == len(prompt.tokens)
         eventually(lambda: edge_blocks(client, prompts) == 40, "the other edge takes over")
         (edge,) = site.edges()
         with site.direct(edge, "failing", prompts[0]) as lookup:
@@ -414,7 +414,7 @@ def test_the_core_demotes_offloaded_blocks_and_slots_can_move(tmp_path: Path) ->
         for prompt in prompts[16:40]:
             client.delete(warm(client, prompt).tokens)
         eventually(
-            lambda: not any(client.lookup(p.tokens, budget_s=PATIENCE_S) for p in prompts[16:40]),
+            lambda: not any(client.lookup(p.tokens, budget_s=TIMEOUT_S) for p in prompts[16:40]),
             "the deletes of both shards arrive",
         )
         site.offload(0)

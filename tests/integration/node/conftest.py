@@ -1,4 +1,4 @@
-"""One node in a process of its own for all tests that do it no harm."""
+"""One node in its own process, shared by all tests that inject no faults."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def node_process(
 
 @pytest.fixture(scope="package")
 def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
-    """A node of 64 MiB that no test may hurt, and that has no defect to log whatever it is sent."""
+    """A shared node of 64 MiB; tests must not inject faults, and it must log no internal error."""
     directory = tmp_path_factory.mktemp("node")
     with node_process(directory, flags=("--memory", f"{64 * MIB}")) as running:
         yield running
@@ -78,7 +78,7 @@ def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
 
 @pytest.fixture
 async def caller(process: Process) -> AsyncIterator[Caller]:
-    """Speaks with that node, in a namespace of its own."""
+    """A caller of that node, with a namespace of its own."""
     async with Caller(process.address) as made:
         await made.create(f"test-{secrets.token_hex(8)}")
         yield made

@@ -12,9 +12,9 @@ from tests.integration.node.rig import CALL_S, OPAQUE
 from tests.integration.support.values import draw_tokens
 
 PROMPTS_MAX = 300
-"""So many that all of them fit into a node, and into one question about what it holds."""
+"""Few enough to fit into one node, and into one request that lists its blocks."""
 KEPT = {StoreOutcome.STORED, StoreOutcome.ALREADY_STORED}
-"""What a store comes to that worked; the latter if the client had to send it twice."""
+"""The outcomes of a successful store; the second occurs after a retry."""
 DATA = [memoryview(bytes([at]) * 4_096) for at in range(4)]
 
 
@@ -53,7 +53,7 @@ class Load:
 
 @asynccontextmanager
 async def working(load: Working) -> AsyncIterator[None]:
-    """Let a client work until the end of the context; nothing of what it does may fail."""
+    """Run a client's workload until the context ends; none of its calls may fail."""
     task = asyncio.create_task(load.run())
     try:
         yield

@@ -1,4 +1,4 @@
-"""Rig: nodes of a cluster in this process, and a caller that speaks raw frames with one of them."""
+"""Rig: nodes of a cluster in this process, and a caller that sends raw frames to one of them."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def local_file(zones: int = 1, shards: int = 1) -> ClusterFile:
 
 
 def with_namespace(file: ClusterFile, replicas: int) -> ClusterFile:
-    """Return a file with the namespace "ns": it needs no majority to be there."""
+    """Return a cluster file with the namespace "ns", which then exists without a majority."""
     return replace(file, namespaces=(NamespaceSpec("default", "ns", OPAQUE, replicas),))
 
 
@@ -90,7 +90,7 @@ def config(name: str = "kvorum-a-0", **settings: Any) -> NodeConfig:
 
 
 def state_of(cluster: ClusterFile, name: str) -> str:
-    """Return a node's folder: started again in the same cluster, it finds what it kept there."""
+    """Return a node's state directory, which is reused when it restarts in the same cluster."""
     return f"{_STATES.name}/{cluster.digest().hex()}-{name}"
 
 
@@ -164,7 +164,7 @@ def part(data: bytes, **fields: Any) -> Part:
 
 @dataclass(slots=True)
 class Got:
-    """What came of one item of a get."""
+    """The result of one item of a get."""
 
     miss: int = 0
     group: int = 0
@@ -193,7 +193,7 @@ def put_frame(*runs: tuple[int, int, int], payload: bytes) -> Frame[cache_pb2.Pu
 
 
 class Caller:
-    """Speaks with one node; failed calls raise the typed error.
+    """Calls one node; failed calls raise the typed error.
 
     Args:
         address: host:port of the node.

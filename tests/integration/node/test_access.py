@@ -1,4 +1,4 @@
-"""Who may speak with a node, about what: tokens, tenants, protocol, map and incarnation."""
+"""Access control at a node: tokens, tenants, protocol version, map and incarnation."""
 
 from __future__ import annotations
 
@@ -62,26 +62,28 @@ async def test_tenants_cannot_see_each_other(closed: Closed) -> None:
 
 
 @pytest.mark.parametrize("token", [None, "nobody-token-0123456789"])
-async def test_without_a_tenants_token_there_is_nothing(closed: Closed, token: str | None) -> None:
-    async with closed.caller(token) as nobody:
+async def test_calls_without_a_tenant_token_are_unauthenticated(
+    closed: Closed, token: str | None
+) -> None:
+    async with closed.caller(token) as anonymous:
         with pytest.raises(errors.UnauthenticatedError) as caught:
-            await nobody.create()
+            await anonymous.create()
         assert caught.value.field == "authorization"
         for call in (
-            nobody.lookup([b"k" * 64]),
-            nobody.get_parts([part(b"x")]),
-            nobody.put([part(b"x")]),
-            nobody.on_blocks("Delete", [part(b"x")]),
-            nobody.status(),
+            anonymous.lookup([b"k" * 64]),
+            anonymous.get_parts([part(b"x")]),
+            anonymous.put([part(b"x")]),
+            anonymous.on_blocks("Delete", [part(b"x")]),
+            anonymous.status(),
         ):
             with pytest.raises(errors.UnauthenticatedError):
                 await call
 
 
-async def test_everyone_finds_the_cluster(closed: Closed) -> None:
-    async with closed.caller(None) as nobody:
-        topology = await nobody.call(
-            nobody.cluster.GetTopology, cluster_pb2.GetTopologyRequest(context=nobody.context)
+async def test_topology_needs_no_token(closed: Closed) -> None:
+    async with closed.caller(None) as anonymous:
+        topology = await anonymous.call(
+            anonymous.cluster.GetTopology, cluster_pb2.GetTopologyRequest(context=anonymous.context)
         )
         assert topology.map_digest == closed.file.digest()
         assert [m.name for m in topology.members] == ["kvorum-a-0"]
@@ -93,7 +95,7 @@ async def test_everyone_finds_the_cluster(closed: Closed) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["peer", "admin"])
-async def test_members_and_operators_own_no_blocks(closed: Closed, which: str) -> None:
+async def test_peer_and_admin_tokens_cannot_create_or_store(closed: Closed, which: str) -> None:
     token = getattr(closed.file, f"{which}_token")
     async with closed.caller(token) as other:
         with pytest.raises(errors.PermissionDeniedError):
@@ -119,7 +121,7 @@ async def test_only_an_operator_drains(closed: Closed, which: str) -> None:
 
 
 @pytest.mark.parametrize("which", ["tenant", "admin", "nobody"])
-async def test_only_members_speak_as_members(closed: Closed, which: str) -> None:
+async def test_replication_calls_require_the_peer_token(closed: Closed, which: str) -> None:
     tokens = {"tenant": ALICE, "admin": closed.file.admin_token}
     async with closed.caller(tokens.get(which)) as other:
         context = common_pb2.RequestContext(protocol_version=1, map_digest=closed.file.digest())
@@ -154,7 +156,9 @@ CONTEXTS: dict[str, tuple[common_pb2.RequestContext, type[KvorumError], str]] = 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", list(CONTEXTS))
-async def test_callers_that_mean_another_node_or_cluster(caller: Caller, case: str) -> None:
+async def test_every_call_rejects_a_wrong_version_map_or_incarnation(
+    caller: Caller, case: str
+) -> None:
     """Goal: every call checks version, map and incarnation."""
     context, kind, field = CONTEXTS[case]
     caller.context.CopyFrom(context)
@@ -180,14 +184,14 @@ async def test_callers_that_mean_another_node_or_cluster(caller: Caller, case: s
         assert caught.value.limit or caught.value.hint
 
 
-async def test_the_right_map_and_incarnation_are_welcome(process: Process) -> None:
+async def test_matching_map_and_incarnation_are_accepted(process: Process) -> None:
     async with Caller(process.address, digest=process.file.digest()) as caller:
         incarnation = (await caller.status()).answerer.incarnation
         caller.context.incarnation = incarnation
         assert (await caller.status()).answerer.incarnation == incarnation
 
 
-async def test_a_lease_of_an_earlier_life_answers_stale_epoch(caller: Caller) -> None:
+async def test_miss_under_a_lease_of_an_earlier_incarnation_is_stale_epoch(caller: Caller) -> None:
     one, absent = part(b"here"), part(b"gone")
     await caller.put([one])
     items = [cache_pb2.GetItem(block=p.ref) for p in (one, absent)]
@@ -199,8 +203,8 @@ async def test_a_lease_of_an_earlier_life_answers_stale_epoch(caller: Caller) ->
     assert gone.miss == common_pb2.MISS_REASON_NEVER_STORED
 
 
-async def test_slots_of_another_shard() -> None:
-    """Goal: a node answers for its own slots, and says whose the others are.
+async def test_node_serves_its_own_slots_and_names_the_shard_of_others() -> None:
+    """Goal: a node serves its own slots, and reports the owner of the others.
 
     Method: of two shards only the first runs; shard 1 owns slots from 8,192 on, so keys that
     begin with 0xff.
@@ -235,7 +239,7 @@ async def test_slots_of_another_shard() -> None:
         assert after.lookup_hits + after.lookup_misses - before.lookup_hits == 128
 
 
-async def test_a_name_that_two_fingerprints_want(caller: Caller) -> None:
+async def test_same_name_with_another_fingerprint_is_a_conflict(caller: Caller) -> None:
     with pytest.raises(errors.NamespaceConflictError) as caught:
         await caller.create(caller.namespace.name, replace(OPAQUE, model="another"))
     assert caught.value.field == "namespace.fingerprint"

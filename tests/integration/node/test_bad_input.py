@@ -1,4 +1,4 @@
-"""Bad input: a typed error that names the field and the limit; the node goes on as before."""
+"""Invalid input: a typed error names the field and the limit, and the node keeps serving."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ LOOKUPS: list[Case] = [
 
 
 @pytest.mark.parametrize("case", range(len(LOOKUPS)))
-async def test_lookups(caller: Caller, case: int) -> None:
+async def test_invalid_lookup_error_names_field_and_limit(caller: Caller, case: int) -> None:
     field, kind, fields = LOOKUPS[case]
     request = cache_pb2.LookupRequest(context=caller.context, namespace=caller.namespace, **fields)
     error = await refused(caller, caller.cache.Lookup, request, kind)
@@ -84,7 +84,7 @@ GETS: list[Case] = [
 
 
 @pytest.mark.parametrize("case", range(len(GETS)))
-async def test_gets(caller: Caller, case: int) -> None:
+async def test_invalid_get_error_names_field_and_limit(caller: Caller, case: int) -> None:
     field, kind, fields = GETS[case]
     request = cache_pb2.GetRequest(context=caller.context, namespace=caller.namespace, **fields)
     call = caller.cache.Get(request, timeout=CALL_S)
@@ -95,7 +95,7 @@ async def test_gets(caller: Caller, case: int) -> None:
     assert (error.field, bool(error.limit)) == (field, True)
 
 
-async def test_a_range_beyond_the_part(caller: Caller) -> None:
+async def test_frame_range_beyond_the_part_is_rejected(caller: Caller) -> None:
     one = part(DATA[:100], sizes=(50, 50))
     await caller.put([one])
     with pytest.raises(errors.InvalidArgumentError) as caught:
@@ -116,7 +116,9 @@ ON_BLOCKS: list[Case] = [
 
 @pytest.mark.parametrize("verb", ["Delete", "Touch", "Pin", "Unpin", "Stat"])
 @pytest.mark.parametrize("case", range(len(ON_BLOCKS)))
-async def test_calls_on_blocks(caller: Caller, verb: str, case: int) -> None:
+async def test_invalid_block_call_error_names_field_and_limit(
+    caller: Caller, verb: str, case: int
+) -> None:
     field, kind, fields = ON_BLOCKS[case]
     request = getattr(cache_pb2, f"{verb}Request")(
         context=caller.context, namespace=caller.namespace, **fields
@@ -125,7 +127,7 @@ async def test_calls_on_blocks(caller: Caller, verb: str, case: int) -> None:
     assert (error.field, bool(error.limit)) == (field, True)
 
 
-async def test_a_touch_with_a_lease_that_is_too_long(caller: Caller) -> None:
+async def test_touch_with_an_overlong_lease_is_rejected(caller: Caller) -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         await caller.on_blocks("Touch", [part(b"x")], lease_ms=60_001)
     assert caught.value.field == "lease_ms"
@@ -150,7 +152,9 @@ def _raw(caller: Caller, method: str, *, streams: bool) -> Any:
     ],
 )
 @pytest.mark.parametrize("garbage", [b"\xff" * 50, b"\x0a\xff\xff\xff\xff\x0f", b"\x0b"])
-async def test_bytes_that_are_no_message(caller: Caller, method: str, garbage: bytes) -> None:
+async def test_unparsable_request_is_an_invalid_argument(
+    caller: Caller, method: str, garbage: bytes
+) -> None:
     stub = _raw(caller, method, streams=False)
     error = await refused(caller, stub, garbage, errors.InvalidArgumentError)
     assert error.field == "request"
@@ -158,7 +162,7 @@ async def test_bytes_that_are_no_message(caller: Caller, method: str, garbage: b
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 50, b"\x7a\xff\xff\x7f", b"\x7a\x01a\x7a\x01b"])
 @pytest.mark.parametrize("method", ["CacheService/Put", "ReplicationService/Replicate"])
-async def test_bytes_in_a_stream_that_are_no_message(
+async def test_unparsable_stream_message_is_an_invalid_argument(
     caller: Caller, method: str, garbage: bytes
 ) -> None:
     call = _raw(caller, method, streams=True)(iter([garbage]), timeout=CALL_S)
@@ -169,12 +173,12 @@ async def test_bytes_in_a_stream_that_are_no_message(
     assert error.field == "request"
 
 
-async def test_a_message_above_the_limit_of_the_transport(caller: Caller) -> None:
+async def test_message_above_the_transport_limit_is_too_large(caller: Caller) -> None:
     with pytest.raises(errors.TooLargeError):
         await caller.call(_raw(caller, "CacheService/Lookup", streams=False), bytes(9 * MIB))
 
 
-async def test_methods_and_services_that_do_not_exist(caller: Caller) -> None:
+async def test_unknown_methods_and_services_are_unimplemented(caller: Caller) -> None:
     for method in ("CacheService/Steal", "NobodyService/Get"):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await _raw(caller, method, streams=False)(b"", timeout=CALL_S)
@@ -232,7 +236,7 @@ NAMESPACES: dict[str, tuple[str, type[KvorumError], Callable[[Any], object]]] = 
 
 
 @pytest.mark.parametrize("case", list(NAMESPACES))
-async def test_namespaces(caller: Caller, case: str) -> None:
+async def test_invalid_namespace_error_names_the_field(caller: Caller, case: str) -> None:
     field, kind, change = NAMESPACES[case]
     made = await caller.create(caller.namespace.name)
     made.name = "another"

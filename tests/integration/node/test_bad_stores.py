@@ -1,4 +1,4 @@
-"""Bad stores: a typed error that names field and limit; nothing is held, nothing is seen."""
+"""Invalid stores: a typed error names the field and the limit, and nothing is staged or visible."""
 
 from __future__ import annotations
 
@@ -133,7 +133,9 @@ OPENINGS: dict[str, tuple[str, type[KvorumError], Callable[[cache_pb2.PutOpen], 
 
 
 @pytest.mark.parametrize("case", list(OPENINGS))
-async def test_what_opens_a_store(caller: Caller, case: str) -> None:
+async def test_invalid_put_opening_is_rejected_and_stages_nothing(
+    caller: Caller, case: str
+) -> None:
     """Goal: every field of an opening is checked before a byte is taken, and nothing is held."""
     field, kind, change = OPENINGS[case]
     one = part(DATA[:100])
@@ -155,13 +157,13 @@ async def test_what_opens_a_store(caller: Caller, case: str) -> None:
         pytest.param([put_frame((0, 0, 1), payload=b"x")], id="no opening"),
     ],
 )
-async def test_a_store_that_never_opens(caller: Caller, messages: list[Any]) -> None:
+async def test_put_without_an_opening_is_rejected(caller: Caller, messages: list[Any]) -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         await caller.send(messages)
     assert caught.value.field == "open"
 
 
-async def test_an_opening_with_payload(caller: Caller) -> None:
+async def test_opening_with_payload_is_rejected(caller: Caller) -> None:
     opened = caller.opening([part(b"x")])
     wrong = put_frame((0, 0, 1), payload=b"x")
     wrong.head.open.CopyFrom(opened.head.open)
@@ -179,7 +181,7 @@ async def test_an_opening_with_payload(caller: Caller) -> None:
         ("payload", errors.TooLargeError, put_frame((0, 0, 2 * MIB), payload=DATA)),
     ],
 )
-async def test_a_message_that_does_not_fit_the_store(
+async def test_message_that_contradicts_the_opening_is_rejected(
     caller: Caller, field: str, kind: type[KvorumError], frame: Any
 ) -> None:
     one = part(DATA)
@@ -194,7 +196,7 @@ async def test_a_message_that_does_not_fit_the_store(
     assert (await caller.lookup([one.key])).present_blocks == 0
 
 
-async def test_items_that_only_the_engine_can_refuse(caller: Caller) -> None:
+async def test_engine_refuses_items_with_a_wrong_slot_or_part_count(caller: Caller) -> None:
     """Goal: a slot that the key contradicts, and parts that the fingerprint contradicts."""
     wrong_slot, wrong_parts = part(DATA[:10]), part(DATA[:10], parts=2)
     opened = caller.opening([wrong_slot, wrong_parts])

@@ -28,8 +28,8 @@ STAGED = cache_pb2.PUT_OUTCOME_STAGED
 DATA = random.Random(9).randbytes(5 * MIB)
 
 
-async def test_bytes_out_equal_bytes_in(caller: Caller) -> None:
-    """Goal: parts from one byte to several frames come back bit for bit, each with its header."""
+async def test_parts_of_all_sizes_round_trip(caller: Caller) -> None:
+    """Goal: parts from one byte to several frames are returned exactly, each with its header."""
     sizes = [1, 63, 4_096, MIB - 1, MIB, MIB + 1, 3 * MIB + 17]
     parts = [part(DATA[:size]) for size in sizes]
     results = await caller.put(parts)
@@ -45,7 +45,7 @@ async def test_bytes_out_equal_bytes_in(caller: Caller) -> None:
 
 
 @pytest.mark.slow
-async def test_the_largest_batch_goes_both_ways(caller: Caller) -> None:
+async def test_largest_batch_round_trips(caller: Caller) -> None:
     """Goal: the largest batch of the API is one call, and every item has a status of its own."""
     size = 16 << 10
     parts = [part(DATA[i * 1_000 : i * 1_000 + size]) for i in range(1_024)]
@@ -71,7 +71,7 @@ async def test_layers_can_be_read_alone(caller: Caller) -> None:
 
 
 async def test_a_lookup_by_tokens_and_one_by_keys_find_the_same(caller: Caller) -> None:
-    """Method: store two of three blocks of a prompt, then ask in both ways."""
+    """Method: store two of three blocks of a prompt, then look it up by tokens and by keys."""
     made = await caller.create("by-tokens", replace(TENSORS, model="tokens"))
     fingerprint = replace(TENSORS, model="tokens")
     tokens = list(range(1_000, 1_050))
@@ -104,7 +104,7 @@ async def test_a_lookup_by_tokens_and_one_by_keys_find_the_same(caller: Caller) 
     assert (plain.present_blocks, len(plain.blocks)) == (2, 0)
 
 
-async def test_stat_touch_pin_unpin_and_delete(caller: Caller) -> None:
+async def test_stat_reflects_touch_pin_and_unpin_and_delete_invalidates(caller: Caller) -> None:
     one, absent = part(DATA[:100]), part(DATA[:100])
     await caller.put([one])
     never = common_pb2.MISS_REASON_NEVER_STORED
@@ -132,7 +132,7 @@ async def test_stat_touch_pin_unpin_and_delete(caller: Caller) -> None:
     assert (got.miss, bytes(got.data)) == (common_pb2.MISS_REASON_INVALIDATED, b"")
 
 
-async def test_conditions_of_a_store(caller: Caller) -> None:
+async def test_put_conditions_keep_or_replace_the_stored_group(caller: Caller) -> None:
     """Goal: another group stays out, replaces, or replaces only the group that is named."""
     first, other = part(DATA[:100]), DATA[100:200]
     [stored] = await caller.put([first])
@@ -156,7 +156,7 @@ async def test_conditions_of_a_store(caller: Caller) -> None:
     assert bytes((await caller.get_parts([first]))[0].data) == first.data
 
 
-async def test_a_get_can_insist_on_a_group(caller: Caller) -> None:
+async def test_get_of_another_group_is_a_miss(caller: Caller) -> None:
     one = part(DATA[:100])
     [stored] = await caller.put([one])
     items = [

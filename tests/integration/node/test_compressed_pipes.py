@@ -1,4 +1,4 @@
-"""Pipes that compress, between real nodes: fewer bytes, and the same blocks."""
+"""Compressed replication between real nodes: fewer bytes, and identical blocks."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ async def carried(**settings: Any) -> tuple[int, int, int]:
         return peer.payload_bytes, peer.wire_bytes, use.cross_zone_bytes
 
 
-async def test_blocks_arrive_whole_and_what_travelled_is_counted() -> None:
+async def test_compressed_blocks_arrive_intact_and_wire_bytes_are_counted() -> None:
     payload_bytes, wire_bytes, cross_zone_bytes = await carried(pipe_compression="on")
     assert payload_bytes == sum(len(one.data) for one in PARTS)
     assert wire_bytes == cross_zone_bytes < payload_bytes / 3
 
 
-async def test_on_one_machine_and_to_a_peer_of_an_earlier_release_blocks_go_as_they_are(
+async def test_blocks_are_not_compressed_on_one_machine_or_for_an_older_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     payload_bytes, wire_bytes, _ = await carried()
@@ -60,10 +60,10 @@ async def test_on_one_machine_and_to_a_peer_of_an_earlier_release_blocks_go_as_t
     assert wire_bytes == payload_bytes
 
 
-async def test_damage_on_the_way_is_noticed_and_the_block_comes_again(
+async def test_corrupt_compressed_block_is_detected_and_resent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: a bit of the first compressed part is flipped before it leaves."""
+    """Method: flip a bit of the first compressed part before it is sent."""
     compress = wire_codec.compress_part
     damaged: list[CodedPart] = []
 

@@ -1,4 +1,4 @@
-"""Consensus groups in real nodes: any member coordinates, and nothing depends on who leads."""
+"""Consensus groups in real nodes: any member coordinates, whichever one leads."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ async def test_every_member_proposes_and_reads_what_others_wrote() -> None:
             )
 
 
-async def test_a_leader_that_ends_leaves_the_group_to_the_others() -> None:
-    """Goal: commands under way when the leader ends take effect once, and the next ones go on."""
+async def test_commands_in_flight_complete_when_the_leader_stops() -> None:
+    """Goal: commands in flight when the leader stops take effect once, and later ones succeed."""
     file = local_file(3)
     async with running(file, NAMES) as nodes:
         await eventually_async(lambda: leader_of(nodes) is not None)
@@ -68,11 +68,11 @@ async def test_a_leader_that_ends_leaves_the_group_to_the_others() -> None:
         await groups[0].barrier(CALL_S)
         quotas = groups[0].machine.values.quotas
         assert sum(quotas.get(f"t{number}".encode()) is not None for number in range(40)) == 40
-        # Everything else that changed is what the nodes say of themselves and of one another.
+        # Any other changes are the nodes' reports about themselves and each other.
         assert groups[0].machine.revision >= before + 40
 
 
-async def test_nodes_are_registered_in_their_latest_life_and_marked_when_they_end() -> None:
+async def test_nodes_register_their_latest_incarnation_and_are_marked_down_on_exit() -> None:
     file = local_file(3)
     async with running(file, NAMES[:2]) as nodes:
         view = nodes[0]._groups.view
@@ -92,7 +92,7 @@ async def test_nodes_are_registered_in_their_latest_life_and_marked_when_they_en
             await eventually_async(lambda: state(NAMES[2]) == (2_000, NodeState.UP))
 
 
-async def test_nodes_of_other_shards_follow_and_change_what_the_control_group_decided(
+async def test_nodes_outside_the_control_group_follow_and_change_its_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Goal: a namespace is made, invalidated and deleted at a node without a replica of the group.
@@ -124,8 +124,8 @@ async def test_nodes_of_other_shards_follow_and_change_what_the_control_group_de
                 assert shard.machine.manifests.floors[entry.number] == 2
 
 
-async def test_a_member_cut_off_from_the_others_refuses_in_time() -> None:
-    """Goal: neither a write nor a linearizable read is answered by one of three."""
+async def test_isolated_member_refuses_reads_and_writes_within_the_deadline() -> None:
+    """Goal: one member of three serves neither a write nor a linearizable read."""
     file = local_file(3)
     async with running(file, NAMES[:1]) as [node]:
         async with running(file, NAMES[1:]) as others:
@@ -140,7 +140,7 @@ async def test_a_member_cut_off_from_the_others_refuses_in_time() -> None:
 
 
 @pytest.mark.parametrize("which", ["tenant", "admin"])
-async def test_only_members_speak_with_groups(which: str) -> None:
+async def test_group_calls_require_the_peer_token(which: str) -> None:
     file = local_file()
     token = file.admin_token if which == "admin" else None
     async with running(file) as [node], Caller(node.address, token=token) as caller:
@@ -177,8 +177,8 @@ async def test_bad_commands_are_refused_before_they_are_proposed() -> None:
         await peer.call(groups.Barrier, group_pb2.BarrierRequest(context=context, group="control"))
 
 
-async def test_a_drain_hands_leadership_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Goal: when a drain returns, its node leads nothing: nobody has to wait to find out."""
+async def test_drain_transfers_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Goal: when a drain returns, its node leads no group, so no election timeout is needed."""
     monkeypatch.setattr(host, "TRANSFER_TIMEOUT_S", CALL_S)  # on a machine however slow
     async with running(local_file(3), NAMES) as nodes:
         await eventually_async(lambda: leader_of(nodes) is not None)
@@ -208,7 +208,7 @@ async def test_a_node_that_lost_its_disk_is_refused_until_it_is_readmitted(
             group = nodes[0]._groups.control
             assert group is not None
             await group.submit(Kind.SET_QUOTA, set_quota("kept", 5), CALL_S)
-            # Whom the others never met they would not refuse.
+            # Peers refuse a new disk only if they have met the old one.
             groups = [each for node in nodes for each in node._groups.all()]
             await eventually_async(
                 lambda: all(each.status().peers[lost].connected for each in groups)
@@ -243,7 +243,7 @@ async def test_a_node_that_lost_its_disk_is_refused_until_it_is_readmitted(
 
 
 async def readmit(admins: list[Caller], group: str, node: str) -> None:
-    """Read from the refusal who the node is by now, and tell the leader, as an operator would."""
+    """Read the new incarnation from the refusal and readmit it at the leader, as an operator."""
     async with asyncio.timeout(CALL_S):
         while True:
             for admin in admins:

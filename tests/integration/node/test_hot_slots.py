@@ -1,4 +1,4 @@
-"""A slot that is read much has copies of what is read of it in every zone, while it is."""
+"""While a slot is hot, the blocks that are read from it are copied to every zone."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BLOCKS = [secrets.token_bytes(9_000) for _ in range(4)]
 
 
 async def reads_near(client: AsyncClient, zone: str) -> bool:
-    """Read the prompt, which nothing may keep from coming; return whether it came from a zone."""
+    """Read the prompt, which must hit; return whether it came from the given zone."""
     before = client.stats.fetched_bytes_by_zone.copy()
     hit = await client.lookup(PROMPT, budget_s=5.0, lease_s=0.0)  # else copies stay that long
     fetched = await client.fetch(hit, deadline_s=5.0)
@@ -53,7 +53,7 @@ async def has_none(callers: list[Caller], parts: list[Part]) -> bool:
 async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: one copy is asked for; clients in all three zones read it again and again."""
+    """Method: the policy has one replica; clients in all three zones read it repeatedly."""
     monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 0.1)
     monkeypatch.setattr(hot_slots, "READS_MIN", 8)
     settings: dict[str, Any] = {"repair_s": 0.2, "heartbeat_s": 0.1}
@@ -97,10 +97,10 @@ async def test_a_hot_prompt_is_read_in_every_zone_until_it_cools(
         assert await holds(callers[home], parts)
 
 
-async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
+async def test_hot_copy_recovers_from_a_missed_overwrite_and_delete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: the pipe to a zone that need not hold the slot loses an overwrite and a delete."""
+    """Method: the stream to a zone outside the replica set loses an overwrite and a delete."""
     monkeypatch.setattr(hot_slot_monitor, "MEASURE_S", 3_600.0)
     settings: dict[str, Any] = {"repair_s": 0.1, "heartbeat_s": 0.1}
     async with (
@@ -126,11 +126,11 @@ async def test_a_copy_follows_what_it_missed_though_its_slot_stays_hot(
         await replicator.resend(NAMES[other], SPACE, {one.key: slot})
         await eventually_async(partial(holds, callers[other], [one]))
 
-        anew = replace(one, data=BLOCKS[1])
+        newer = replace(one, data=BLOCKS[1])
         with monkeypatch.context() as patched:
             patched.setattr(replicator, "_holders", lambda _: ())
-            await callers[home].put([anew], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
-        await eventually_async(partial(reads, callers[other], [one], [anew.data]))
+            await callers[home].put([newer], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
+        await eventually_async(partial(reads, callers[other], [one], [newer.data]))
 
         link, lost = replicator.streams[NAMES[other]], list[object]()
         with monkeypatch.context() as patched:

@@ -1,4 +1,4 @@
-"""Named values of the eventual tier: the later write wins in every zone, whatever came between."""
+"""Named values of the eventual tier: the latest write wins in every zone."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_a_value_is_read_in_every_zone_and_the_latest_write_stays() -> Non
                     await eventually_async(partial(reads, seen, "head", None))
 
 
-async def test_what_needs_agreement_is_refused() -> None:
+async def test_operations_that_need_consensus_are_refused() -> None:
     async with running(file_of_three(), NAMES[:1]) as [node], values_at(node, "a") as values:
         for refused in (
             partial(values.put, "a", b"x", if_absent=True),

@@ -1,4 +1,4 @@
-"""A node's life: readiness, health, overload, drain, signals, and a node that cannot start."""
+"""Node lifecycle: readiness, health, overload, drain, signals and startup failures."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 async def health(caller: Caller) -> set[int]:
-    """Return what the node says of itself and of two of its services."""
+    """Return the health status of the node and of two of its services."""
     stub: Any = health_pb2_grpc.HealthStub(caller.channel)
     names = ("", "kvorum.v1.CacheService", "kvorum.v1.ReplicationService")
     requests = [health_pb2.HealthCheckRequest(service=name) for name in names]
@@ -63,7 +63,7 @@ async def drain(caller: Caller, token: str) -> int:
         return int(answer.remaining_entries)
 
 
-def test_reflection_tells_any_language_the_api(process: Process) -> None:
+def test_reflection_lists_the_services_and_methods(process: Process) -> None:
     with grpc.insecure_channel(process.address) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         services = set(database.get_services())
@@ -79,7 +79,7 @@ def test_reflection_tells_any_language_the_api(process: Process) -> None:
 
 
 def test_generated_code_alone_can_store_and_read(process: Process, caller: Caller) -> None:
-    """Goal: what travels is ordinary protobuf, whatever the node does to save copies."""
+    """Goal: the wire format is ordinary protobuf, despite the node's zero-copy framing."""
     one = part(b"ordinary")
     messages = [caller.opening([one]), put_frame((0, 0, 8), payload=one.data)]
     encoded = [cache_pb2.PutRequest.FromString(frames.encode(m)) for m in messages]
@@ -123,7 +123,7 @@ async def test_a_draining_node_serves_reads_and_refuses_stores() -> None:
         assert (await caller.lookup([one.key])).present_blocks == 1
 
 
-async def test_a_store_that_began_before_the_drain_goes_on() -> None:
+async def test_store_started_before_a_drain_completes() -> None:
     file = local_file()
     async with running(file) as [node], Caller(node.address) as caller:
         await caller.create()
@@ -139,8 +139,8 @@ async def test_a_store_that_began_before_the_drain_goes_on() -> None:
         assert [r.outcome for r in (await call).results] == [cache_pb2.PUT_OUTCOME_STORED]
 
 
-async def test_more_stores_than_may_be_served_are_refused_at_once() -> None:
-    """Method: one store stands still; the next is refused; when the first ends, there is room."""
+async def test_stores_above_the_concurrency_limit_are_refused_immediately() -> None:
+    """Method: one store stalls and the next is refused; after the first ends, one succeeds."""
     async with (
         running(local_file(), concurrent_puts_max=1) as [node],
         Caller(node.address) as caller,
@@ -160,7 +160,7 @@ async def test_more_stores_than_may_be_served_are_refused_at_once() -> None:
         assert (await caller.put([part(b"y")]))[0].outcome == cache_pb2.PUT_OUTCOME_STORED
 
 
-async def test_more_reads_than_may_be_served_are_refused_at_once() -> None:
+async def test_reads_above_the_concurrency_limit_are_refused_immediately() -> None:
     async with (
         running(local_file(), memory=64 * MIB, concurrent_gets_max=1) as [node],
         Caller(node.address) as caller,
@@ -199,7 +199,7 @@ def test_a_signal_drains_and_ends_the_process(tmp_path: Path, number: signal.Sig
 
 
 def test_a_second_signal_ends_a_drain(tmp_path: Path) -> None:
-    """Method: the peer is stopped, so that passing on would take the minutes that it may take."""
+    """Method: the peer is stopped, so that the handoff would take its full five minutes."""
     file = local_file(2)
     flags = ("--memory", "16MiB", "--drain-s", "300", "--down-after-s", "300")
     (tmp_path / "b").mkdir()
@@ -236,17 +236,17 @@ async def test_an_address_that_is_taken_is_a_typed_error() -> None:
         assert caught.value.field == "listen"
 
 
-async def test_a_node_that_is_no_member_is_a_typed_error() -> None:
+async def test_name_missing_from_the_cluster_file_is_a_typed_error() -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         Node(config("stranger"), local_file(), Clock(), 1)
     assert caught.value.field == "name"
 
 
 @pytest.mark.parametrize("end", [Node.stop, Node.shut_down], ids=["at once", "after a drain"])
-async def test_what_a_node_acknowledged_until_its_end_is_elsewhere_then(
+async def test_blocks_acknowledged_before_shutdown_are_on_another_node(
     end: Callable[[Node], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: whatever is under way when a node ends is passed on, or stored at another one."""
+    """Goal: stores in flight when a node stops are handed off, or stored at another node."""
     monkeypatch.setattr(server, "STOP_GRACE_S", CALL_S)  # a busy machine may need more than 1 s
     file = with_namespace(local_file(2), 2)
     names = [member.name for member in file.map.members]

@@ -35,7 +35,9 @@ async def watch(pid: int, peaks: list[int]) -> None:
 
 
 @pytest.mark.slow
-async def test_32_workers_write_twenty_times_the_arena(tmp_path: Path) -> None:
+async def test_memory_stays_bounded_while_32_workers_write_twenty_times_the_arena(
+    tmp_path: Path,
+) -> None:
     """Goal: the processes and the calls each keep to their term of the memory formula.
 
     Method: 32 workers, each in turn, store batches of mixed sizes and read what others stored,
@@ -59,7 +61,7 @@ async def test_32_workers_write_twenty_times_the_arena(tmp_path: Path) -> None:
                 del known[:-300]
                 wanted = drawn.sample(known, min(16, len(known)))
                 if not wanted:
-                    continue  # nobody found room yet
+                    continue  # no store has succeeded yet
                 for one, got in zip(wanted, await caller.get_parts(wanted), strict=True):
                     assert got.miss or got.data == one.data
             except OverloadedError:

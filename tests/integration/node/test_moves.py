@@ -1,4 +1,4 @@
-"""Slots go to another shard while clients store and fetch, and nobody notices.
+"""Slots migrate to another shard while clients store and fetch without errors.
 
 Method: real nodes of two shards in this process, and a client that never stops. Half of all slots
 go in two batches, so that a few prompts are enough to be in them.
@@ -56,7 +56,7 @@ from tests.integration.support.settling import eventually_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]
 
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 STRONG = NamespacePolicy(tier=Tier.STRONG)
 SPACE = NamespaceId("default", "ns")
 NOTHING = bytes(36 * 8)
@@ -77,7 +77,7 @@ def lopsided() -> ClusterFile:
 
 
 class Counting:
-    """A client that counts values of the strong tier up, each at the version that it read."""
+    """A client that increments values of the strong tier by compare-and-set."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._values = AsyncNamedValues(client)
@@ -133,15 +133,15 @@ class Rig:
         return next(group for node in self.nodes if (group := node._groups.control) is not None)
 
     def stop(self, name: str) -> None:
-        """Make a node end without a word to the others."""
+        """Stop a node without notifying the others."""
         (node,) = (one for one in self.nodes if one._lifecycle.identity.member.name == name)
         self.nodes.remove(node)
         node.stop()
 
     async def over(self) -> None:
-        await self.control.barrier(PATIENCE_S)  # else it may not have heard of the plan yet
+        await self.control.barrier(TIMEOUT_S)  # it may not have applied the plan yet
         await eventually_async(
-            lambda: not any(self.control.machine.moves.active()), deadline_s=PATIENCE_S
+            lambda: not any(self.control.machine.moves.active()), deadline_s=TIMEOUT_S
         )
 
     def steps(self) -> list[MoveStep]:
@@ -160,7 +160,7 @@ class Rig:
 
     async def check_places(self) -> None:
         """Check that each block is at all members of the shard that owns its slot, and no other."""
-        await eventually_async(self._are_in_place, deadline_s=PATIENCE_S, poll_s=0.1)
+        await eventually_async(self._are_in_place, deadline_s=TIMEOUT_S, poll_s=0.1)
 
     async def _are_in_place(self) -> bool:
         for owner in (0, 1):
@@ -191,10 +191,10 @@ async def cluster(file: ClusterFile) -> AsyncIterator[tuple[Rig, Load]]:
             await load.store()
         rig = Rig(nodes, admin.shards)
         await eventually_async(
-            lambda: rig.control.machine.slots is not None, "the first map", deadline_s=PATIENCE_S
+            lambda: rig.control.machine.slots is not None, "the first map", deadline_s=TIMEOUT_S
         )
         links = [link for node in nodes for link in node._replicator.streams.values()]
-        await eventually_async(lambda: all(link.connected for link in links), deadline_s=PATIENCE_S)
+        await eventually_async(lambda: all(link.connected for link in links), deadline_s=TIMEOUT_S)
         yield rig, load
 
 
@@ -207,7 +207,7 @@ def large_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.smoke
-async def test_slots_come_and_go_while_clients_work() -> None:
+async def test_slot_migrations_complete_and_cancel_under_load() -> None:
     async with cluster(founding()) as (rig, load):
         async with working(load):
             plan = [PlannedMove(0, 1, limits.SLOTS // 2)]
@@ -221,7 +221,7 @@ async def test_slots_come_and_go_while_clients_work() -> None:
 
         async with working(load):  # so slowly that it cannot be over before it is cancelled
             await rig.shards.rebalance(remove=[1], bytes_per_s=1_000)
-            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=PATIENCE_S)
+            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=TIMEOUT_S)
             assert await rig.shards.cancel() == 2
             await rig.over()
         assert rig.owned(1) == half
@@ -245,19 +245,19 @@ async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard
         sources = [node._lifecycle.identity.member.shard == 0 for node in rig.nodes]
         await asyncio.sleep(IDLE_S)  # since the stores
         await eventually_async(
-            lambda: all(one._rate.share == 1 for one in throttles), deadline_s=PATIENCE_S
+            lambda: all(one._rate.share == 1 for one in throttles), deadline_s=TIMEOUT_S
         )
         busy = [m.address for m in file.map.members if m.shard == busy_shard]
         async with working(Lookups(busy)):
             await eventually_async(
                 lambda: sum(one._rate.share < 1 for one in throttles) == len(busy),
-                deadline_s=PATIENCE_S,
+                deadline_s=TIMEOUT_S,
             )
             await rig.shards.rebalance(add=[1], bytes_per_s=limit)
             senders = list(itertools.compress(throttles, sources))
             await eventually_async(
                 lambda: all(one.counters()["move_bytes_per_s"] for one in senders),
-                deadline_s=PATIENCE_S,
+                deadline_s=TIMEOUT_S,
             )
             rates = [one.counters()["move_bytes_per_s"] for one in senders]
             await rig.over()
@@ -267,13 +267,13 @@ async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard
 
 
 @pytest.mark.timeout(900)
-async def test_another_node_goes_on_when_the_one_that_drives_is_gone() -> None:
-    """Method: it goes while blocks are copied, so slowly that this cannot be over before."""
+async def test_another_node_resumes_a_migration_when_its_driver_stops() -> None:
+    """Method: stop the driver during a copy that is throttled so that it cannot finish first."""
     async with cluster(lopsided()) as (rig, load):
         assert len(rig.owned(1)) == limits.SLOTS // 2
         async with working(load):
             await rig.shards.rebalance(remove=[1], bytes_per_s=1_000)
-            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=PATIENCE_S)
+            await eventually_async(lambda: MoveStep.COPY in rig.steps(), deadline_s=TIMEOUT_S)
             driver = (await rig.shards.moves()).driver
             rig.stop(driver)
             await rig.shards.throttle(1 << 30)
@@ -286,8 +286,8 @@ async def test_another_node_goes_on_when_the_one_that_drives_is_gone() -> None:
 
 
 @pytest.mark.timeout(900)
-async def test_values_of_the_strong_tier_move_while_they_are_counted_up(tmp_path: Path) -> None:
-    """Goal: whatever is under way when slots change hands happens once, and every read is fresh."""
+async def test_strong_values_stay_linearizable_during_a_migration(tmp_path: Path) -> None:
+    """Goal: writes in flight during the handoff take effect once, and every read is fresh."""
     file, history = founding(), tmp_path / "history.jsonl"
     endpoints = [member.address for member in file.map.members]
     settings = ClientSettings(history=str(history), call_deadline_s=CALL_S)
@@ -303,7 +303,7 @@ async def test_values_of_the_strong_tier_move_while_they_are_counted_up(tmp_path
                 await rig.shards.rebalance(add=add, remove=remove)
                 await rig.over()
                 goal = min(counting.counts.values()) + 2
-                await eventually_async(partial(counting.has_reached, goal), deadline_s=PATIENCE_S)
+                await eventually_async(partial(counting.has_reached, goal), deadline_s=TIMEOUT_S)
         machine = rig.nodes[-1]._groups.shard.machine
         assert rig.owned(1) == ()
         assert len(machine.named) == 0
@@ -311,7 +311,7 @@ async def test_values_of_the_strong_tier_move_while_they_are_counted_up(tmp_path
 
 
 @pytest.mark.timeout(900)
-async def test_a_block_whose_delete_another_member_may_have_forgotten_does_not_move() -> None:
+async def test_block_in_a_slot_with_forgotten_tombstones_is_not_migrated() -> None:
     """Method: one member has forgotten deletes in all even slots, later than any store."""
     file = founding()
     even, odd = (tuple(range(first, limits.SLOTS, 2)) for first in (0, 1))

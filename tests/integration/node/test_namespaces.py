@@ -1,4 +1,4 @@
-"""Namespaces: made, changed, invalidated and deleted anywhere, obeyed everywhere."""
+"""Namespaces: changes made at any node apply on all nodes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def policy(**fields: Any) -> namespace_pb2.NamespacePolicy:
 
 
 async def all_up(nodes: list[Node]) -> None:
-    """Wait until every node has heard every other."""
+    """Wait until every node sees every other as up."""
     await eventually_async(
         lambda: all(
             node._membership.incarnation(name)
@@ -61,7 +61,7 @@ async def all_up(nodes: list[Node]) -> None:
     )
 
 
-async def test_make_read_list_change_and_delete(caller: Caller) -> None:
+async def test_namespace_is_created_read_listed_updated_and_deleted(caller: Caller) -> None:
     name = caller.namespace.name
     made = await get(caller, name)
     assert (made.revision, made.tenant, made.policy.replicas) == (1, "default", 1)
@@ -98,7 +98,7 @@ async def test_make_read_list_change_and_delete(caller: Caller) -> None:
     assert (await caller.lookup([one.key])).present_blocks == 0
 
 
-async def test_blocks_expire_when_their_namespace_says_so(caller: Caller) -> None:
+async def test_blocks_expire_after_the_namespace_ttl(caller: Caller) -> None:
     one = part(b"short-lived")
     await caller.put([one])
     await update(caller, caller.namespace.name, policy=policy(ttl_ms=1))
@@ -146,8 +146,8 @@ async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.slow
-async def test_of_two_changes_at_once_one_succeeds() -> None:
-    """Goal: of changes that name one revision, one takes effect; the others say so."""
+async def test_only_one_of_concurrent_conditional_updates_succeeds() -> None:
+    """Goal: of changes conditional on one revision, one applies and the others conflict."""
     async with running(local_file(3), NAMES) as nodes:
         callers = [Caller(node.address) for node in nodes]
         await callers[0].create("contested", replicas=2)
@@ -169,9 +169,9 @@ async def test_of_two_changes_at_once_one_succeeds() -> None:
 
 @pytest.mark.slow
 async def test_a_member_that_was_away_catches_up() -> None:
-    """Goal: what was made, changed and deleted without a member is there soon after it came.
+    """Goal: a member that was down soon learns of creations, changes and deletions.
 
-    Method: the third member ends once the group was born; a majority is enough for the changes.
+    Method: the third member stops after the bootstrap; a majority is enough for the changes.
     """
     file = local_file(3)
     async with running(file, NAMES[:2]) as nodes, Caller(nodes[0].address) as caller:
@@ -194,10 +194,10 @@ async def test_a_member_that_was_away_catches_up() -> None:
 
 
 @pytest.mark.slow
-async def test_without_a_majority_of_zones_nothing_changes() -> None:
+async def test_namespace_changes_are_refused_without_a_majority() -> None:
     """Goal: a definite refusal, inside the deadline, that may be tried again; then a success.
 
-    Method: of three zones one is left; its namespaces go on to serve.
+    Method: of three zones one is left; its namespaces keep serving.
     """
     file = local_file(3)
     async with running(file, NAMES[:1], call_s_max=3.0) as [node], Caller(node.address) as caller:
@@ -222,8 +222,8 @@ async def test_without_a_majority_of_zones_nothing_changes() -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_that_has_heard_nothing_yet_does_not_say_what_there_is_not() -> None:
-    """Goal: a client comes back later, or asks elsewhere, instead of giving the namespace up."""
+async def test_unsynced_node_returns_unavailable_instead_of_not_found() -> None:
+    """Goal: a client retries later or elsewhere instead of treating the namespace as missing."""
     file = local_file(3)
     async with running(file, NAMES[:1]) as [alone], Caller(alone.address) as caller:
         with pytest.raises(errors.UnavailableError) as caught:
@@ -237,7 +237,7 @@ async def test_a_node_that_has_heard_nothing_yet_does_not_say_what_there_is_not(
 
 
 @pytest.mark.slow
-async def test_what_was_stored_before_an_invalidation_is_gone(
+async def test_invalidation_removes_earlier_blocks_on_every_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Goal: it is gone at every node when the call returns, and stays so; what comes later stays.

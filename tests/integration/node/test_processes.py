@@ -1,4 +1,4 @@
-"""The two processes of a node: what each may do, and that neither outlives the other."""
+"""The two processes of a node: their privileges, and that neither outlives the other."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MEMORY = 64 * MIB
 
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[Process]:
-    """A node that a test may hurt."""
+    """A node into which a test may inject faults."""
     with node_process(tmp_path, flags=("--memory", str(MEMORY))) as running:
         yield running
 
@@ -58,7 +58,7 @@ def test_signals_to_both_let_the_node_drain_first(process: Process) -> None:
     assert "data process" not in process.log.read_text()
 
 
-def test_a_node_that_was_stopped_goes_on(process: Process) -> None:
+def test_node_serves_after_both_processes_are_suspended_and_resumed(process: Process) -> None:
     both = (psutil.Process(process.popen.pid), data_process(process))
     for one in both:
         one.suspend()
@@ -73,7 +73,7 @@ def test_a_node_that_was_stopped_goes_on(process: Process) -> None:
     asyncio.run(store())
 
 
-def test_the_data_process_is_lean(process: Process) -> None:
+def test_data_process_loads_no_grpc_and_uses_little_memory(process: Process) -> None:
     """Goal: neither gRPC nor protobuf is in it, and what it has to itself is small."""
     child = data_process(process)
     loaded = Path(f"/proc/{child.pid}/maps").read_text()
@@ -82,7 +82,7 @@ def test_the_data_process_is_lean(process: Process) -> None:
     assert child.memory_full_info().uss - MEMORY < 35 * MIB
 
 
-def test_nobody_else_can_map_the_arena_for_writing(process: Process) -> None:
+def test_other_processes_cannot_map_the_arena_for_writing(process: Process) -> None:
     """Method: open the memory file through /proc, as its owner may; map it for writing."""
     pid = data_process(process).pid
     file = next(
@@ -106,15 +106,15 @@ async def test_the_status_counts_the_arena_once() -> None:
         assert own <= status.resident_bytes < own + 128 * MIB
 
 
-async def test_a_data_process_that_cannot_start_says_why() -> None:
-    """Method: a folder for the Unix socket that does not exist."""
+async def test_data_process_startup_failure_is_reported() -> None:
+    """Method: the directory for the Unix socket does not exist."""
     node = Node(config(unix_dir="/does/not/exist"), local_file(), Clock(), 1)
     with pytest.raises(InvalidArgumentError) as caught:
         await node.serve()
     assert "bulk server cannot listen" in str(caught.value)
 
 
-async def test_calls_fail_with_a_typed_error_while_the_engine_does_not_answer() -> None:
+async def test_calls_fail_with_a_typed_error_while_the_data_process_hangs() -> None:
     """Method: stop the data process; a call ends at its deadline, and goes through afterwards."""
     async with running(local_file(), call_s_max=0.5) as [node], Caller(node.address) as caller:
         await caller.create()

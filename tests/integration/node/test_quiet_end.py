@@ -1,4 +1,4 @@
-"""What is no failure leaves no trace in a node's log: readers that go away, nodes that end."""
+"""Cancelled reads and normal shutdowns leave no errors in a node's log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BLOCKS = 8
 
 
 async def leave_in_the_middle(client: AsyncClient) -> None:
-    """Store blocks, then begin to read them three times and go away each time."""
+    """Store blocks, then start reading them three times and cancel each time."""
     tokens = range(BLOCKS * OPAQUE.block_tokens)
     blocks = [random.Random(index).randbytes(BLOCK_BYTES) for index in range(BLOCKS)]
     stored = await client.store(tokens, blocks, deadline_s=30)
@@ -36,11 +36,11 @@ async def leave_in_the_middle(client: AsyncClient) -> None:
     assert fetched.tokens == len(tokens), "the node goes on"
 
 
-async def test_ordinary_ends_are_no_errors(tmp_path: Path) -> None:
+async def test_cancelled_reads_and_shutdowns_log_no_errors(tmp_path: Path) -> None:
     """Goal: an SRE who greps for errors finds none where nothing failed.
 
-    Method: readers cancel in mid-stream, one node ends while its peers hold pipes to it, then all
-    end; no log has an error or a traceback.
+    Method: readers cancel in mid-stream, one node ends while its peers have replication streams to
+    it, then all end; no log has an error or a traceback.
     """
     with LocalCluster(
         LocalSettings(zones=3, memory_bytes=128 << 20, directory=tmp_path)

@@ -1,4 +1,4 @@
-"""Members of a shard bring one another what is missing, though no pipe remembers it."""
+"""Repair between the members of a shard restores what the replication queue has lost."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.slow
 DATA = random.Random(3).randbytes(MIB)
 
 
-async def test_what_a_pipe_let_go_is_found_and_brought() -> None:
-    """Method: a pipe of 2 MiB overflows while the other member is away; then that one starts."""
+async def test_repair_restores_blocks_dropped_from_the_replication_queue() -> None:
+    """Method: a queue of 2 MiB overflows while the other member is down; then that one starts."""
     file = with_namespace(local_file(2), 2)
     settings: dict[str, Any] = {"pipe_bytes_max": 2 * MIB, "window": MIB, "repair_s": 0.1}
     async with running(file, NAMES[:1], **settings) as [first], Caller(first.address) as caller:
@@ -41,7 +41,7 @@ async def test_what_a_pipe_let_go_is_found_and_brought() -> None:
 async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Method: both pipes lose everything while each member is filled with blocks of its own."""
+    """Method: both queues lose everything while each member is filled with its own blocks."""
     file = with_namespace(local_file(2), 2)
     async with running(file, NAMES[:2], repair_s=0.1) as nodes, callers(nodes) as (one, other):
 
@@ -59,7 +59,7 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
             await other.put([*own[1], deleted, overwritten, replace(contested, data=b"later")])
             await other.put([later], condition=cache_pb2.PUT_CONDITION_OVERWRITE)
             await other.on_blocks("Delete", [deleted])
-            await eventually_async(lambda: reads(one, [deleted], [b""]))  # that needs no pipe
+            await eventually_async(lambda: reads(one, [deleted], [b""]))  # without a stream
             # Repair is past what it found while there was room: it audits after that.
             last = part(b"last")
             await other.put([last])
@@ -73,5 +73,5 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
 
 
 async def reads(caller: Caller, parts: list[Part], data: list[bytes]) -> bool:
-    """Whether a node has these bytes under the keys of `parts`; none stand for a miss."""
+    """Whether a node has these bytes under the keys of `parts`; empty bytes mean a miss."""
     return [bytes(got.data) for got in await caller.get_parts(parts)] == data

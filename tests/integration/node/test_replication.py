@@ -1,4 +1,4 @@
-"""Replication between real nodes: every copy where it belongs, whatever comes and goes."""
+"""Replication between real nodes: every copy reaches its replica despite restarts and faults."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def callers(nodes: Sequence[Node]) -> AsyncIterator[list[Caller]]:
 
 
 async def open_on(made: list[Caller], replicas: int = 3) -> None:
-    """Make a namespace and let every caller use it; return when every pipe is connected."""
+    """Create a namespace for all callers; return when every replication stream is connected."""
     await made[0].create(replicas=replicas)
     for caller in made:
         caller.namespace = made[0].namespace
@@ -134,10 +134,10 @@ async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
 
 
 @pytest.mark.slow
-async def test_a_peer_that_is_away_gets_everything_when_it_comes() -> None:
+async def test_restarted_peer_receives_the_stores_and_deletes_it_missed() -> None:
     """Goal: what was stored and deleted without a member is there soon after it came back.
 
-    Method: stop the second member, write, look at the pipe, start it as a new life.
+    Method: stop the second member, write, check the queue, restart it as a new incarnation.
     """
     file = with_namespace(local_file(2), 2)
     async with running(file, NAMES[:1]) as [first], Caller(first.address) as caller:
@@ -184,8 +184,8 @@ async def known(caller: Caller) -> bool:
 
 
 @pytest.mark.slow
-async def test_a_pipe_that_overflows_lets_the_oldest_go_and_counts_it() -> None:
-    """Method: the only peer never starts; its pipe holds 2 MiB, and 4 MiB are stored."""
+async def test_replication_queue_overflow_drops_the_oldest_entries_and_counts_them() -> None:
+    """Method: the only peer never starts; its queue holds 2 MiB, and 4 MiB are stored."""
     settings = {"pipe_bytes_max": 2 * MIB, "window": MIB}
     async with (
         running(with_namespace(local_file(2), 2), NAMES[:1], **settings) as [node],
@@ -201,7 +201,7 @@ async def test_a_pipe_that_overflows_lets_the_oldest_go_and_counts_it() -> None:
 
 
 @pytest.mark.slow
-async def test_a_drain_passes_on_what_the_peers_lack() -> None:
+async def test_drain_hands_off_blocks_that_peers_lack() -> None:
     """Goal: after a drain of the only member that took stores, the other has them all."""
     file = local_file(2)
     async with running(file, NAMES[:2]) as nodes, callers(nodes) as made:
@@ -264,7 +264,7 @@ async def test_members_of_another_map_refuse_one_another(monkeypatch: pytest.Mon
 
 
 def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
-    """Return what a member says."""
+    """Return a member's Hello request."""
     return replication_pb2.HelloRequest(
         context=common_pb2.RequestContext(protocol_version=1, map_digest=file.digest()),
         caller=common_pb2.Answerer(**{"node": NAMES[1], "zone": "b", "incarnation": 7, **caller}),  # type: ignore[arg-type]
@@ -272,8 +272,8 @@ def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
 
 
 @pytest.mark.slow
-async def test_what_a_member_must_say() -> None:
-    """Goal: a hello needs the map, a known name and a life that is not over."""
+async def test_hello_requires_the_map_a_known_name_and_a_current_incarnation() -> None:
+    """Goal: each invalid Hello gets a typed error that names the field."""
     file = local_file(2)
     async with (
         running(file, NAMES[:1]) as [node],
@@ -300,7 +300,7 @@ async def test_what_a_member_must_say() -> None:
 def opening(
     file: ClusterFile, incarnation: int = 7, receiver: int = 0
 ) -> replication_pb2.ReplicateRequest:
-    """Return how a member opens a pipe."""
+    """Return the message that opens a replication stream."""
     return replication_pb2.ReplicateRequest(
         open=replication_pb2.ReplicateOpen(
             context=common_pb2.RequestContext(
@@ -319,10 +319,10 @@ async def open_pipe(
     receiver: int = 0,
     should_continue: bool = False,
 ) -> object:
-    """Open a pipe as a member, say nothing, and return the first answer or the error.
+    """Open a replication stream as a member, and return the first response or the error.
 
-    Only who expects an answer goes on: who writes to a call that the node just ended may hear of
-    that alone, and not why.
+    Continue sending only if a response is expected: a write to a call that the node just ended may
+    fail without the reason.
     """
     call = frames.replicate_frames(peer.channel)(metadata=peer.metadata, timeout=CALL_S)
     try:
@@ -337,8 +337,8 @@ async def open_pipe(
 
 
 @pytest.mark.slow
-async def test_a_peer_that_breaks_off_in_mid_block_leaves_nothing() -> None:
-    """Method: speak as a member, send half a block, and hang up."""
+async def test_peer_disconnect_in_mid_block_leaves_no_partial_block() -> None:
+    """Method: act as a member, send half a block, and disconnect."""
     file = with_namespace(local_file(2), 2)
     async with (
         running(file, NAMES[:1]) as [node],
@@ -384,7 +384,7 @@ async def test_a_peer_that_breaks_off_in_mid_block_leaves_nothing() -> None:
 
 
 @pytest.mark.slow
-async def test_what_was_under_way_when_a_peer_died_is_sent_to_its_next_life(
+async def test_unacknowledged_blocks_are_resent_to_a_restarted_peer(
     tmp_path: Path,
 ) -> None:
     """Method: stop the peer, store, kill it with the block unacknowledged, and start it again."""
@@ -407,8 +407,8 @@ async def test_what_was_under_way_when_a_peer_died_is_sent_to_its_next_life(
 
 
 @pytest.mark.slow
-async def test_a_pipe_is_fenced_by_incarnations() -> None:
-    """Goal: a sender of an earlier life, and one that means an earlier life of the receiver."""
+async def test_replication_stream_is_fenced_by_incarnations() -> None:
+    """Goal: a stream with a stale sender or receiver incarnation is refused."""
     file = local_file(2)
     async with (
         running(file, NAMES[:1]) as [node],

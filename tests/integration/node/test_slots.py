@@ -1,7 +1,7 @@
-"""Slots that the control group gives to another shard: nodes and clients go by that at once.
+"""Nodes and clients follow immediately when the control group reassigns slots.
 
-Method: two nodes of two shards in this process, and clients that run all the time: one is told of
-the change, the other one hears nothing and finds out.
+Method: two nodes of two shards in this process, and two running clients: one is notified of the
+change, and the other gets no notification and has to discover it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STRONG = NamespacePolicy(tier=Tier.STRONG)
 
 
 async def silence(*_: object) -> None:
-    """Tell nothing."""
+    """Send no notifications."""
     await asyncio.Event().wait()
 
 
@@ -50,7 +50,7 @@ async def give_all(nodes: list[Node], shard: int) -> None:
     await eventually_async(lambda: all(machine.ownership.epoch == epoch for machine in shards))
 
 
-def goes_by(client: AsyncClient, shard: int) -> bool:
+def routes_to(client: AsyncClient, shard: int) -> bool:
     """Return whether a client would store everything at a shard."""
     view = client.operations.meta
     return view is not None and set(view.map.slots.owners) == {shard}
@@ -61,10 +61,10 @@ async def blocks_at(nodes: list[Node]) -> list[int]:
 
 
 @pytest.mark.smoke
-async def test_a_running_client_stores_where_the_control_group_says(
+async def test_running_client_follows_a_slot_reassignment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(refresher, "_REFRESH_S", 3_600.0)  # it is told, and never asks
+    monkeypatch.setattr(refresher, "_REFRESH_S", 3_600.0)  # it is notified and never polls
     file = with_namespace(local_file(1, 2), 1)
     names = [member.name for member in file.map.members]
     data = memoryview(bytes(range(256)))
@@ -75,29 +75,29 @@ async def test_a_running_client_stores_where_the_control_group_says(
 
     endpoints = [member.address for member in file.map.members]
     async with (
-        running(file, names, repair_s=3_600.0) as nodes,  # else it would put right what it finds
+        running(file, names, repair_s=3_600.0) as nodes,  # repair would hide misplaced blocks
         AsyncClient(endpoints, namespace="ns", fingerprint=OPAQUE) as client,
         AsyncExitStack() as stack,
     ):
         await client.connect(CALL_S)
         monkeypatch.setattr(TopologyWatcher, "_watch", silence)
-        deaf = await stack.enter_async_context(
+        unnotified = await stack.enter_async_context(
             AsyncClient(endpoints, namespace="named", fingerprint=OPAQUE, policy=STRONG)
         )
-        await deaf.connect(CALL_S)
-        values = AsyncNamedValues(deaf)
+        await unnotified.connect(CALL_S)
+        values = AsyncNamedValues(unnotified)
         asked = client.stats.topology_refreshes
         for shard in (1, 0):
             before = await blocks_at(nodes)
             await give_all(nodes, shard)
-            await eventually_async(partial(goes_by, client, shard))
+            await eventually_async(partial(routes_to, client, shard))
             for seed in range(4):
                 await store(client, 10 * shard + seed)
             grown = [now - then for now, then in zip(await blocks_at(nodes), before, strict=True)]
             assert grown == [4 * (shard == 0), 4 * (shard == 1)]
-            assert not goes_by(deaf, shard)
+            assert not routes_to(unnotified, shard)
             for number in range(8):  # some of them were the other shard's
                 assert (await values.put(f"{shard} {number}", b"value")).applied
-            assert goes_by(deaf, shard)
-            assert await deaf.delete(draw_tokens(16, 1)) == 0
+            assert routes_to(unnotified, shard)
+            assert await unnotified.delete(draw_tokens(16, 1)) == 0
         assert client.stats.topology_refreshes == asked

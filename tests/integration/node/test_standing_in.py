@@ -1,4 +1,4 @@
-"""A member that stays away is stood in for, and gets back what is its own when it returns."""
+"""Another member stands in for one that stays down, and hands its blocks back when it returns."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SETTINGS: dict[str, Any] = {"repair_s": 0.1, "heal_after_s": 1.0, "heartbeat_s":
 
 
 def homes(file: ClusterFile, one: Part) -> set[str]:
-    """Return who should hold a block of a namespace with two replicas."""
+    """Return the members that should hold a block of a namespace with two replicas."""
     return {member.name for member in file.map.homes(0, slot_of(one.key), 2)}
 
 
@@ -61,7 +61,7 @@ async def test_the_third_zone_takes_copies_until_the_first_is_back() -> None:
                 await eventually_async(partial(has_exactly, caller, own[name], foreign[name]))
 
 
-async def test_clients_find_and_store_blocks_where_others_stand_in() -> None:
+async def test_clients_store_and_find_blocks_at_a_stand_in() -> None:
     """Method: one of three members runs; a third of all blocks should lie at the others alone."""
     file = with_namespace(local_file(3), 2)
     prompts = [np.full(16, number, np.uint32) for number in range(12)]
@@ -80,7 +80,7 @@ async def test_clients_find_and_store_blocks_where_others_stand_in() -> None:
 
 
 async def test_blocks_that_stay_at_their_writer_are_found_from_everywhere() -> None:
-    """Method: store in each zone; nobody else gets a copy, and every zone's client reads all."""
+    """Method: store in each zone; no other zone gets a copy, and every client reads all."""
     policy = NamespacePolicy(replicas=1, locality="writer")
     prompts = {zone: np.full(16, number, np.uint32) for number, zone in enumerate("abc")}
     data = secrets.token_bytes(5_000)

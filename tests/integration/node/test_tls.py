@@ -1,4 +1,4 @@
-"""Mutual TLS: nobody without a certificate of the cluster's authority gets as far as a request."""
+"""Mutual TLS: a connection without a certificate from the cluster's CA cannot send requests."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ async def test_a_client_with_a_certificate_is_served(authority: Authority) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["nobody", "of another authority", "without TLS"])
-async def test_everyone_else_is_refused(authority: Authority, who: str) -> None:
+async def test_client_without_a_valid_certificate_is_refused(
+    authority: Authority, who: str
+) -> None:
     issuer = trustme.CA() if who == "of another authority" else None
     credentials = None if who == "without TLS" else authority.credentials(issuer)
     async with (
@@ -89,7 +91,7 @@ async def test_a_client_that_does_not_know_the_authority_refuses_the_node(
 
 
 @pytest.mark.slow
-async def test_members_speak_tls_with_one_another(authority: Authority) -> None:
+async def test_members_replicate_over_tls(authority: Authority) -> None:
     """Goal: a block that one member took arrives at the other, over mutual TLS."""
     credentials = authority.credentials(authority.ca)
     async with (
@@ -108,16 +110,14 @@ async def test_members_speak_tls_with_one_another(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("setting", ["tls_ca", "tls_cert", "tls_key"])
-async def test_a_file_that_is_not_there_is_a_typed_error(
-    authority: Authority, setting: str
-) -> None:
+async def test_missing_tls_file_is_a_typed_error(authority: Authority, setting: str) -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         async with running(local_file(), **authority.settings | {setting: "/nowhere.pem"}):
             pass
     assert caught.value.field == setting
 
 
-async def test_beyond_loopback_there_is_no_serving_without_tls() -> None:
+async def test_listening_beyond_loopback_requires_tls() -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         async with running(local_file(), listen="0.0.0.0:7000"):
             pass

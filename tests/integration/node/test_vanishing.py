@@ -1,4 +1,4 @@
-"""Clients that stop, vanish or talk garbage: memory comes back, nothing torn is ever seen."""
+"""Clients that stall, disconnect or send garbage: memory is released, and no torn data is seen."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ async def holds_nothing(caller: Caller) -> bool:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 4_095, MIB - 1, MIB, MIB + 1, SIZE - 1])
-async def test_a_writer_that_hangs_up_at_any_byte(caller: Caller, sent: int) -> None:
+async def test_writer_cancelled_at_any_byte_leaves_no_block_and_no_memory(
+    caller: Caller, sent: int
+) -> None:
     """Goal: after a writer vanished its memory is back and the next store of the block succeeds.
 
     Method: send `sent` bytes, make sure that they arrived, then cancel the call.
@@ -73,7 +75,7 @@ async def test_a_writer_that_hangs_up_at_any_byte(caller: Caller, sent: int) -> 
 
 
 @pytest.mark.parametrize("sent", [1, MIB, SIZE - 1])
-async def test_a_writer_whose_connection_breaks(
+async def test_writer_with_a_broken_connection_leaves_no_block_and_no_memory(
     process: Process, caller: Caller, sent: int
 ) -> None:
     """Method: the writer speaks through a relay that drops both connections after some bytes."""
@@ -122,7 +124,7 @@ async def no_open_reads(node: Node) -> bool:
 
 
 @pytest.mark.smoke
-async def test_a_reader_that_vanishes_holds_no_block() -> None:
+async def test_disconnected_reader_releases_its_grant() -> None:
     """Method: begin to read and stop; a grant is open. Hang up; it ends."""
     async with running(local_file(), memory=128 * MIB) as [node]:
         async with Caller(node.address) as caller:
@@ -132,7 +134,7 @@ async def test_a_reader_that_vanishes_holds_no_block() -> None:
 
 
 async def test_a_store_that_is_too_slow_ends_at_its_deadline() -> None:
-    """Goal: without a deadline of the caller's, the node's own ends the call; memory comes back."""
+    """Goal: if the caller sets no deadline, the node's own ends the call and releases memory."""
     async with running(local_file(), call_s_max=0.3) as [node], Caller(node.address) as caller:
         await caller.create()
         one = part(DATA[:1_000])
@@ -152,7 +154,7 @@ async def test_a_store_that_is_too_slow_ends_at_its_deadline() -> None:
 
 
 async def test_a_reader_that_stops_reading_ends_at_the_deadline() -> None:
-    """Goal: the grants of a reader that does nothing end, and when it reads on it is told so."""
+    """Goal: the grants of a stalled reader end, and its next read gets a deadline error."""
     async with (
         running(local_file(), memory=128 * MIB, call_s_max=0.5) as [node],
         Caller(node.address) as caller,
@@ -181,8 +183,10 @@ async def read_all(call: Any) -> None:
     ],
     ids=["http", "zeros", "frames", "preface", "redis", "nothing"],
 )
-async def test_garbage_on_the_port(process: Process, caller: Caller, garbage: bytes) -> None:
-    """Goal: bytes that are no gRPC hurt nobody, and neither does a TLS handshake."""
+async def test_node_survives_garbage_on_its_port(
+    process: Process, caller: Caller, garbage: bytes
+) -> None:
+    """Goal: neither non-gRPC bytes nor a TLS handshake affect the node."""
     host, port = process.address.split(":")
     connections = [socket.create_connection((host, int(port)), timeout=CALL_S) for _ in range(20)]
     for connection in connections:
@@ -193,7 +197,9 @@ async def test_garbage_on_the_port(process: Process, caller: Caller, garbage: by
     assert process.popen.poll() is None
 
 
-async def test_a_tls_handshake_on_a_port_without_tls(process: Process, caller: Caller) -> None:
+async def test_node_survives_a_tls_handshake_on_a_plaintext_port(
+    process: Process, caller: Caller
+) -> None:
     host, port = process.address.split(":")
     context = ssl.create_default_context()
     with pytest.raises(ssl.SSLError):
@@ -201,8 +207,8 @@ async def test_a_tls_handshake_on_a_port_without_tls(process: Process, caller: C
     assert not (await caller.lookup([part(b"").key])).present_blocks
 
 
-async def test_a_full_arena_of_pinned_blocks() -> None:
-    """Goal: what finds no room among pins and leases is refused by type, and room heals it."""
+async def test_arena_full_of_pinned_blocks_refuses_stores_until_some_are_deleted() -> None:
+    """Goal: a store with no room among pins and leases gets ARENA_FULL until room is freed."""
     async with running(local_file(), memory=16 * MIB) as [node], Caller(node.address) as local:
         await local.create()
         pinned = []

@@ -1,4 +1,4 @@
-"""The example plug-in, found as an installed package is, passes the suite and does its share."""
+"""The example plug-in is found as an installed package, passes conformance and receives work."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, NamespacePolicy
 from tests.integration.support.plugins import install
-from tests.integration.support.prompts import PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens, generator
 
@@ -59,22 +59,22 @@ def run(*arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_it_passes_the_conformance_suite() -> None:
+def test_example_plugin_passes_the_conformance_suite() -> None:
     value = json.loads(run("-m", "kvorum.offload.conformance", "example", "--json"))
     assert value["passed"]
     assert len(value["cases"]) > 10
 
 
-def test_it_is_chosen_by_its_name() -> None:
+def test_example_plugin_is_selected_by_name() -> None:
     assert run("-c", USE).split() == ["example", "300", "0"]
 
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_running_nodes_and_a_client_send_it_all_three_kinds_of_work() -> None:
+def test_nodes_and_client_offload_all_three_kinds_of_work_to_the_plugin() -> None:
     """Method: a block is stored in zone a, replicated with compression, and read in zone b."""
     flags = {"offload": "example", "pipe-compression": "on"}
-    settings = replace(PATIENT, offload="example")
+    settings = replace(NO_HEDGING, offload="example")
     with (
         LocalCluster(LocalSettings(zones=2, memory_bytes=32 << 20, node_flags=flags)) as cluster,
         Client(cluster.endpoints, namespace="raw", fingerprint=WIDE, zone="a") as admin,

@@ -23,7 +23,7 @@ from kvorum.offload.transports import GROUP, Region
 from kvorum.placement import ClusterFile
 from tests.integration.support.clusters import pid_of
 from tests.integration.support.plugins import install
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
@@ -47,8 +47,10 @@ class Node:
     def __init__(self, cluster, tls):
         self.cluster, self.tls = cluster, tls
 
-    def client(self, transport, *, stall_s=PATIENCE_S, **more):
-        settings = replace(PATIENT, transport="tcp", one_sided_transport=transport, stall_s=stall_s)
+    def client(self, transport, *, stall_s=TIMEOUT_S, **more):
+        settings = replace(
+            NO_HEDGING, transport="tcp", one_sided_transport=transport, stall_s=stall_s
+        )
         arguments = {"namespace": "n", "fingerprint": TENSORS, "zone": "a", **more}
         return Client(self.cluster.endpoints, tls=self.tls, settings=settings, **arguments)
 
@@ -96,13 +98,13 @@ def check_reads(node, transport):
     """Read layers, encoded blocks, and blocks that are larger than the transport's buffer."""
     with node.client(transport) as client:
         connect(client, transport)
-        hit = client.lookup(PROMPT.tokens, budget_s=PATIENCE_S)
+        hit = client.lookup(PROMPT.tokens, budget_s=TIMEOUT_S)
         assert client.fetch(hit, layers=(1, 2)).kv.tobytes() == PROMPT.kv[1:].tobytes()
     with node.client(transport, namespace="coded", policy=NamespacePolicy(codec="lossless")) as one:
         connect(one, transport)
     with node.client(transport, namespace="large", fingerprint=OPAQUE) as client:
         tokens, blocks = draw_tokens(48, 2), [draw_bytes(size, 3) for size in (9, 5 << 20, 70_001)]
-        assert client.store(tokens, blocks, deadline_s=PATIENCE_S).stored == 3
+        assert client.store(tokens, blocks, deadline_s=TIMEOUT_S).stored == 3
 
         def is_read():
             assert list(map(bytes, load(client, tokens).blocks)) == blocks
@@ -168,10 +170,10 @@ def test_a_hung_read_is_abandoned_and_its_late_write_reaches_no_caller(node, tin
     with node.client("tiny", stall_s=4.0) as client:
         connect(client, "tiny")
         monkeypatch.setattr(tiny, "after_read", hang)
-        into, hit = np.empty_like(PROMPT.kv), client.lookup(PROMPT.tokens, budget_s=PATIENCE_S)
-        assert client.fetch(hit, into=into, deadline_s=PATIENCE_S).tokens == len(PROMPT.tokens)
+        into, hit = np.empty_like(PROMPT.kv), client.lookup(PROMPT.tokens, budget_s=TIMEOUT_S)
+        assert client.fetch(hit, into=into, deadline_s=TIMEOUT_S).tokens == len(PROMPT.tokens)
         resume.set()
-        assert written.wait(PATIENCE_S)
+        assert written.wait(TIMEOUT_S)
         assert into.tobytes() == PROMPT.kv.tobytes()
 
 
@@ -260,5 +262,5 @@ def test_nixl_carries_fetches_over_tcp_on_loopback(tmp_path, monkeypatch):
             monkeypatch.setattr(reader, "read", read_from_paused_node)
             monkeypatch.setattr(reader, "close", lambda self: (close(self), closed.set()))
             assert load(client, tokens).tokens == 48
-            assert closed.wait(PATIENCE_S)
+            assert closed.wait(TIMEOUT_S)
             assert load(client, tokens).tokens == 48

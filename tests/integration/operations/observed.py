@@ -12,7 +12,7 @@ import trustme
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, NamespacePolicy, Tls
-from tests.integration.support.prompts import PATIENCE_S, PATIENT
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.values import TENSORS
 
 TOKEN = "the-tenant-token-of-the-monitoring-tests"  # noqa: S105  # of a throwaway cluster
@@ -20,7 +20,7 @@ _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def http_get(url: str) -> bytes:
-    with _DIRECT.open(url, timeout=PATIENCE_S) as response:
+    with _DIRECT.open(url, timeout=TIMEOUT_S) as response:
         return response.read()
 
 
@@ -49,9 +49,9 @@ class Observed:
             token=TOKEN,
             tls=Tls.from_files(ca=self.directory / "ca.pem", cert=pem, key=pem),
             policy=NamespacePolicy(**policy),
-            settings=PATIENT,
+            settings=NO_HEDGING,
         )
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         return client
 
     def urls(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Nodes that run out of disk, descriptors, memory or certificate say so, and stay manageable."""
+"""Nodes report exhausted disk, descriptors or memory and expired certificates, and stay usable."""
 
 import asyncio
 import datetime as dt
@@ -24,7 +24,7 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.config import load_config
 from kvorum.node.memory_budget import bound_bytes, limits_of
 from tests.integration.operations.observed import http_get
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, with_admin
 from tests.integration.support.values import TENSORS
@@ -39,7 +39,7 @@ def connect(cluster, tier="strong", **options):
     client = Client(
         cluster.endpoints, namespace=tier, fingerprint=TENSORS, policy=policy, **options
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 

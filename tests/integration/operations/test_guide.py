@@ -8,7 +8,7 @@ import pytest
 from kvorum.client import Client, Tls
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.operations.traffic import Traffic
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -76,7 +76,7 @@ def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
     with Client(
         shell.address(7411), namespace="kv", fingerprint=TENSORS, **credentials(shell, "worker")
     ) as client:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
         for prompt in prompts:
             store(client, prompt)
         for title in REPAIRS:

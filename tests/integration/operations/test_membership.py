@@ -15,7 +15,7 @@ from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, Client, NamespacePolicy
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
 from kvorum.placement import ClusterFile, Member, SlotMap
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store
 from tests.integration.support.settling import eventually, eventually_async
 from tests.integration.support.values import TENSORS
 
@@ -118,9 +118,11 @@ def test_a_grown_cluster_file_cannot_override_the_control_group(single, tmp_path
     members = (*file.map.members, Member("extra", "a", 1, f"127.0.0.1:{free_ports(1)[0]}"))
     grown = replace(file.map, epoch=10, members=members, slots=SlotMap.even(2))
     (tmp_path / "grown.toml").write_text(replace(file, map=grown).render())
-    said = refusal("--name=kvorum-a-0", f"--state-dir={state}", f"--cluster={tmp_path}/grown.toml")
-    assert "the epoch is 1, not 10" in said
-    assert "8192 slots have another owner" in said
+    message = refusal(
+        "--name=kvorum-a-0", f"--state-dir={state}", f"--cluster={tmp_path}/grown.toml"
+    )
+    assert "the epoch is 1, not 10" in message
+    assert "8192 slots have another owner" in message
 
 
 @pytest.mark.parametrize(
@@ -158,7 +160,7 @@ def test_revocation_ends_open_sessions_and_a_second_tenant_ends_arena_sharing(si
             with pytest.raises(InvalidArgumentError, match="has 1 namespaces"):
                 administer(single, lambda admin: admin.credentials.remove_tenant("red"))
             administer(single, lambda admin: admin.credentials.rotate("red", overlap_s=0))
-            assert red.lookup(prompt.tokens, budget_s=PATIENCE_S).tokens == 0
+            assert red.lookup(prompt.tokens, budget_s=TIMEOUT_S).tokens == 0
         assert load(anonymous, prompt.tokens).tokens == len(prompt.tokens)
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvorum.cli.commands.health import passes, wait_for
 from kvorum.client import Client, NamespacePolicy
 from tests.integration.operations.test_membership import administer, started
-from tests.integration.support.prompts import PATIENCE_S, PATIENT, Prompt, load, same_kv, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
@@ -28,7 +28,7 @@ def connect(cluster, replicas=2):
         namespace="pins",
         fingerprint=TENSORS,
         policy=NamespacePolicy(replicas=replicas),
-        settings=PATIENT,
+        settings=NO_HEDGING,
     )
 
 
@@ -58,7 +58,7 @@ def check_under_pressure(client, kept, lost):
     for _ in range(40):
         for _ in range(20):
             prompt = Prompt.draw(BLOCKS, next(SEEDS))
-            client.store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
+            client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
         if all(any(stat.reason for stat in client.stat(one.tokens)) for one in lost):
             break
     else:

@@ -12,12 +12,12 @@ from pathlib import Path
 import kvorum.client
 from kvorum.client import Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import KvorumError
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 
 PAUSE_S = 0.2
-SETTINGS = ClientSettings(call_deadline_s=PATIENCE_S, probe_timeout_s=PATIENCE_S)
+SETTINGS = ClientSettings(call_deadline_s=TIMEOUT_S, probe_timeout_s=TIMEOUT_S)
 """Long timeouts, because all nodes share one machine, which can stall for seconds."""
 
 
@@ -48,7 +48,7 @@ class Traffic:
 
     def __enter__(self):
         for client in self.clients.values():
-            client.connect(PATIENCE_S)
+            client.connect(TIMEOUT_S)
         self._thread.start()
         return self
 
@@ -84,7 +84,7 @@ class Traffic:
             NamedValues(self.clients["strong"]).put(f"value-{number}", b"%d" % number)
             return None
         prompt = Prompt.draw(2, number)
-        result = self.clients[kind].store(prompt.tokens, prompt.kv, deadline_s=PATIENCE_S)
+        result = self.clients[kind].store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
         return result.refused and repr(result.errors)
 
     def _audit(self, kind, number):

@@ -147,7 +147,7 @@ def test_an_integer_id_equals_its_text(index):
 
 
 @pytest.mark.parametrize("ids", [("", "1"), ("ann", ""), (None, "1"), ("ann", "x" * 257)])
-def test_invalid_ids(index, ids):
+def test_invalid_ids_are_refused(index, ids):
     with pytest.raises(InvalidArgumentError):
         index.record(*ids, SYSTEM)
 

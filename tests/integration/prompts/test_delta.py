@@ -79,6 +79,6 @@ def test_expiry_and_outage_are_misses(store, dead_store):
 
 
 @pytest.mark.parametrize("value", ["text", np.array([object()]), bytes(33 << 20)], ids=type)
-def test_invalid_values(dead_store, value):
+def test_invalid_values_are_refused(dead_store, value):
     with pytest.raises(InvalidArgumentError):
         DeltaValues(dead_store).put("v", value)

@@ -239,7 +239,7 @@ class TestSemanticCache:
         streams = [create(client, stream=True) for _ in range(2)]
         assert [text_of(stream) for stream in streams] == ["answer 1", "answer 2"]
 
-    async def test_the_async_client(self, server, cache, monkeypatch):
+    async def test_async_client_uses_the_cache(self, server, cache, monkeypatch):
         monkeypatch.setattr(responses, "_UNREAD_S", 1e4)
         plain = openai.AsyncOpenAI(base_url=server.url, api_key="dummy", max_retries=0)
         async with wrap_openai(plain, cache=cache) as client:

@@ -189,7 +189,7 @@ def test_idle_contexts_are_released_and_used_ones_are_kept(pins, client, monkeyp
 
 
 @pytest.mark.parametrize("setting", [{"jaccard": 85}, {"idle_s": 0}, {"quota_tokens": "1"}])
-def test_invalid_context_settings(setting):
+def test_invalid_context_settings_are_refused(setting):
     with pytest.raises(InvalidArgumentError, match=next(iter(setting))):
         ContextSettings(**setting)
 

@@ -199,7 +199,7 @@ def test_a_dead_cluster_is_a_miss_but_fails_a_delete():
 
 @pytest.mark.slow
 @pytest.mark.engine
-def test_the_default_model_in_english_and_chinese(store):
+def test_default_model_matches_in_english_and_chinese(store):
     pytest.importorskip("sentence_transformers")
     cache = SemanticCache(store)
     for stored, paraphrase, other in (

@@ -190,7 +190,7 @@ def test_a_quota_evicts_the_tenants_own_keys_and_refuses_what_cannot_fit(cluster
     assert wire.call("GET", "k") == b"red"
 
 
-def test_oversize_requests_are_refused_and_the_connection_goes_on(wire):
+def test_oversize_requests_are_refused_and_the_connection_stays_usable(wire):
     assert wire.call("SET", "k", "old") == "OK"
     assert "request is too large" in wire.call("SET", "k", bytes(REQUEST_BYTES_MAX)).text
     assert "part_max" in wire.call("SET", "k", bytes(16 * MIB)).text

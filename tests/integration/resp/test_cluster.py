@@ -52,7 +52,7 @@ def test_random_commands_get_the_same_replies_as_from_redis(cluster):
 
 @needs_redis
 @in_ci
-def test_redis_cli(cluster):
+def test_redis_cli_works(cluster):
     first, *_, last = cluster.resp_endpoints
     piped = b"".join(request("SET", key, key) for key in KEYS)
     assert "errors: 0, replies: 60" in tool("redis-cli", first, "--pipe", stdin=piped)
@@ -66,7 +66,7 @@ def test_redis_cli(cluster):
 @needs_redis
 @pytest.mark.parametrize("flags", [("-c", 10), ("-c", 4, "-P", 16, "-3")])
 @pytest.mark.slow
-def test_redis_benchmark(cluster, flags):
+def test_redis_benchmark_runs_without_errors(cluster, flags):
     arguments = ("-t", "ping,set,get,mset", "-n", 128, "-r", 50, "--csv", *flags)
     rows = csv.DictReader(
         tool("redis-benchmark", cluster.resp_endpoints[1], *arguments).splitlines()

@@ -1,4 +1,4 @@
-"""StrongService against callers that are no members, or say what cannot be."""
+"""StrongService against non-member callers and invalid staging requests."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ BAD: list[tuple[str, Callable[[], list[Frame[Any]]], type[KvorumError]]] = [
 
 
 @pytest.mark.parametrize(("frames", "kind"), [row[1:] for row in BAD], ids=[r[0] for r in BAD])
-def test_a_staging_that_cannot_be_is_refused(
+def test_invalid_staging_request_is_refused(
     tmp_path: Path, frames: Callable[[], list[Frame[Any]]], kind: type[KvorumError]
 ) -> None:
     async def scenario() -> None:
@@ -109,7 +109,7 @@ def test_a_staging_that_cannot_be_is_refused(
     ],
     ids=["no bytes", "no end", "a gap", "wrong bytes"],
 )
-def test_one_payload_that_fails_is_answered_as_such(
+def test_failed_payload_is_reported_in_its_result_and_not_kept(
     tmp_path: Path, frames: Callable[[], list[Frame[Any]]], kind: type[KvorumError]
 ) -> None:
     async def scenario() -> None:
@@ -131,7 +131,7 @@ def test_one_payload_that_fails_is_answered_as_such(
 
 
 @pytest.mark.slow
-def test_only_members_stage_and_one_zone_alone_is_enough_for_itself(tmp_path: Path) -> None:
+def test_staging_requires_the_peer_token_and_one_zone_is_its_own_quorum(tmp_path: Path) -> None:
     settings = LocalSettings(zones=1, memory_bytes=64 << 20, directory=tmp_path, drain_s=0.0)
     with LocalCluster(settings) as cluster:
         with client_of(cluster) as client:

@@ -1,4 +1,4 @@
-"""Blocks of the strong tier over three zones: writes, reads, refusals, and what is cleaned up."""
+"""Blocks of the strong tier over three zones: writes, reads, refusals and garbage collection."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_block_is_durable_in_two_zones_and_readable_in_all(tmp_path: Path) -> 
     run(scenario())
 
 
-def test_a_second_store_stays_out_and_an_overwrite_replaces(tmp_path: Path) -> None:
+def test_second_store_is_already_stored_and_an_overwrite_replaces(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             first = await stored(zones[0])
@@ -78,7 +78,7 @@ def test_a_second_store_stays_out_and_an_overwrite_replaces(tmp_path: Path) -> N
     run(scenario())
 
 
-def test_one_zone_that_is_gone_is_no_hindrance_and_two_are(tmp_path: Path) -> None:
+def test_writes_succeed_with_one_zone_down_and_fail_with_two(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             await zones[2].server.stop(None)
@@ -117,7 +117,7 @@ def test_the_outcome_of_a_lost_commit_is_unknown(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_the_minority_refuses_and_a_replica_says_how_old_it_is(tmp_path: Path) -> None:
+def test_minority_refuses_linearizable_calls_and_reports_replica_staleness(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             await stored(zones[0])
@@ -150,7 +150,7 @@ def test_parts_become_visible_together(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
+def test_corrupt_copy_is_never_served_and_is_repaired(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             await stored(zones[0])
@@ -172,7 +172,7 @@ def test_a_damaged_copy_is_never_served_and_comes_back(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_zone_that_missed_a_block_fetches_it_and_says_so(tmp_path: Path) -> None:
+def test_zone_that_missed_a_block_fetches_and_confirms_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             peers = zones[0].context.peers
@@ -189,7 +189,7 @@ def test_a_zone_that_missed_a_block_fetches_it_and_says_so(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
+def test_consecutive_stagings_reuse_one_call(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             peers = zones[0].context.peers
@@ -202,7 +202,7 @@ def test_one_staging_follows_another_in_the_same_call(tmp_path: Path) -> None:
             first = await calls()
             await stored(zones[0], overwrite=True)
             assert await calls() == first
-            zones[1].service.end()  # the node goes, and waits for no staging that never comes
+            zones[1].service.end()  # shut down without waiting for another staging
             await eventually_async(first[0].done)
             assert (await stored(zones[0], overwrite=True)).zones.bit_count() >= 2
 
@@ -213,7 +213,7 @@ async def _collected(zones: Zones) -> int:
     return sum([await PayloadCollector(zone.context, 0.0).cycle() for zone in zones.zones])
 
 
-def test_only_what_no_commit_can_name_any_more_is_collected(tmp_path: Path) -> None:
+def test_uncommitted_payload_is_collected_only_after_its_deadline(tmp_path: Path) -> None:
     """A late commit of a payload that was collected is refused; one in time finds it there."""
 
     async def scenario() -> None:
@@ -257,7 +257,7 @@ def test_a_commit_that_comes_after_the_collection_is_late(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("how", ["delete", "invalidate", "overwrite", "expire"])
-def test_what_is_not_named_any_more_gives_its_room_back(tmp_path: Path, how: str) -> None:
+def test_unreferenced_payloads_release_their_space(tmp_path: Path, how: str) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             await stored(zones[0])
@@ -287,7 +287,7 @@ def test_what_is_not_named_any_more_gives_its_room_back(tmp_path: Path, how: str
 
 
 def test_a_payload_that_the_manifest_does_not_name_is_never_served(tmp_path: Path) -> None:
-    """Whole by its own checksums, under the right name, and yet another one."""
+    """The payload has valid checksums and the right id, but differs from the manifest."""
 
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
@@ -307,10 +307,10 @@ def test_a_payload_that_the_manifest_does_not_name_is_never_served(tmp_path: Pat
     run(scenario())
 
 
-def test_a_disk_that_fails_under_another_store_leaves_this_one_to_the_other_zones(
+def test_local_disk_failure_during_a_store_leaves_it_to_the_other_zones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: bytes that are not written here are checked all the same, or they count as wrong."""
+    """Goal: bytes that are not written locally are still verified, or they would count as wrong."""
 
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:

@@ -1,4 +1,4 @@
-"""A slot goes from one shard to another with its blocks and values, which are read all the time."""
+"""A slot migrates between shards with its blocks and values, which stay readable throughout."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ async def move(source: Zones, target: Zones) -> None:
 
 
 async def check_end(source: Zones, target: Zones) -> None:
-    """Check that the source gives all room back, and that the target needs it no more."""
+    """Check that the source releases all its space, and that the target no longer needs it."""
     source.log.pass_time(STAGE_MS + 1)
     async with asyncio.timeout(30):
         while any(len(zone.store) for zone in source.zones):
@@ -132,7 +132,7 @@ async def check_end(source: Zones, target: Zones) -> None:
     assert (await get(target[0], OTHER_KEY))[0] == DATA
 
 
-def test_a_slot_moves_with_all_that_it_has(tmp_path: Path) -> None:
+def test_slot_migrates_with_its_blocks_and_values(tmp_path: Path) -> None:
     """Goal: all is read at each moment; writes wait, and then belong to the new owner.
 
     Payloads are fetched last, so that the first reads at the new owner come from the former one.

@@ -1,4 +1,4 @@
-"""Slots go from shard to shard and back with their strong blocks, while clients of all zones work.
+"""Slots with strong blocks migrate between shards and back while clients of all zones work.
 
 Method: nodes in processes of their own, as they are deployed. Half of all slots go in two batches,
 and the former owner rests shortly, so that both moves take seconds.
@@ -28,7 +28,7 @@ from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]
 
-PATIENCE_S: Final = 300.0
+TIMEOUT_S: Final = 300.0
 SIZE: Final = 100_000
 BLOCKS_MAX: Final = 12
 """Blocks that a client keeps; all are read in each zone at the end."""
@@ -49,7 +49,7 @@ main()
 """
 
 # A group may be without a leader for a while.
-retry = partial(eventually_async, tolerate=KvorumError, deadline_s=PATIENCE_S, poll_s=0.05)
+retry = partial(eventually_async, tolerate=KvorumError, deadline_s=TIMEOUT_S, poll_s=0.05)
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         memory_bytes=64 << 20,
         directory=tmp_path,
         drain_s=1.0,
-        start_s=PATIENCE_S,
+        start_s=TIMEOUT_S,
         wrap=wrap,
     )
     with LocalCluster(settings) as running:
@@ -72,7 +72,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Worker:
-    """A client that stores blocks for good, and overwrites and reads what others do, too."""
+    """A client that stores permanent blocks, and overwrites and reads shared ones."""
 
     def __init__(self, client: AsyncClient, number: int) -> None:
         self.client = client
@@ -86,7 +86,7 @@ class Worker:
         while True:
             if len(self.kept) < BLOCKS_MAX:
                 await self._keep()
-            with suppress(KvorumError):  # what became of it, if anything, the history tells
+            with suppress(KvorumError):  # the history records the outcome
                 await self._share()
             self.rounds += 1
 
@@ -109,7 +109,7 @@ class Worker:
         await self._values.get(f"shared {self._draw.randrange(SHARED)}")
 
     async def holds(self, tokens: list[int], data: bytes) -> bool:
-        fetched = await self.client.fetch(await self.client.lookup(tokens, budget_s=PATIENCE_S))
+        fetched = await self.client.fetch(await self.client.lookup(tokens, budget_s=TIMEOUT_S))
         blocks = [bytes(one) for one in fetched.blocks]
         assert blocks in ([], [data])
         return bool(blocks)
@@ -140,7 +140,7 @@ async def workers(cluster: LocalCluster, history: Path) -> AsyncIterator[list[Wo
                 settings=ClientSettings(history=str(history)),
             )
             await stack.enter_async_context(client)
-            await client.connect(PATIENCE_S)
+            await client.connect(TIMEOUT_S)
             found.append(Worker(client, number))
         yield found
 
@@ -164,7 +164,7 @@ async def move_all(admin: AsyncAdmin, working: list[Worker]) -> None:
 
 
 @pytest.mark.timeout(900)
-async def test_strong_blocks_go_there_and_back_between_real_nodes(
+async def test_strong_blocks_survive_a_migration_and_its_reverse(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     """Goal: every acknowledged block is read byte for byte in each zone; no read was stale."""

@@ -1,4 +1,4 @@
-"""Named values on real nodes: versions, conditions, and what a kill leaves of them."""
+"""Named values on real nodes: versions, conditions, and durability across kills."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from tests.integration.strong.test_real_nodes import PATIENCE_S, POLICY, client_of, cluster, retry
+from tests.integration.strong.test_real_nodes import POLICY, TIMEOUT_S, client_of, cluster, retry
 from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
@@ -30,20 +30,20 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[LocalCluster]:
-    """Three zones of two shards, which no test of this file hurts."""
+    """Three zones of two shards; no test in this file injects faults into it."""
     with LocalCluster(LocalSettings(shards=2, memory_bytes=64 << 20, drain_s=1.0)) as running:
         yield running
 
 
 @pytest.fixture
 def values(shared: LocalCluster) -> Iterator[NamedValues]:
-    with client_of(shared, call_deadline_s=PATIENCE_S) as client:
+    with client_of(shared, call_deadline_s=TIMEOUT_S) as client:
         made = NamedValues(client)
         retry(lambda: made.put("first", b"").applied, "a shard that serves")
         yield made
 
 
-def test_versions_and_conditions(values: NamedValues) -> None:
+def test_puts_and_deletes_honour_version_conditions(values: NamedValues) -> None:
     assert values.get("conditional") is None
     first = values.put("conditional", b"one", if_absent=True)
     assert first.applied
@@ -66,19 +66,19 @@ def test_versions_and_conditions(values: NamedValues) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 16 << 10, (16 << 10) + 1, 3 * MIB + 7, 64 * MIB])
-def test_values_of_every_size_come_back_at_every_node(
+def test_values_of_every_size_are_readable_in_every_zone(
     values: NamedValues, shared: LocalCluster, size: int
 ) -> None:
     value = random.Random(size).randbytes(size)
     assert values.put(f"size {size}", value).applied
     for zone in "abc":
-        with client_of(shared, zone, call_deadline_s=PATIENCE_S) as client:
+        with client_of(shared, zone, call_deadline_s=TIMEOUT_S) as client:
             found = NamedValues(client).get(f"size {size}")
         assert found is not None
         assert found.value == value
 
 
-def test_a_list_has_every_shard_in_the_order_of_names(values: NamedValues) -> None:
+def test_list_merges_all_shards_in_name_order(values: NamedValues) -> None:
     names = sorted(f"listed/{number:03}-ä" for number in range(40))
     versions = {name: values.put(name, name.encode()).version for name in names}
     found = values.list("listed/")
@@ -89,14 +89,14 @@ def test_a_list_has_every_shard_in_the_order_of_names(values: NamedValues) -> No
     assert values.list("no such prefix") == []
 
 
-def test_a_value_ends_when_its_time_is_over(values: NamedValues) -> None:
+def test_value_expires_after_its_ttl(values: NamedValues) -> None:
     assert values.put("mortal", b"soon gone", ttl_s=0.2).applied
     assert values.put("immortal", b"stays", ttl_s=3_600).applied
     retry(lambda: values.get("mortal") is None, "the end of the value")
     assert values.get("immortal") is not None
 
 
-def test_one_of_many_who_compare_and_set_wins_each_round(
+def test_concurrent_compare_and_set_has_one_winner_per_version(
     values: NamedValues, shared: LocalCluster
 ) -> None:
     """Goal: a counter that four clients raise by compare-and-set counts every success, once."""
@@ -104,7 +104,7 @@ def test_one_of_many_who_compare_and_set_wins_each_round(
     won: list[int] = []
 
     def work(zone: str) -> None:
-        with client_of(shared, zone, call_deadline_s=PATIENCE_S) as client:
+        with client_of(shared, zone, call_deadline_s=TIMEOUT_S) as client:
             mine = NamedValues(client)
             for _ in range(10):
                 while True:
@@ -119,20 +119,20 @@ def test_one_of_many_who_compare_and_set_wins_each_round(
     for worker in workers:
         worker.start()
     for worker in workers:
-        worker.join(PATIENCE_S)
+        worker.join(TIMEOUT_S)
     assert sorted(won) == list(range(1, 41))
     found = values.get("counter")
     assert found is not None
     assert found.value == b"40"
 
 
-async def test_a_watch_tells_of_every_change_in_its_order(shared: LocalCluster) -> None:
+async def test_watch_reports_every_change_of_a_name_in_order(shared: LocalCluster) -> None:
     async with AsyncClient(
         shared.endpoints,
         namespace="strong",
         fingerprint=OPAQUE,
         policy=POLICY,
-        settings=ClientSettings(call_deadline_s=PATIENCE_S),
+        settings=ClientSettings(call_deadline_s=TIMEOUT_S),
     ) as client:
         values = AsyncNamedValues(client)
         names = ("watched/0", "watched/1", "watched/2")
@@ -146,7 +146,7 @@ async def test_a_watch_tells_of_every_change_in_its_order(shared: LocalCluster) 
 
         watching = asyncio.ensure_future(watch())
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while {name for name, _ in seen} != set(names):  # until all shards are watched
                     for name in names:
                         await values.put(name, b"")
@@ -163,8 +163,8 @@ async def test_a_watch_tells_of_every_change_in_its_order(shared: LocalCluster) 
         finally:
             watching.cancel()
         for name, made in wanted.items():  # one name's changes are in order, not those of several
-            told = [one for one in seen if one[0] == name]
-            assert told[told.index(made[0]) :] == made
+            reported = [one for one in seen if one[0] == name]
+            assert reported[reported.index(made[0]) :] == made
         assert {name for name, _ in seen} == set(names)
 
 
@@ -190,7 +190,7 @@ def test_bad_arguments_name_field_and_limit(
     assert caught.value.limit or caught.value.hint
 
 
-def test_what_was_acknowledged_survives_kills(cluster: LocalCluster) -> None:
+def test_acknowledged_values_survive_kills(cluster: LocalCluster) -> None:
     """Goal: nothing acknowledged is lost to one kill, nor to a kill of all; minorities refuse."""
     with ExitStack() as stack:
         client = stack.enter_context(client_of(cluster, call_deadline_s=20.0))

@@ -13,7 +13,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import NamedValues
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.strong.test_real_nodes import (
-    PATIENCE_S,
+    TIMEOUT_S,
     block,
     client_of,
     holds,
@@ -41,7 +41,7 @@ def cluster(etcd: EtcdServer, tmp_path: Path) -> Iterator[LocalCluster]:
         yield running
 
 
-def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
+def test_acknowledged_writes_survive_killing_all_nodes_and_etcd(
     cluster: LocalCluster, etcd: EtcdServer
 ) -> None:
     with client_of(cluster, call_deadline_s=10.0) as client:
@@ -59,7 +59,7 @@ def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
     for name in names:
         cluster.process(name).start()
     for name in names:
-        cluster.process(name).wait_ready(time.monotonic() + PATIENCE_S)
+        cluster.process(name).wait_ready(time.monotonic() + TIMEOUT_S)
     with client_of(cluster, call_deadline_s=10.0) as client:
         retry(lambda: holds(client, 1, block(1)), "the block after the kill")
         found = NamedValues(client).get("head")
@@ -71,7 +71,7 @@ def test_what_was_acknowledged_outlives_the_kill_of_all_nodes_and_of_etcd(
 
 
 @pytest.mark.smoke
-def test_a_leader_that_is_gone_is_no_hindrance(cluster: LocalCluster) -> None:
+def test_writes_and_reads_continue_after_the_leader_is_killed(cluster: LocalCluster) -> None:
     with client_of(cluster, call_deadline_s=10.0) as client:
         stored(client, 1, block(1))
         roles = {

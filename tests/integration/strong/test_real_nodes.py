@@ -24,7 +24,7 @@ from tests.integration.support.values import OPAQUE
 pytestmark = pytest.mark.slow
 
 POLICY: Final = NamespacePolicy(tier="strong")
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 TOKENS: Final = OPAQUE.block_tokens
 SIZE: Final = 200_000
 
@@ -50,7 +50,7 @@ def client_of(cluster: LocalCluster, zone: str = "", **options: object) -> Clien
         zone=zone or cluster.members[0].zone,
         settings=settings,
     )
-    made.connect(PATIENCE_S)
+    made.connect(TIMEOUT_S)
     return made
 
 
@@ -89,10 +89,10 @@ def test_every_acknowledged_block_outlives_the_kill_of_all_nodes(cluster: LocalC
         cluster.process(member.name).kill()
     for member in cluster.members:
         process = cluster.process(member.name)
-        assert process.wait(time.monotonic() + PATIENCE_S)
+        assert process.wait(time.monotonic() + TIMEOUT_S)
         process.start()
     for member in cluster.members:
-        cluster.process(member.name).wait_ready(time.monotonic() + PATIENCE_S)
+        cluster.process(member.name).wait_ready(time.monotonic() + TIMEOUT_S)
     for member in cluster.members:
         with client_of(cluster, member.zone) as client:
             for number in range(20):
@@ -100,7 +100,7 @@ def test_every_acknowledged_block_outlives_the_kill_of_all_nodes(cluster: LocalC
                 retry(lambda: holds(client, number, data), f"{number} in {member.zone}")  # noqa: B023
 
 
-def test_a_zone_that_is_gone_costs_nothing_that_was_acknowledged(cluster: LocalCluster) -> None:
+def test_zone_loss_loses_no_acknowledged_block(cluster: LocalCluster) -> None:
     with client_of(cluster) as client:
         stored(client, 1, block(1))
         cluster.process(cluster.members[0].name).kill()
@@ -108,7 +108,7 @@ def test_a_zone_that_is_gone_costs_nothing_that_was_acknowledged(cluster: LocalC
         result = stored(client, 2, block(2))
         assert cluster.members[0].zone not in result.zones
         cluster.process(cluster.members[0].name).start()
-        cluster.process(cluster.members[0].name).wait_ready(time.monotonic() + PATIENCE_S)
+        cluster.process(cluster.members[0].name).wait_ready(time.monotonic() + TIMEOUT_S)
 
         def whole() -> bool:
             nodes = [node for node in client.status() if node.reachable]
@@ -118,7 +118,9 @@ def test_a_zone_that_is_gone_costs_nothing_that_was_acknowledged(cluster: LocalC
         retry(whole, "the zone that came back has everything")
 
 
-def test_the_minority_refuses_and_its_replica_says_how_old_it_is(cluster: LocalCluster) -> None:
+def test_minority_refuses_linearizable_calls_and_reports_replica_staleness(
+    cluster: LocalCluster,
+) -> None:
     with client_of(cluster, stall_s=2.0) as client:
         stored(client, 1, block(1))
         assert holds(client, 1, block(1))
@@ -129,7 +131,7 @@ def test_the_minority_refuses_and_its_replica_says_how_old_it_is(cluster: LocalC
         result = client.store(prompt(2), [block(2)], deadline_s=3.0)
         assert result.refused == 1
         assert not client.lookup(prompt(1), budget_s=2.0)
-        hit = client.lookup(prompt(1), budget_s=PATIENCE_S, consistency="replica")
+        hit = client.lookup(prompt(1), budget_s=TIMEOUT_S, consistency="replica")
         assert hit.staleness_s > 0
         assert hit.blocks[0].nodes == (f"kvorum-{zone}-0",)
         assert [bytes(one) for one in client.fetch(hit).blocks] == [block(1)]
@@ -157,7 +159,7 @@ def test_deletions_and_versions_reach_every_zone(cluster: LocalCluster) -> None:
         assert holds(other, 2, block(2))
 
 
-def test_what_clients_of_all_zones_saw_is_linearizable(
+def test_history_of_clients_in_all_zones_is_linearizable(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     path = tmp_path / "history.jsonl"
@@ -169,7 +171,7 @@ def test_what_clients_of_all_zones_saw_is_linearizable(
             cluster.endpoints, namespace="h", fingerprint=OPAQUE, policy=POLICY, zone=zone,
             settings=settings,
         ) as client:  # fmt: skip
-            await client.connect(PATIENCE_S)
+            await client.connect(TIMEOUT_S)
             for _ in range(40):
                 key = prompt(draw.randrange(3))
                 if draw.random() < 0.5:
@@ -189,8 +191,8 @@ def test_what_clients_of_all_zones_saw_is_linearizable(
     assert not report.gave_up
 
 
-def test_a_zone_that_is_cut_off_is_no_dead_end(cluster: LocalCluster) -> None:
-    """A node that hangs keeps neither writers nor readers from the others, for long."""
+def test_reads_and_writes_continue_while_a_zone_hangs(cluster: LocalCluster) -> None:
+    """A hung node delays writers and readers only until they fail over."""
     with client_of(cluster) as client:
         stored(client, 1, block(1))
         cluster.process(cluster.members[0].name).pause()
@@ -202,7 +204,7 @@ def test_a_zone_that_is_cut_off_is_no_dead_end(cluster: LocalCluster) -> None:
         retry(lambda: holds(client, 2, block(2)), "read after it woke up")
 
 
-def test_ranks_meet_and_their_parts_show_together(cluster: LocalCluster) -> None:
+def test_parts_of_two_ranks_become_visible_together(cluster: LocalCluster) -> None:
     fingerprint = replace(OPAQUE, tp_size=2)
     clients = [
         Client(
@@ -217,7 +219,7 @@ def test_ranks_meet_and_their_parts_show_together(cluster: LocalCluster) -> None
         for part in (0, 1)
     ]
     for client in clients:
-        client.connect(PATIENCE_S)
+        client.connect(TIMEOUT_S)
     try:
         retry(lambda: clients[0].store(prompt(1), [block(1)]), "the first part")
         assert not clients[0].lookup(prompt(1))

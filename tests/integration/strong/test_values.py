@@ -43,7 +43,7 @@ def test_a_large_value_is_staged_read_everywhere_and_collected(tmp_path: Path) -
     asyncio.run(asyncio.wait_for(scenario(), 120.0))
 
 
-def test_a_value_that_two_zones_do_not_take_is_refused(tmp_path: Path) -> None:
+def test_value_of_invalid_size_or_without_two_zones_is_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:
             for size in (0, (64 << 20) + 1):

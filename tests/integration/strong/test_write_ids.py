@@ -14,7 +14,7 @@ from kvorum.client.transport.bulk.strong_put import StrongPut
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import OutcomeUnknownError
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2, named_pb2, named_pb2_grpc
-from tests.integration.support.prompts import PATIENCE_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
 from tests.integration.support.wire import request_context
@@ -39,7 +39,7 @@ def connect(cluster, transport="auto"):
         policy=NamespacePolicy(tier="strong"),
         settings=ClientSettings(transport=transport),
     )
-    client.connect(PATIENCE_S)
+    client.connect(TIMEOUT_S)
     return client
 
 
@@ -126,14 +126,14 @@ def test_resolving_returns_the_result_or_cancels_the_write(cluster):
             write_id=write_id,
         )
         request = named_pb2.PutNamedRequest(open=opening, data=value)
-        return named_pb2_grpc.NamedServiceStub(first).PutNamed(iter([request]), PATIENCE_S)
+        return named_pb2_grpc.NamedServiceStub(first).PutNamed(iter([request]), TIMEOUT_S)
 
     def resolve(write_id):
         namespace = common_pb2.NamespaceRef(name="strong", fingerprint_digest=TENSORS.digest())
         request = cache_pb2.ResolveWriteRequest(
             context=request_context(), namespace=namespace, write_id=write_id, named=True
         )
-        return cache_pb2_grpc.CacheServiceStub(second).ResolveWrite(request, PATIENCE_S).results
+        return cache_pb2_grpc.CacheServiceStub(second).ResolveWrite(request, TIMEOUT_S).results
 
     first, second = map(grpc.insecure_channel, cluster.endpoints[:2])
     applied, cancelled = (f"write:{secrets.token_hex(16)}:1:1" for _ in range(2))

@@ -1,7 +1,7 @@
 """Three zones in this process: real stores, real gRPC between them, and one log that always agrees.
 
 The log stands in for the consensus group: every command is applied to all machines that are not cut
-off, at once. What the strong tier does around it is the real thing.
+off, at once. The strong tier around it is production code.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ KEY = bytes(range(64))
 
 
 class Log:
-    """What all zones agree on.
+    """The log shared by all zones.
 
     Attributes:
         clock_ms: the log's clock.
-        lost: how many of the next commands are applied without anybody being told.
+        lost: how many of the next commands are applied without a response.
     """
 
     def __init__(self) -> None:
@@ -205,7 +205,7 @@ class Zones:
         return self
 
     def know(self, other: Zones) -> None:
-        """Let every zone ask the members of another shard."""
+        """Let every zone reach the members of another shard."""
         channels = self._grpc_only()
         members = other.zones[0].context.members
         far = [PeerClient(member, bit, channels, b"") for bit, member in enumerate(members)]

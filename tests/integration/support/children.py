@@ -1,4 +1,4 @@
-"""Test code in a process of its own: started, spoken with over pipes, and always ended."""
+"""Runs test code in a child process that communicates over pipes and is always terminated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fresh process that looks a prompt up and fetches it, and says what it saw."""
+"""A fresh process that looks up and fetches a prompt, and prints the result."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.client import Client
-from tests.integration.support.prompts import PATIENCE_S
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.values import TENSORS
 
 KINDS: Final[dict[str, Callable[[list[int]], Any]]] = {
@@ -28,8 +28,8 @@ KINDS: Final[dict[str, Callable[[list[int]], Any]]] = {
 def look(endpoints: list[str], namespace: str, tokens: list[int], kind: str) -> dict[str, Any]:
     """Return the keys and a digest of the bytes that this process finds."""
     with Client(endpoints, namespace=namespace, fingerprint=TENSORS, create=False) as client:
-        hit = client.lookup(KINDS[kind](tokens), budget_s=PATIENCE_S)
-        fetched = client.fetch(hit, deadline_s=PATIENCE_S)
+        hit = client.lookup(KINDS[kind](tokens), budget_s=TIMEOUT_S)
+        fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
         return {
             "keys": [block.key.hex() for block in hit.blocks],
             "tokens": fetched.tokens,

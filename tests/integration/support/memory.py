@@ -1,4 +1,4 @@
-"""What a node's memory holds: how much of it is resident, and a bit flipped in its arena."""
+"""Measures a node's resident memory, and flips bits in its arena."""
 
 from __future__ import annotations
 

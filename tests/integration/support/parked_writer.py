@@ -71,7 +71,7 @@ def _stop(
 def park(
     address: str, scope: Scope, stores: Sequence[Torn], condition: cache_pb2.PutCondition.ValueType
 ) -> list[object]:
-    """Open all stores, and return the calls when each stands at its byte; dropped, they end."""
+    """Open all stores, and return the calls once each has stalled; dropping them ends them."""
     wire = Wire(address)
     calls: list[object] = [wire]
     standing = threading.Semaphore(0)

@@ -11,11 +11,11 @@ import numpy.typing as npt
 from kvorum.client import Client, ClientSettings, Fetched, Fingerprint, StoreResult
 from tests.integration.support.values import TENSORS, draw_kv, draw_tokens
 
-PATIENCE_S: Final = 20.0
-"""Budget and deadline where a test is not about time: this machine may be slow."""
+TIMEOUT_S: Final = 20.0
+"""The budget and deadline for tests that are not about timing; the machine may be slow."""
 
-PATIENT: Final = ClientSettings(hedge_budget=0.0, hedge_burst=0, stall_s=5.0)
-"""A client that asks the nearest replica and waits for it: no other is asked for being faster."""
+NO_HEDGING: Final = ClientSettings(hedge_budget=0.0, hedge_burst=0, stall_s=5.0)
+"""Settings for a client that waits for the nearest replica and never hedges."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Prompt:
 
 def store(client: Client, prompt: Prompt, *, overwrite: bool = False) -> StoreResult:
     """Store a prompt; nothing of it may be refused."""
-    result = client.store(prompt.tokens, prompt.kv, overwrite=overwrite, deadline_s=PATIENCE_S)
+    result = client.store(prompt.tokens, prompt.kv, overwrite=overwrite, deadline_s=TIMEOUT_S)
     if result.refused:
         raise AssertionError(f"refused: {result.errors}")
     return result
@@ -47,8 +47,8 @@ def store(client: Client, prompt: Prompt, *, overwrite: bool = False) -> StoreRe
 
 def load(client: Client, tokens: list[int]) -> Fetched:
     """Look a prompt up and fetch what was found."""
-    hit = client.lookup(tokens, budget_s=PATIENCE_S)
-    return client.fetch(hit, deadline_s=PATIENCE_S)
+    hit = client.lookup(tokens, budget_s=TIMEOUT_S)
+    return client.fetch(hit, deadline_s=TIMEOUT_S)
 
 
 def same_kv(fetched: Fetched, prompt: Prompt) -> bool:

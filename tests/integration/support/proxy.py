@@ -1,7 +1,7 @@
-"""A TCP proxy that does to bytes what networks do: flip a bit, cut, delay, swallow.
+"""A TCP proxy that injects network faults: bit flips, cuts, delays and black holes.
 
-Faults are aimed with a *marker*, a run of bytes that a test puts into a payload: where in a
-connection the payload lies is gRPC's business, and a marker finds it in either direction.
+A fault is aimed with a *marker*, a byte sequence that a test puts into a payload. gRPC decides
+where the payload lies in a connection, and the marker locates it in either direction.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class BlackHole:
-    """Holds everything back: connections stay open, new ones are taken, and nothing answers."""
+    """Holds all traffic back: connections stay open and are accepted, but get no response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,12 +82,12 @@ class FaultProxy:
         return f"127.0.0.1:{self.port}"
 
     def arm(self, fault: Fault) -> None:
-        """Let `fault` hit from now on."""
+        """Inject `fault` from now on."""
         self.trips = 0
         self.fault = fault
 
     def heal(self) -> None:
-        """Pass everything on again, unharmed."""
+        """Forward all traffic unchanged again."""
         self.fault = None
 
     async def start(self) -> None:
@@ -154,7 +154,7 @@ class _Connection:
                 if cut:
                     break
         except OSError:
-            self.abort()  # one side is gone: tell the other
+            self.abort()  # one side is gone: close the other
         for end in self._writers:
             end.close()  # what was passed on still arrives
 
@@ -169,7 +169,7 @@ class _Connection:
                     await asyncio.sleep(_POLL_S)
 
     def _harm(self, data: bytes, direction: Direction) -> tuple[bytes, bool]:
-        """Return what goes on of `data`, and whether the connection ends behind it."""
+        """Return the part of `data` to forward, and whether the connection ends after it."""
         fault = self._proxy.fault
         if fault is not self._fault:
             self._fault, self._left = fault, None

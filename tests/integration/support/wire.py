@@ -1,7 +1,7 @@
-"""Wire: one node spoken to with nothing but the generated protobuf code, as any language could.
+"""Wire: calls one node using only the generated protobuf code, as any language could.
 
-It checks nothing and hides nothing, so a test can send what no client would, stop at any byte, and
-see exactly what the node answers.
+It validates and hides nothing, so a test can send what no client would, stop at any byte, and see
+the node's exact response.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Scope:
 
 @dataclass(slots=True)
 class Got:
-    """What came of one item of a get."""
+    """The result of one item of a get."""
 
     miss: int = 0
     group: int = 0
@@ -174,7 +174,7 @@ class Wire:
 
     Args:
         address: host:port of the node, or of a proxy before it.
-        token: bearer token, if the cluster asks for one.
+        token: bearer token, if the cluster requires one.
     """
 
     def __init__(self, address: str, token: str | None = None) -> None:
