@@ -1,4 +1,4 @@
-"""`python -m tests.chaos`: hurt a real cluster and judge what clients saw; status 1 if it broke."""
+"""`python -m tests.chaos`: inject faults into a real cluster; exit with 1 on a violation."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def main() -> int:
 
 
 def described(outcome: Outcome) -> str:
-    """Return a run in words."""
+    """Return a text summary of a run."""
     found = outcome.as_json()
     lines = [f"{kind}: {count}" for kind, count in found["faults"].items()]
     lines.append(f"operations: {found['operations']}, {found['keys']} keys, {found['took_s']} s")

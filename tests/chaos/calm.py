@@ -1,7 +1,7 @@
-"""`python -m tests.chaos.calm`: nobody does any harm, and no group may elect anybody.
+"""`python -m tests.chaos.calm`: without faults, no group may hold an election.
 
-Three zones stand idle, or move as many blocks of the eventual tier as they can (`--bulk`), for some
-minutes; a term that grew meanwhile is an election that nobody needed. Exit status 1 if one did.
+For some minutes, three zones stay idle or transfer blocks of the eventual tier at full rate
+(`--bulk`). A term that grows indicates a spurious election, and the exit status is then 1.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvorum.client import Client, NamespacePolicy
 from tests.integration.support.values import OPAQUE
 
 _MIB: Final = 1 << 20
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 _BLOCKS: Final = 16
 _PROMPTS: Final = 8
 
@@ -62,7 +62,7 @@ def watched(cluster: LocalCluster, duration_s: float, workers: int) -> dict[str,
             each.start()
         time.sleep(max(end - time.monotonic(), 0.0))
         for each in loads:
-            each.join(_PATIENCE_S)
+            each.join(_TIMEOUT_S)
             if each.exitcode:
                 raise RuntimeError(f"a worker ended with {each.exitcode}")
         after = _settled(client)
@@ -98,13 +98,13 @@ def _client(endpoints: Sequence[str], namespace: str) -> Client:
     client = Client(
         endpoints, namespace=namespace, fingerprint=OPAQUE, policy=NamespacePolicy(replicas=3)
     )
-    client.connect(_PATIENCE_S)
+    client.connect(_TIMEOUT_S)
     return client
 
 
 def _settled(client: Client) -> dict[str, int]:
     """Return the highest term of every group, once each has a leader."""
-    end = time.monotonic() + _PATIENCE_S
+    end = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < end:
         replicas = [replica for node in client.status() for replica in node.groups]
         led = {replica.group for replica in replicas if replica.role == "leader"}

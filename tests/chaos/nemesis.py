@@ -1,4 +1,4 @@
-"""Nemesis: one fault after the other, each followed by proof that the cluster serves again."""
+"""Nemesis: injects one fault at a time, and checks after each that the cluster recovers."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from tests.chaos.zones import ZONES, ChaosCluster, Host, restart
 
 SERVES_AGAIN_S: Final = 60.0
 _CALM_S: Final = (0.5, 2.0)
-_OFTEN: Final = {"leader_kill": 3, "zone_kill": 3, "pause": 2}
-"""How often a kind is done in every turn but the first, where that is not once."""
+_REPEATS: Final = {"leader_kill": 3, "zone_kill": 3, "pause": 2}
+"""Repetitions of a fault kind in every round but the first; the default is one."""
 _SKEWS_S: Final = (-86_400.0, -30.0, 30.0, 3_600.0)
 
 
 class Nemesis:
-    """Does harm, and undoes it.
+    """Injects and heals faults.
 
     Attributes:
-        faults: how often each kind was done.
+        faults: how often each kind was injected.
         recovery_ms: after each kill of a leader's zone, the time until the next acknowledgement.
-        silent: what never came back.
+        silent: failures to recover.
 
     Args:
-        cluster: whom it is done to.
-        network: how they reach one another.
-        probes: clients that tell when it serves again.
-        watcher: a client that tells who leads.
-        seed: what is done.
+        cluster: the cluster under test.
+        network: the network between its zones.
+        probes: clients that detect when it serves again.
+        watcher: a client that reports the leaders.
+        seed: selects the faults.
     """
 
     def __init__(
@@ -70,13 +70,13 @@ class Nemesis:
         }
 
     async def run(self, until: float, kinds: Sequence[str]) -> None:
-        """Do every kind in an order of chance, until a time of the monotonic clock.
+        """Inject every kind in random order until a deadline on the monotonic clock.
 
-        The first turn is not cut short: each kind is done once at least.
+        The first round always completes, so each kind is injected at least once.
         """
         turn = 0
         while not turn or time.monotonic() < until:
-            order = [kind for kind in kinds for _ in range(_OFTEN.get(kind, 1) if turn else 1)]
+            order = [kind for kind in kinds for _ in range(_REPEATS.get(kind, 1) if turn else 1)]
             self._draw.shuffle(order)
             for kind in order:
                 if turn and time.monotonic() >= until:
@@ -142,7 +142,7 @@ class Nemesis:
         )
 
     async def _one_way(self) -> None:
-        """A zone is not heard by one or both of the others, and hears them."""
+        """Drop the packets from a zone to one or both of the others, but not the reverse."""
         zone = self._draw.choice(ZONES)
         others = [other for other in ZONES if other != zone]
         await self._cut(
@@ -164,7 +164,7 @@ class Nemesis:
     # ------------------------------------------------------------ disks and clocks
 
     async def _disk_full(self) -> None:
-        """A disk without a free byte; what stops itself is started again, as an operator would."""
+        """Fill a disk, and restart a node that halts, as an operator would."""
         host = self._draw.choice(list(self._cluster.hosts.values()))
         filler = host.disk / "filler"
         try:
@@ -181,7 +181,7 @@ class Nemesis:
         try:
             await self._for(1.0, 3.0)
             async with asyncio.timeout(SERVES_AGAIN_S):
-                while host.shim.refused == before:  # the load will get there
+                while host.shim.refused == before:  # the load will trigger a sync
                     await asyncio.sleep(0.05)
         finally:
             host.shim.fail_syncs(0)
@@ -199,7 +199,7 @@ class Nemesis:
         host.process.kill()
         await asyncio.to_thread(restart, [host])
 
-    # ------------------------------------------------------------ what all of them need
+    # ------------------------------------------------------------ shared steps
 
     async def _for(self, low_s: float, high_s: float) -> None:
         await asyncio.sleep(self._draw.uniform(low_s, high_s))

@@ -1,11 +1,11 @@
-"""Network: a host for each zone, and a router between them that drops what a test says.
+"""Network: a host for each zone, and a router between them that drops selected traffic.
 
     zone a ──┐
     zone b ──┼── router ── clients (this process)
     zone c ──┘
 
-Hosts are network namespaces of Linux, which only root may make. A cut drops packets in one
-direction without a word: nobody is told, and connections stay open.
+Hosts are network namespaces of Linux, which only root may create. A cut silently drops packets in
+one direction, and connections stay open.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Network:
         return f"10.{self._block}.{self._nets[host]}.2"
 
     def command(self, zone: str) -> list[str]:
-        """Return what begins a command that is to run on a zone's host."""
+        """Return the command prefix that runs a program on a zone's host."""
         return ["ip", "netns", "exec", self._host(zone)]
 
     @property
@@ -115,7 +115,7 @@ class Network:
             _ip(*inside, "route", "add", f"10.{self._block}.0.0/16", "via", gateway)
 
     def _remove(self) -> None:
-        """Remove every host, whose links go with it, soon; and the link here, at once."""
+        """Remove the local link now, and every host; their links disappear asynchronously."""
         if self._link:
             _ip("link", "delete", self._link)
             self._link = ""

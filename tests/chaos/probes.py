@@ -1,4 +1,4 @@
-"""Probes: how soon a client of a zone is acknowledged something."""
+"""Probes: measure how soon a client in a zone gets a write acknowledged."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
 
 
 class Probes:
-    """One client of each zone that writes when it is asked to.
+    """One client per zone that writes on demand.
 
     Args:
         reach: the cluster.
-        folder: where histories go.
-        tally: where they count.
+        folder: the directory for histories.
+        tally: counts the outcomes.
     """
 
     def __init__(self, reach: ClientFactory, folder: Path, tally: StrongCounters) -> None:
@@ -32,10 +32,10 @@ class Probes:
         """Where the histories are."""
         return [prober.history for prober in self._probers.values()]
 
-    async def start(self, patience_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Connect all clients."""
         for prober in self._probers.values():
-            await prober.start(patience_s)
+            await prober.start(timeout_s)
 
     async def close(self) -> None:
         """Disconnect all clients."""
@@ -43,9 +43,9 @@ class Probes:
             await prober.close()
 
     async def recovery_s(self, zone: str, limit_s: float) -> float | None:
-        """Return the seconds until a client of `zone` is acknowledged something; None for too long.
+        """Return the seconds until a write from `zone` is acknowledged; None on timeout.
 
-        A probe begins every 20 ms, so that none that hangs hides how soon another would do.
+        A probe starts every 20 ms, so that a hung probe does not delay the measurement.
         """
         prober, begun = self._probers[zone], time.monotonic()
         probes: set[asyncio.Task[bool]] = set()

@@ -1,4 +1,4 @@
-"""One run of chaos: a cluster, its clients, its nemesis, and the judgement of what they saw."""
+"""One chaos run: a cluster, its clients, a nemesis, and the check of their histories."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.chaos.zones import ZONES, ChaosCluster
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run came to.
+    """The result of a run.
 
     Attributes:
-        nemesis: what was done.
-        tally: what clients met.
-        report: what the checker says of all histories.
-        lost: the same of writes and last reads alone: keys whose acknowledged writes are gone.
-        histories: where they are.
+        nemesis: the injected faults.
+        tally: the outcomes that clients saw.
+        report: the checker's report on all histories.
+        lost: the report on writes and final reads only: keys that lost acknowledged writes.
+        histories: the history files.
         took_s: seconds that the load ran.
     """
 
@@ -42,13 +42,13 @@ class Outcome:
 
     @property
     def ok(self) -> bool:
-        """Whether everything held and came back."""
+        """Whether all checks passed and the cluster always recovered."""
         held = self.report.ok and self.lost.ok
         return held and not (self.wrong_bytes or self.nemesis.silent or self.tally.defects)
 
     @property
     def wrong_bytes(self) -> int:
-        """Values that nobody wrote, and payloads that failed their checksum at a client."""
+        """Values that were never written, and payloads that failed their checksum at a client."""
         return invented(self.report) + self.tally.wrong
 
     def as_json(self) -> dict[str, Any]:
@@ -81,7 +81,7 @@ async def run(
     Args:
         folder: where logs and histories go; must be empty.
         duration_s: seconds after which no fault begins.
-        seed: what is done, by clients and nemesis. Real processes do not repeat a run exactly.
+        seed: seeds the clients and the nemesis. Real processes do not repeat a run exactly.
         shards: nodes of each zone.
         kinds: of faults; none for all.
     """

@@ -1,4 +1,4 @@
-"""Shim: makes a node's disk refuse to sync and its wall clock wrong, while it runs."""
+"""Shim: injects sync failures and wall-clock skew into a running node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Shim:
 
     Args:
         library: what `compile_shim` returned.
-        path: a file for what the node is told; made anew.
+        path: the control file that the node reads; recreated.
     """
 
     def __init__(self, library: Path, path: Path) -> None:

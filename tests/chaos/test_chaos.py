@@ -1,4 +1,4 @@
-"""Chaos in its short form: every kind of fault once, and nothing is lost or wrong."""
+"""A short chaos run: each kind of fault once, with no data lost or corrupted."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.chaos.run import run
 
 
 def missing() -> str:
-    """Return what this machine does not let chaos do; nothing if it lets it do everything."""
+    """Return the prerequisites for chaos tests that this machine lacks."""
     if os.geteuid() != 0:
         return "only root may make hosts and mount disks"
     for words in (["ip", "netns", "list"], ["cc", "--version"], ["unshare", "-nm", "true"]):
@@ -30,11 +30,11 @@ needs_root = pytest.mark.skipif(bool(why := missing()), reason=why or "nothing i
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(900)
-async def test_nothing_acknowledged_is_lost_whatever_breaks(tmp_path: Path) -> None:
+async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> None:
     outcome = await run(tmp_path, duration_s=60.0, seed=20_261_201)
     found = outcome.as_json()
-    told = {name: value for name, value in found.items() if name not in ("histories", "done")}
-    assert outcome.ok, told
+    summary = {name: value for name, value in found.items() if name not in ("histories", "done")}
+    assert outcome.ok, summary
     assert set(outcome.nemesis.faults) == set(outcome.nemesis.kinds)
     assert len(outcome.nemesis.recovery_ms) == outcome.nemesis.faults["leader_kill"]
     assert {"get value", "put", "get block", "store block"} <= found["done"].keys()

@@ -1,4 +1,4 @@
-"""The faults of chaos happen: packets are dropped one way, syncs fail, clocks are wrong."""
+"""The fault injectors work: one-way packet loss, sync failures and clock skew."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ except TimeoutError:
 """
 
 
-def heard(network: Network, source: str, target: str, wait_s: float) -> str:
-    """Return from whom `target` hears when `source` sends it a packet, or "nothing"."""
+def received_from(network: Network, source: str, target: str, wait_s: float) -> str:
+    """Send a packet from `source`; return the sender that `target` sees, or "nothing"."""
     address = network.address(target)
     command = [*network.command(target), sys.executable, "-c", _RECEIVE, address, str(wait_s)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
@@ -47,25 +47,25 @@ def heard(network: Network, source: str, target: str, wait_s: float) -> str:
 
 @pytest.mark.smoke
 @needs_root
-def test_a_cut_drops_what_goes_one_way_until_it_is_healed() -> None:
+def test_cut_drops_packets_in_one_direction_until_healed() -> None:
     with Network(("a", "b")) as network:
-        assert heard(network, "a", "b", 10.0) == network.address("a")
-        assert heard(network, CLIENTS, "b", 10.0) == network.address(CLIENTS)
+        assert received_from(network, "a", "b", 10.0) == network.address("a")
+        assert received_from(network, CLIENTS, "b", 10.0) == network.address(CLIENTS)
         network.cut("a", "b")
         network.cut("a", "b")
         network.cut(CLIENTS, "b")
-        assert heard(network, "a", "b", 0.5) == "nothing"
-        assert heard(network, CLIENTS, "b", 0.5) == "nothing"
-        assert heard(network, "b", "a", 10.0) == network.address("b")
+        assert received_from(network, "a", "b", 0.5) == "nothing"
+        assert received_from(network, CLIENTS, "b", 0.5) == "nothing"
+        assert received_from(network, "b", "a", 10.0) == network.address("b")
         network.heal()
         assert not network.cuts
-        assert heard(network, "a", "b", 10.0) == network.address("a")
+        assert received_from(network, "a", "b", 10.0) == network.address("a")
     names = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     assert f"kvorum-{os.getpid()}-" not in names
 
 
 @needs_root
-def test_what_a_killed_run_left_is_removed_and_what_another_one_uses_is_not() -> None:
+def test_only_network_namespaces_of_dead_runs_are_removed() -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
     names = [f"kvorum-{pid}-x" for pid in (ended.pid, os.getppid())]
@@ -73,14 +73,14 @@ def test_what_a_killed_run_left_is_removed_and_what_another_one_uses_is_not() ->
         for name in names:
             subprocess.run(["ip", "netns", "add", name], check=True)
         with Network(()):
-            told = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True)
-        assert [name in told.stdout for name in names] == [False, True]
+            listed = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True)
+        assert [name in listed.stdout for name in names] == [False, True]
     finally:
         for name in names:
             subprocess.run(["ip", "netns", "delete", name], check=False, capture_output=True)
 
 
-def test_a_disk_refuses_to_sync_and_a_clock_is_wrong_for_as_long_as_that_is_said(
+def test_shim_injects_and_clears_sync_failures_and_clock_skew(
     tmp_path: Path,
 ) -> None:
     shim = Shim(compile_shim(tmp_path), tmp_path / "faults")

@@ -1,4 +1,4 @@
-"""The count of bytes between zones against the kernel's, with a network namespace for each zone."""
+"""Compares the cross-zone byte count with the kernel's, using a network namespace per zone."""
 
 import json
 import os
@@ -31,7 +31,7 @@ def sent_bytes(command=(), prefix="kv"):
 @pytest.mark.parametrize(
     ("tier", "transport"), [("eventual", "tcp"), ("strong", "tcp"), ("eventual", "grpc")]
 )
-def test_count_agrees_with_the_kernel(tmp_path, tier, transport):
+def test_cross_zone_byte_count_agrees_with_the_kernel(tmp_path, tier, transport):
     """The client has a host and a zone of its own, so all that any host sends crosses zones."""
     settings = ClientSettings(transport=transport, lookup_budget_s=5.0)
     options = {"namespace": "n", "fingerprint": OPAQUE, "policy": NamespacePolicy(tier=tier)}

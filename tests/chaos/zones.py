@@ -32,7 +32,7 @@ _PORT: Final = 7_411
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One node: who it is, its process, its disk, and what is told to it."""
+    """One node: its identity, process, disk and fault shim."""
 
     member: Member
     process: NodeProcess
@@ -44,7 +44,7 @@ class ChaosCluster:
     """Three zones, as a context manager.
 
     Args:
-        folder: where everything lies.
+        folder: the directory for all files.
         network: the hosts.
         shards: nodes of each zone.
     """
@@ -139,7 +139,7 @@ class ChaosCluster:
 
 
 def restart(hosts: Sequence[Host]) -> None:
-    """Start what does not run, and wait until all of it serves."""
+    """Start the nodes that are down, and wait until all of them serve."""
     for host in hosts:
         if not host.process.running:
             host.process.start()
