@@ -1,4 +1,4 @@
-"""What a scenario plays on: an engine, its driver's arena, and short names for what it prints."""
+"""The scenario environment: an engine, its driver's arena, and short names for its output."""
 
 from __future__ import annotations
 

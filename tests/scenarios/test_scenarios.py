@@ -1,8 +1,8 @@
-"""Behaviour worth remembering, as scripts with their full output.
+"""Engine behaviour as scenario scripts with their full expected output.
 
-Goal: what the engine answers and asks for in the situations that matter reads as a story, and
-changes only on purpose. Method: every `*.txt` here is replayed command by command; what it prints
-must equal the file. `pytest tests/scenarios --rewrite` writes the files anew.
+Goal: the engine's replies and effects in important situations are readable and change only on
+purpose. Method: every `*.txt` here is replayed command by command, and its output must equal the
+file. `pytest tests/scenarios --rewrite` regenerates the files.
 """
 
 from pathlib import Path
@@ -16,7 +16,9 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
-def test_scenario(script: Path, request: pytest.FixtureRequest) -> None:
+def test_engine_scenario_matches_its_recorded_output(
+    script: Path, request: pytest.FixtureRequest
+) -> None:
     text = script.read_text()
     played = replay(text, Commands().run)
     if request.config.getoption("--rewrite", default=False):
@@ -26,5 +28,5 @@ def test_scenario(script: Path, request: pytest.FixtureRequest) -> None:
     assert "BYTES WRONG" not in played
 
 
-def test_there_are_scenarios() -> None:
+def test_scenario_files_are_found() -> None:
     assert len(SCRIPTS) >= 12

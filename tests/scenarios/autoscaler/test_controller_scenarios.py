@@ -2,7 +2,7 @@
 
 Method: `settings` replaces the controller, `restart` resumes a new one from the JSON state, and
 `see` repeats an observation every 15 s for `seconds`, until the first action. It prints each
-decision that differs from the one before. `pytest tests/scenarios --rewrite` writes the files anew.
+decision that differs from the one before. `pytest tests/scenarios --rewrite` regenerates the files.
 """
 
 import json
@@ -58,7 +58,9 @@ class Player:
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
-def test_scenario(script: Path, request: pytest.FixtureRequest) -> None:
+def test_controller_scenario_matches_its_recorded_output(
+    script: Path, request: pytest.FixtureRequest
+) -> None:
     text = script.read_text()
     played = replay(text, Player().run)
     if request.config.getoption("--rewrite", default=False):
