@@ -14,14 +14,14 @@ torch = pytest.importorskip("torch")
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings  # noqa: E402
 from kvorum.client import Client, ClientSettings, Fingerprint  # noqa: E402
 
-PATIENT: Final = ClientSettings(lookup_budget_s=10.0)
-"""A shared machine may stall any process for a while; what a stall costs is not tested here."""
+LONG_TIMEOUTS: Final = ClientSettings(lookup_budget_s=10.0)
+"""Long timeouts, because a shared machine may stall any process; stalls are not tested here."""
 
 _numbers = itertools.count()
 
 
 class OpenClient(Protocol):
-    """How a test gets a client."""
+    """A factory of clients."""
 
     def __call__(
         self,
@@ -29,20 +29,20 @@ class OpenClient(Protocol):
         *,
         endpoints: Any = None,
         namespace: str | None = None,
-        settings: ClientSettings = PATIENT,
+        settings: ClientSettings = LONG_TIMEOUTS,
     ) -> Client:
-        """Open a client, of the shared cluster and in a namespace of its own unless told."""
+        """Open a client, by default of the shared cluster and in a namespace of its own."""
 
 
 @pytest.fixture(scope="package", autouse=True)
 def one_thread() -> None:
-    """Let torch use one thread: so small models gain nothing from two, which wait by spinning."""
+    """Limit torch to one thread: tiny models gain nothing from a second, which busy-waits."""
     torch.set_num_threads(1)
 
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
-    """One node in a process of its own, for all tests that leave it alone."""
+    """One node in its own process, shared by all tests that inject no faults."""
     with LocalCluster(LocalSettings(zones=1, memory_bytes=256 << 20)) as running:
         yield running
 
@@ -64,7 +64,7 @@ def open_client(cluster: LocalCluster) -> Iterator[OpenClient]:
             *,
             endpoints: Any = None,
             namespace: str | None = None,
-            settings: ClientSettings = PATIENT,
+            settings: ClientSettings = LONG_TIMEOUTS,
         ) -> Client:
             return stack.enter_context(
                 Client(

@@ -34,7 +34,7 @@ def assert_new_keys(generator, **options):
     assert [reused(generator, **options) for _ in range(2)] == [0, 32]
 
 
-def test_selected_and_disabled_adapters(serve):
+def test_each_adapter_selection_has_its_own_keys(serve):
     model = adapted()
     generator = serve(model)
     assert_new_keys(generator, adapter_names=["two"])
@@ -52,7 +52,7 @@ def test_selected_and_disabled_adapters(serve):
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("prepared", [False, True])
-def test_hot_swap(serve, tmp_path, prepared):
+def test_hot_swapped_adapter_gets_new_keys(serve, tmp_path, prepared):
     model = adapted()
     model.save_pretrained(tmp_path)
     if prepared:
@@ -63,7 +63,7 @@ def test_hot_swap(serve, tmp_path, prepared):
     assert_new_keys(generator)
 
 
-def test_scaling_before_and_after_the_fingerprint(serve):
+def test_adapter_scale_changes_keys_before_and_after_fingerprinting(serve):
     model = adapted()
     generator = serve(model)
     assert_new_keys(generator)
@@ -73,7 +73,7 @@ def test_scaling_before_and_after_the_fingerprint(serve):
     assert reused(generator) == 32
 
 
-def test_merge(serve):
+def test_merging_an_adapter_changes_keys(serve):
     model = adapted()
     generator = serve(model)
     assert_new_keys(generator)
@@ -99,7 +99,7 @@ def test_merge(serve):
     ],
 )
 @pytest.mark.filterwarnings("ignore:Unsupported layer type")
-def test_every_kind_of_adapter_weight_counts(serve, config, weight):
+def test_every_kind_of_adapter_weight_changes_keys(serve, config, weight):
     model = peft.get_peft_model(make_model(), config).eval()
     generator = serve(model)
     assert generator.key_extras().adapter is None
@@ -108,7 +108,7 @@ def test_every_kind_of_adapter_weight_counts(serve, config, weight):
     assert_new_keys(generator)
 
 
-def test_adapter_added_through_transformers(serve):
+def test_adapter_added_through_transformers_changes_keys(serve):
     model = make_model()
     generator = serve(model)
     assert_new_keys(generator)
@@ -118,7 +118,7 @@ def test_adapter_added_through_transformers(serve):
     assert reused(generator) == 32
 
 
-def test_activated_lora_bypasses(serve):
+def test_activated_lora_bypasses_the_cache(serve):
     generator = serve(adapted(alora_invocation_tokens=[3, 4]))
     assert generator.generate(list(range(40)), max_new_tokens=1).prefix is None
 

@@ -71,7 +71,7 @@ def worker(open_client):
     return Worker(make_model(), open_client)
 
 
-def test_a_reset_does_not_change_the_blocks_that_wait_to_be_stored(worker, monkeypatch):
+def test_reset_does_not_change_blocks_queued_for_storing(worker, monkeypatch):
     # As in transformers 4.56.
     layer = transformers.cache_utils.DynamicLayer
     monkeypatch.setattr(layer, "reset", lambda self: (self.keys.zero_(), self.values.zero_()))
@@ -102,7 +102,7 @@ def test_blocks_are_shared_with_a_generator(worker):
     assert worker.restored(other[None]) == 48
 
 
-def test_only_equal_salts_share(worker):
+def test_only_equal_cache_salts_share_blocks(worker):
     salts = (None, "a", "b", "a")
     assert [worker.restored(cache=worker.cache(cache_salt=s)) for s in salts] == [0, 0, 0, 32]
 
@@ -161,7 +161,7 @@ PADDED = torch.ones_like(PROMPT).index_fill(1, torch.tensor([0, 1]), 0)
         ({"logits_to_keep": 0}, "logits of every token"),
     ],
 )
-def test_other_requests_neither_store_nor_restore(worker, options, reason):
+def test_unsupported_requests_neither_store_nor_restore(worker, options, reason):
     hits = [worker.restored(**options), worker.restored(), worker.restored(**options)]
     assert hits == [0, 0, 0]
     ((text, count),) = worker.cache().bypassed.items()
@@ -175,7 +175,7 @@ def test_hidden_states_cover_the_whole_prompt(worker):
     assert output.hidden_states[0][0].shape[1] == 40
 
 
-def test_embeddings_bypass(worker):
+def test_input_embeddings_bypass_the_cache(worker):
     embedded = worker.model.get_input_embeddings()(PROMPT.flip(1))
     assert worker.restored(None, inputs_embeds=embedded) == 0
     assert worker.restored(inputs_embeds=embedded) == 0
@@ -196,19 +196,21 @@ def test_assisted_decoding_restores_only_the_prompt(worker, draft):
 
 @pytest.mark.parametrize("kind", ["mistral", "gemma3_text"])
 @pytest.mark.parametrize(("length", "expected"), [(44, 32), (48, 47), (49, 0)])
-def test_sliding_window(open_client, kind, length, expected):
+def test_sliding_window_model_restores_only_prompts_within_the_window(
+    open_client, kind, length, expected
+):
     worker = Worker(make_model(kind=kind, sliding_window=48, head_dim=16), open_client)
     hits = [worker.restored(make_prompt(length)[None], max_new_tokens=8) for _ in range(2)]
     assert hits == [0, expected]
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "qwen3", "phi3"])
-def test_other_architectures(open_client, kind):
+def test_other_architectures_restore_the_prefix(open_client, kind):
     worker = Worker(make_model(kind=kind, num_key_value_heads=4), open_client)
     assert [worker.restored(), worker.restored()] == [0, 32]
 
 
-def test_images_bypass(open_client):
+def test_image_inputs_bypass_the_cache(open_client):
     pytest.importorskip("transformers", minversion="5", reason="Qwen2-VL always bypasses before")
     rope = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 3, 3]}
     text = make_model(kind="qwen2").config.to_dict() | {"rope_parameters": rope}
@@ -322,7 +324,7 @@ print(cache.cached_tokens)
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_metrics_billing_and_break_even(cluster, open_client, wrapped):
+def test_metrics_count_served_cached_and_skipped_tokens(cluster, open_client, wrapped):
     settings = GeneratorSettings(lookup_budget_s=10.0, fetch_min_s=5.0)
     worker, registry = Worker(make_model(), open_client, settings), CollectorRegistry()
     ClientMetrics(registry).track(worker.client)

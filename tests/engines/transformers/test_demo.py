@@ -1,6 +1,6 @@
-"""Goal: the demo plays to its end, with a real cluster, two real workers and a zone that dies.
+"""Goal: the demo completes with a real cluster, two real workers and a killed zone.
 
-Method: the command as a user starts it, with the tiny model; times are shown, not judged.
+Method: run the command as a user would, with the tiny model; timings are not checked.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PLAY_S = 280
 
 
 def demo(cache: Path, *flags: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run the command and return its end; nothing of it may be left then."""
+    """Run the command and return its result; it must leave no process behind."""
     before = {process.pid for process in psutil.Process().children(recursive=True)}
     ended = subprocess.run(
         [sys.executable, "-m", "kvorum.cli.main", "demo", "--model", "tiny", *flags],
@@ -47,7 +47,7 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return report
 
 
-def test_everything_that_does_not_depend_on_time_holds(played: dict[str, Any]) -> None:
+def test_demo_passes_all_criteria_that_do_not_depend_on_timing(played: dict[str, Any]) -> None:
     assert played["passed"] is True
     assert played["outputs_identical"] is True
     assert played["hit_ratio"] >= 0.90
@@ -56,7 +56,7 @@ def test_everything_that_does_not_depend_on_time_holds(played: dict[str, Any]) -
     assert list(judged.values()) == [True, True, None, True, None]
 
 
-def test_the_first_question_is_computed_and_all_others_are_served(played: dict[str, Any]) -> None:
+def test_first_question_misses_and_the_others_hit(played: dict[str, Any]) -> None:
     first, *others = played["questions"]
     assert first["cached_tokens"] == 0
     assert first["reason"] == "NEVER_STORED"
@@ -67,7 +67,7 @@ def test_the_first_question_is_computed_and_all_others_are_served(played: dict[s
     assert all(len(row["bytes_by_zone"]) > 0 for row in others)
 
 
-def test_the_zone_that_served_most_dies_and_another_takes_over(played: dict[str, Any]) -> None:
+def test_hits_continue_after_the_busiest_zone_is_killed(played: dict[str, Any]) -> None:
     killed = played["zone_killed"]
     before = [row for row in played["questions"] if not row["after_zone_kill"]]
     after = [row for row in played["questions"] if row["after_zone_kill"]]

@@ -1,8 +1,8 @@
-"""Goal: what comes out of the cluster is what the model put in, to the last bit.
+"""Goal: KV fetched from the cluster is bit-identical to what the model stored.
 
-Method: the same model goes on from its own live cache and from the cluster's copy of it, and every
-logit of every step must be equal. In float32 the answers must also equal those of a cold run; in
-16 bits no prefix cache can promise that, because a prefill in two pieces rounds elsewhere.
+Method: the same model continues from its live cache and from the cluster's copy, and every logit of
+every step must be equal. In float32 the answers must also equal those of an uncached run. In 16
+bits no prefix cache can guarantee that, because a prefill in two pieces rounds differently.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from tests.engines.transformers.conftest import OpenClient  # noqa: E402
 from tests.engines.transformers.tiny import (  # noqa: E402
     BLOCK_TOKENS,
     Capture,
+    continue_generation,
     generator_of,
-    go_on,
     keep,
     make_model,
     make_prompt,
@@ -35,7 +35,7 @@ DTYPES = [torch.float32, torch.bfloat16, torch.float16]
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_bytes_out_are_bytes_in(open_client: OpenClient, dtype: Any) -> None:
+def test_fetched_kv_is_bit_identical_to_stored_kv(open_client: OpenClient, dtype: Any) -> None:
     model, tokens = make_model(dtype), make_prompt(3 * BLOCK_TOKENS)
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     live = kv_cache.layers_of(prefill(model, tokens))
@@ -72,7 +72,7 @@ def test_logits_equal_those_of_the_live_cache(
         for layer in live.layers:
             layer.keys, layer.values = layer.keys[..., :-1, :], layer.values[..., :-1, :]
     wanted, seen = Capture(), Capture()
-    answer = go_on(model, tokens, live, wanted, 12)
+    answer = continue_generation(model, tokens, live, wanted, 12)
     with generator_of(model, client) as generator:
         result = generator.generate(tokens, max_new_tokens=12, logits_processor=[seen])
     assert result.cached_tokens == (shared if more else shared - 1)
@@ -96,7 +96,7 @@ def test_every_prefix_length_gives_the_cold_answer_in_float32(open_client: OpenC
 
 
 @pytest.mark.parametrize("length", [1, 2, 15, 16, 17, 31, 32, 33, 47, 48, 49, 64])
-def test_asking_again_computes_the_last_token_at_least(
+def test_repeated_prompt_recomputes_at_least_the_last_token(
     open_client: OpenClient, length: int
 ) -> None:
     model, tokens = make_model(), make_prompt(length)
@@ -112,7 +112,7 @@ def test_asking_again_computes_the_last_token_at_least(
     assert first.tokens == again.tokens == plain.tokens
 
 
-def test_a_batch_gives_what_each_prompt_gives_alone(open_client: OpenClient) -> None:
+def test_batch_results_equal_single_prompt_results(open_client: OpenClient) -> None:
     model, stored = make_model(), make_prompt(64)
     prompts = [
         stored[:40],
@@ -133,15 +133,15 @@ def test_a_batch_gives_what_each_prompt_gives_alone(open_client: OpenClient) -> 
     assert [item.prompt_tokens for item in batch] == [40, 3, 50, 64, 46, 1]
 
 
-def test_a_conversation_goes_on_from_its_own_answer(open_client: OpenClient) -> None:
+def test_next_turn_reuses_the_kv_of_the_generated_answer(open_client: OpenClient) -> None:
     model, tokens = make_model(torch.bfloat16), make_prompt(30)
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     live = kv_cache.new_cache(model)
-    answer = go_on(model, tokens, live, Capture(), 20)
+    answer = continue_generation(model, tokens, live, Capture(), 20)
     turn = torch.cat([tokens, torch.tensor(answer), make_prompt(5, seed=9)])
     keep(live, 48)  # 49 tokens have KV, of which three blocks are full
     wanted, seen = Capture(), Capture()
-    go_on(model, turn, live, wanted, 6)
+    continue_generation(model, turn, live, wanted, 6)
     with generator_of(model, client) as generator:
         first = generator.generate(tokens, max_new_tokens=20)
         assert first.tokens == answer

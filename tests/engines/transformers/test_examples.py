@@ -1,6 +1,6 @@
-"""Goal: the examples do what they say, as a newcomer runs them.
+"""Goal: the examples work as documented when a new user runs them.
 
-Method: each in a process of its own, against a running node.
+Method: run each in its own process against a running node.
 """
 
 from __future__ import annotations
@@ -39,14 +39,16 @@ def run(example: str, cluster: LocalCluster, *flags: str) -> str:
 
 
 @pytest.mark.smoke
-def test_raw_numpy(cluster: LocalCluster) -> None:
+def test_raw_numpy_example_round_trips_kv(cluster: LocalCluster) -> None:
     lines = run("raw_numpy.py", cluster).splitlines()
     assert lines[0] == "stored 4 blocks, acknowledged by zones a"
     assert lines[1].startswith("found 192 of 300 tokens")
     assert lines[-1] == "every byte is what was stored"
 
 
-def test_transformers(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_transformers_example_hits_and_repeats_its_answers(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     pytest.importorskip("torch")
     pytest.importorskip("transformers")
     for part in demo_model.load(demo_model.TINY):
@@ -64,7 +66,7 @@ def test_transformers(cluster: LocalCluster, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("example", "pinned"), [("customer_service.py", 1_664), ("compliance_review.py", 1_024)]
 )
-def test_prompt_layer_examples_on_a_cluster_of_their_own(example: str, pinned: int) -> None:
+def test_prompt_layer_examples_hit_on_their_own_cluster(example: str, pinned: int) -> None:
     pytest.importorskip("transformers")
     command = [sys.executable, str(EXAMPLES / example), "--requests", "2", "--json"]
     result = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)

@@ -1,6 +1,6 @@
-"""Goal: the generator keeps generating whatever the cluster does, and refuses what it can't do.
+"""Goal: generation survives any cluster failure, and unsupported use is refused.
 
-Method: tiny models against a real node that is killed, stopped, or was never there.
+Method: tiny models against a real node that is killed, paused or absent.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.engines.transformers.tiny import BLOCK_TOKENS, generator_of, make_mod
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.smoke]
 
 
-def test_results_say_what_happened(open_client: OpenClient) -> None:
+def test_result_reports_cached_tokens_and_queued_stores(open_client: OpenClient) -> None:
     model, tokens = make_model(), make_prompt(40)
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     with generator_of(model, client) as generator:
@@ -50,7 +50,7 @@ def test_results_say_what_happened(open_client: OpenClient) -> None:
         assert not generator.bypassed
 
 
-def test_the_models_speed_bounds_the_first_fetch_already(open_client: OpenClient) -> None:
+def test_prefill_speed_is_known_before_the_first_fetch(open_client: OpenClient) -> None:
     model = make_model()
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     with generator_of(model, client) as generator:
@@ -76,7 +76,7 @@ def test_text_goes_through_the_tokenizer(open_client: OpenClient, tmp_path: Path
     assert by_text.text == tokenizer.decode(by_text.tokens, skip_special_tokens=True)
 
 
-def test_sampling_by_the_models_own_configuration(open_client: OpenClient) -> None:
+def test_sampling_uses_the_models_generation_config(open_client: OpenClient) -> None:
     model, tokens = make_model(), make_prompt(40)
     model.generation_config.do_sample = True
     model.generation_config.temperature = 5.0
@@ -103,7 +103,9 @@ def test_an_end_token_ends_the_answer_and_its_kv_is_not_stored(open_client: Open
 
 
 @pytest.mark.parametrize("generated", [True, False])
-def test_generated_blocks_are_stored_if_asked_for(open_client: OpenClient, generated: bool) -> None:
+def test_generated_blocks_are_stored_only_if_enabled(
+    open_client: OpenClient, generated: bool
+) -> None:
     model, tokens = make_model(), make_prompt(20)
     client = open_client(fingerprint_of(model, block_tokens=BLOCK_TOKENS))
     with generator_of(model, client, store_generated=generated) as generator:
@@ -111,7 +113,7 @@ def test_generated_blocks_are_stored_if_asked_for(open_client: OpenClient, gener
     assert result.store_queued == (2 if generated else 1)
 
 
-def test_nobody_listens_and_nothing_fails(open_client: OpenClient) -> None:
+def test_generation_succeeds_without_a_reachable_cluster(open_client: OpenClient) -> None:
     model, tokens = make_model(), make_prompt(40)
     client = open_client(
         fingerprint_of(model, block_tokens=BLOCK_TOKENS),
@@ -134,7 +136,7 @@ def test_nobody_listens_and_nothing_fails(open_client: OpenClient) -> None:
 
 
 @pytest.mark.parametrize("end", ["kill", "pause"])
-def test_a_node_that_dies_or_hangs_costs_the_hit_and_no_answer(
+def test_dead_or_hung_node_causes_a_miss_but_the_same_answer(
     fragile_cluster: LocalCluster, open_client: OpenClient, end: str
 ) -> None:
     model, tokens = make_model(), make_prompt(40)
@@ -183,7 +185,7 @@ def test_another_models_kv_is_never_a_hit(open_client: OpenClient) -> None:
     ("field", "value"),
     [("kv_dtype", "float16"), ("layers", 6), ("head_size", 32), ("adapter", "lora")],
 )
-def test_a_client_of_another_computation_is_refused(
+def test_client_with_a_mismatched_fingerprint_is_refused(
     open_client: OpenClient, field: str, value: object
 ) -> None:
     model = make_model()

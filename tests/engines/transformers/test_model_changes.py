@@ -1,4 +1,4 @@
-"""Whatever changes the KV changes the keys or bypasses the cache; nothing else costs a hit."""
+"""Every change to the KV changes the keys or bypasses the cache; other changes keep hits."""
 
 import pytest
 
@@ -78,7 +78,7 @@ def test_change_during_generation_stores_nothing(serve):
     assert result.store_queued == 0
 
 
-def test_autocast_bypasses(serve):
+def test_autocast_bypasses_the_cache(serve):
     generator = serve(make_model())
     with torch.autocast("cpu"):
         assert generator.generate(make_prompt(40), max_new_tokens=1).prefix is None
@@ -128,7 +128,7 @@ def test_longrope_hits_after_a_long_request(serve):
     assert hits == [0, 0, 32]
 
 
-def test_device_checksum_sees_single_bytes_and_moved_words():
+def test_device_checksum_detects_flipped_bytes_and_swapped_words():
     octets = make_prompt(100_001).to(torch.uint8)[1:]
     flipped, swapped = octets.clone(), octets.clone()
     flipped[-1] ^= 1

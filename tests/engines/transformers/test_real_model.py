@@ -1,6 +1,6 @@
-"""Goal: the promise holds for a real model, whose numbers are not as tame as random ones.
+"""Goal: exactness holds for a real model, whose values have a wider range than random ones.
 
-Method: SmolLM2 in float32 and bfloat16, with the demo's own prompts and a node of its own.
+Method: SmolLM2 in float32 and bfloat16, with the demo's prompts and a dedicated node.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvorum.cli.demo import prompts  # noqa: E402
 from kvorum.client.engines import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
 from tests.engines.transformers.conftest import OpenClient  # noqa: E402
-from tests.engines.transformers.tiny import Capture, generator_of, go_on, prefill  # noqa: E402
+from tests.engines.transformers.tiny import Capture, continue_generation, generator_of, prefill  # noqa: E402
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -32,7 +32,9 @@ def tokens_of(tokenizer: Any, question: str) -> Any:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_a_real_model_goes_on_bit_for_bit(open_client: OpenClient, dtype: Any) -> None:
+def test_real_model_logits_are_bit_identical_with_cached_kv(
+    open_client: OpenClient, dtype: Any
+) -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(demo_model.REAL)
     model = transformers.AutoModelForCausalLM.from_pretrained(demo_model.REAL, dtype=dtype)
     tokens = tokens_of(tokenizer, prompts.QUESTIONS[0])
@@ -43,7 +45,7 @@ def test_a_real_model_goes_on_bit_for_bit(open_client: OpenClient, dtype: Any) -
     kv = kv_cache.copy_out(kv_cache.layers_of(live), shape, 0, SHARED)
     assert client.store(tokens[:SHARED], kv).stored == 4
     wanted, seen = Capture(), Capture()
-    answer = go_on(model, tokens, live, wanted, 8)
+    answer = continue_generation(model, tokens, live, wanted, 8)
     with generator_of(model, client, tokenizer) as generator:
         result = generator.generate(tokens, max_new_tokens=8, logits_processor=[seen])
         assert result.cached_tokens == SHARED

@@ -29,14 +29,14 @@ def test_tokenizer_output_is_a_prompt(serve, tokenizer, tensors):
     assert reused(generator, padded) == reused(generator, padded.input_ids) == 0
 
 
-def test_stop_strings(serve, tokenizer):
+def test_stop_strings_end_generation_and_blocks_are_stored(serve, tokenizer):
     generator = serve(make_model(), tokenizer=tokenizer)
     options = {"max_new_tokens": 6, "prefix_allowed_tokens_fn": lambda *_: tokenizer.encode("z")}
     result = generator.generate("abcd" * 10, stop_strings=["zz"], **options)
     assert (result.text, result.store_queued) == ("zz", 2)
 
 
-def test_cache_salt(serve):
+def test_cache_salt_separates_keys(serve):
     generator = serve(make_model())
     assert [reused(generator, cache_salt=salt) for salt in ("a", "b", None, "a")] == [0, 0, 0, 32]
     extras = generator.key_extras(cache_salt="a")
@@ -78,7 +78,9 @@ def test_images_bypass_and_leave_no_position_offset(serve):
 
 @pytest.mark.parametrize("kind", ["mistral", "gemma2", "gemma3_text"])
 @pytest.mark.parametrize(("length", "expected"), [(44, 32), (48, 47), (49, 0)])
-def test_sliding_window_with_an_answer_that_leaves_it(serve, kind, length, expected):
+def test_sliding_window_prompt_is_cached_even_if_the_answer_exceeds_the_window(
+    serve, kind, length, expected
+):
     generator = serve(make_model(kind=kind, sliding_window=48, head_dim=16))
     hits = [reused(generator, make_prompt(length), max_new_tokens=8) for _ in range(2)]
     assert hits == [0, expected]
@@ -87,7 +89,7 @@ def test_sliding_window_with_an_answer_that_leaves_it(serve, kind, length, expec
 @pytest.mark.parametrize(
     "fields", [{"multi_query": True}, {"new_decoder_architecture": True, "num_kv_heads": 2}]
 )
-def test_multi_query(serve, fields):
+def test_multi_query_attention_is_cached(serve, fields):
     generator = serve(make_model(kind="falcon", num_key_value_heads=None, **fields))
     assert [reused(generator), reused(generator)] == [0, 32]
 
@@ -122,6 +124,6 @@ def test_prompt_larger_than_the_queue_keeps_its_beginning(serve, caplog):
 
 
 @pytest.mark.parametrize(("is_decoder", "expected"), [(True, 32), (False, 0)])
-def test_bidirectional_attention_bypasses(serve, is_decoder, expected):
+def test_bidirectional_attention_bypasses_the_cache(serve, is_decoder, expected):
     generator = serve(make_model(kind="bert", is_decoder=is_decoder))
     assert [reused(generator), reused(generator)] == [0, expected]

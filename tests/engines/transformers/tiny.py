@@ -48,13 +48,13 @@ def make_prompt(length: int, *, seed: int = 1) -> Any:
 def generator_of(
     model: Any, client: Client, tokenizer: Any = None, **settings: Any
 ) -> CachedGenerator:
-    """Return a generator that waits for the cluster as long as it takes.
+    """Return a generator with long timeouts.
 
-    So small a model recomputes in less time than a busy machine may need to answer.
+    A tiny model recomputes faster than a busy machine may respond.
     """
-    patient = {"fetch_min_s": 5.0, "break_even": False, **settings}
+    long_timeouts = {"fetch_min_s": 5.0, "break_even": False, **settings}
     return CachedGenerator(
-        model, client, tokenizer=tokenizer, settings=GeneratorSettings(**patient)
+        model, client, tokenizer=tokenizer, settings=GeneratorSettings(**long_timeouts)
     )
 
 
@@ -94,7 +94,9 @@ def keep(cache: Any, tokens: int) -> None:
         layer.keys, layer.values = layer.keys[..., :tokens, :], layer.values[..., :tokens, :]
 
 
-def go_on(model: Any, tokens: Any, cache: Any, capture: Capture, steps: int) -> tuple[int, ...]:
+def continue_generation(
+    model: Any, tokens: Any, cache: Any, capture: Capture, steps: int
+) -> tuple[int, ...]:
     """Generate greedily from a live cache that holds the beginning of `tokens`."""
     with torch.inference_mode():
         out = model.generate(
