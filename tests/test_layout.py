@@ -1,4 +1,4 @@
-"""The repository's shape: what its tools take for granted is asserted here."""
+"""The repository layout that its tools rely on."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_the_source_roots_are_found() -> None:
     assert {"core", "placement", "v1"} <= set(PORTIONS)
 
 
-def test_kvorum_is_a_namespace_that_no_source_root_claims_for_itself() -> None:
+def test_no_source_root_has_an_init_for_the_kvorum_namespace() -> None:
     assert [relative(path) for path in ROOT.glob("*/kvorum/__init__.py")] == []
 
 
@@ -57,11 +57,11 @@ def test_every_folder_of_code_is_a_package() -> None:
     assert [relative(path) for path in folders if not (path / "__init__.py").exists()] == []
 
 
-def test_every_tool_knows_every_source_root() -> None:
+def test_every_tool_config_lists_every_source_root() -> None:
     tool = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]
     build = tool["hatch"]["build"]
     portion_root = {name: relative(path).split("/")[0] for name, path in PORTIONS.items()}
-    told = {
+    configured = {
         "editable install": build["dev-mode-dirs"],
         "wheel": [path.removesuffix("/kvorum") for path in build["targets"]["wheel"]["packages"]],
         "mypy": [path for path in tool["mypy"]["mypy_path"].split(":") if path != "typings"],
@@ -72,19 +72,19 @@ def test_every_tool_knows_every_source_root() -> None:
             for name in tool["importlinter"]["root_packages"]
         ],
     }
-    assert {name: sorted(roots) for name, roots in told.items()} == dict.fromkeys(
-        told, SOURCE_ROOTS
+    assert {name: sorted(roots) for name, roots in configured.items()} == dict.fromkeys(
+        configured, SOURCE_ROOTS
     )
 
 
-def test_every_portion_has_its_layer() -> None:
+def test_every_portion_is_in_the_import_layers_contract() -> None:
     tool = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]
     (layers,) = (c for c in tool["importlinter"]["contracts"] if c["type"] == "layers")
     named = [name.strip() for layer in layers["layers"] for name in layer.split("|")]
     assert sorted(named) == sorted(f"kvorum.{name}" for name in PORTIONS)
 
 
-def test_nothing_is_left_to_do() -> None:
+def test_no_unfinished_work_markers_remain() -> None:
     marks = re.compile(r"\b(T[O]DO|F[I]XME|X[X]X)\b")  # brackets, so as not to find itself
     assert [
         f"{relative(path)}: {found[0]}"
@@ -102,17 +102,17 @@ def names_a_module(test: Path, folder: Path) -> bool:
 
 def test_unit_tests_mirror_the_tree() -> None:
     unit = ROOT / "tests" / "unit"
-    astray = []
+    misplaced = []
     for test in sorted(unit.rglob("test_*.py")):
         portion, *inner = test.parent.relative_to(unit).parts
         folder = PORTIONS[portion].joinpath(*inner) if portion in PORTIONS else None
         if folder is None or not names_a_module(test, folder):
-            astray.append(relative(test))
-    assert astray == []
+            misplaced.append(relative(test))
+    assert misplaced == []
 
 
 @pytest.mark.parametrize("name", PORTIONS)
-def test_what_a_portion_exports_is_there_and_in_order(name: str) -> None:
+def test_exported_names_exist_and_are_unique(name: str) -> None:
     module = importlib.import_module(f"kvorum.{name}")
     exported: list[str] = getattr(module, "__all__", [])
     assert [public for public in exported if not hasattr(module, public)] == []
