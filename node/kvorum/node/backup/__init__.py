@@ -1,1 +1,4 @@
-"""The node's side of backup and restore: exports and imports the entries of its shard."""
+"""The node's side of backup and restore: exports and imports the entries of its shard.
+
+Runs in the control process.
+"""

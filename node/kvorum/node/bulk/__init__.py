@@ -3,6 +3,8 @@
 A request passes `server` (accept), `connection` (I/O and scheduling), `handler` (dispatch),
 then `get`, `put`, `view` or `staging`, and its response leaves through `outbox`. The
 control process supplies the `Sessions` and this node's `Role`.
+
+Runs in the data process.
 """
 
 from kvorum.node.bulk.context import Promote

@@ -2,6 +2,8 @@
 
 Start at `engine.Engine`. Exports are lazy because the control process needs only events, status and
 settings; loading NumPy and the engine would cost it 20 MB.
+
+Runs in the data process.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Liveness, readiness and "safe to stop", and the recovery that makes a restarted node ready."""
+"""Liveness, readiness and "safe to stop", and the recovery that makes a restarted node ready.
+
+Runs in the control process.
+"""

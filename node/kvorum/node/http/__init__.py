@@ -1,4 +1,7 @@
-"""The node's HTTP endpoint: probes, metrics and the status page."""
+"""The node's HTTP endpoint: probes, metrics and the status page.
+
+Runs in the control process.
+"""
 
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Access, Request, Response, Route

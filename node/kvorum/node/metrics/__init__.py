@@ -1,4 +1,5 @@
 """What a node measures about itself, and the Prometheus metrics made from it.
 
-The data process imports `requests`, so this package re-exports nothing.
+Runs in the control process. The data process imports `requests` and `logs`, so this package
+re-exports nothing.
 """

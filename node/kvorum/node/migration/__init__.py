@@ -1,4 +1,7 @@
-"""Online slot migration between shards. Executes the decisions of `kvorum.placement`."""
+"""Online slot migration between shards. Executes the decisions of `kvorum.placement`.
+
+Runs in the control process.
+"""
 
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, TierMigrator

@@ -1,1 +1,4 @@
-"""Asynchronous replication of the eventual tier: streams, anti-entropy and handoff."""
+"""Asynchronous replication of the eventual tier: streams, anti-entropy and handoff.
+
+Runs in the control process.
+"""

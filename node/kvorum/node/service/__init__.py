@@ -1,1 +1,4 @@
-"""The node's gRPC services: thin handlers that validate, call the engine and convert results."""
+"""The node's gRPC services: thin handlers that validate, call the engine and convert results.
+
+Runs in the control process.
+"""

@@ -1,1 +1,4 @@
-"""Disk primitives shared by the cold tier, the strong tier and the node's state files."""
+"""Disk primitives shared by the cold tier, the strong tier and the node's state files.
+
+Used by both processes.
+"""

@@ -2,4 +2,6 @@
 
 `warm` compresses blocks within the arena, `cold` copies them to local disk, and `remote` copies
 those to an object store or Redis. `host` wires the cold and remote tiers to the engine.
+
+Runs in the data process.
 """

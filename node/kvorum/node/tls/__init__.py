@@ -1,1 +1,4 @@
-"""The node's own certificate: checks, reloading and expiry warnings."""
+"""The node's own certificate: checks, reloading and expiry warnings.
+
+Runs in the control process; the data process uses only `checks`.
+"""
