@@ -69,12 +69,22 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 }
 """Each command's module, which defines `command`, and its help line."""
 
+_SECTIONS: Final = {
+    "Get started": "up demo plan analyze doctor version",
+    "Set up a cluster": "init certs node edge tenant token",
+    "Inspect": "status health selftest explain usage",
+    "Read and write data": "put get lookup named",
+    "Administer": "namespace quota prices shards edges drain readmit backup restore",
+    "Scale": "autoscale controller",
+    "Test": "bench chaos check",
+}
+
 
 class LazyGroup(click.Group):
     """A group that imports a command when it is called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # as click
-        """Return the names in the order of the help."""
+        """Return the names of all commands."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002  # as click
@@ -89,8 +99,10 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002  # as click
         """Write the list of commands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for title, names in _SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(x.ljust(width), COMMANDS[x][1]) for x in names.split()])
 
 
 @click.command(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
