@@ -30,7 +30,7 @@ from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
 from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.settings import GeneratorSettings
-from kvorum.node.config import NodeConfig
+from kvorum.node.config import SIZES, NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
@@ -97,17 +97,38 @@ def format_value(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else f"`{value!r}`"
 
 
-def settings(cls: type) -> str:
-    """Return the table of a settings dataclass, from the `Attributes:` of its docstring."""
-    described = descriptions(cls)
-    rows = []
+def format_default(name: str, value: object) -> str:
+    """Format a setting's default as a user would write it."""
+    if value == "":
+        return "none"
+    if type(value) is int and (name in SIZES or "_bytes" in name):
+        for shift, unit in ((30, "GiB"), (20, "MiB"), (10, "KiB")):
+            if value and not value % (1 << shift):
+                return f"{value >> shift}{unit}"
+    if isinstance(value, int | float) and name.endswith(("_s", "_s_max")) and "per_s" not in name:
+        for seconds, unit in ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"), (0.001, "ms")):
+            if value and (unit == "ms" or not value % seconds):
+                return f"{value / seconds:g}{unit}"
+    return format_value(value)
+
+
+def settings(cls: type, common: str = "") -> str:
+    """Return the table of a settings dataclass, from the `Attributes:` of its docstring.
+
+    The settings named in `common` get a table of their own, before the others.
+    """
+    described, header = descriptions(cls), "Setting, Default, Description"
+    rows = {}
     for field in dataclasses.fields(cls):
         default = field.default
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
-        shown = "" if dataclasses.is_dataclass(default) else format_value(default)
-        rows.append((f"`{field.name}`", shown, described[field.name]))
-    return table("Setting, Default, Description", rows)
+        shown = "" if dataclasses.is_dataclass(default) else format_default(field.name, default)
+        rows[field.name] = (f"`{field.name}`", shown, described[field.name])
+    if not common:
+        return table(header, rows.values())
+    first = table(header, [rows.pop(name) for name in common.split()])
+    return f"### Common\n\n{first}\n### Advanced\n\n{table(header, rows.values())}"
 
 
 def autoscaler_settings() -> str:
@@ -337,8 +358,15 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     ),
     "connection flags": lambda: table("Flag, Description", connection_flags().items()),
     "commands": commands,
-    "node": lambda: settings(NodeConfig),
-    "client": lambda: settings(ClientSettings),
+    "node": lambda: settings(
+        NodeConfig,
+        "name memory memory_limit state_dir listen http_listen resp_port cold_dir cold_max "
+        "tls_cert tls_key tls_ca cross_zone_price log_format join zone shard address",
+    ),
+    "client": lambda: settings(
+        ClientSettings,
+        "lookup_budget_s fetch_deadline_s store_deadline_s call_deadline_s transport report_usage",
+    ),
     "namespace": lambda: settings(NamespacePolicy),
     "generator": lambda: settings(GeneratorSettings),
     "offload": lambda: settings(OffloadSettings),
