@@ -85,6 +85,7 @@ class Handler(BaseHTTPRequestHandler):
         if not body.get("stream"):
             choice = ending | {"message": {"role": "assistant", "content": text, **calls}}
             usage = {"prompt_tokens": 5, "completion_tokens": 2, "total_tokens": 7}
+            usage["prompt_tokens_details"] = {"cached_tokens": 0}
             return json.dumps(head | {"choices": [choice], "usage": usage})
         deltas = [
             {"role": "assistant", "content": ""},
