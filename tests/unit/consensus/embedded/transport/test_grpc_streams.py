@@ -24,7 +24,7 @@ from kvorum.v1 import raft_pb2
 class Handler:
     """Records the events of its links."""
 
-    told: list[tuple[object, ...]] = field(default_factory=list)
+    events: list[tuple[object, ...]] = field(default_factory=list)
 
     def connected(self, peer: str, epoch: int) -> None:
         self.events.append(("up", peer, epoch))
