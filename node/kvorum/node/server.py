@@ -29,7 +29,7 @@ from kvorum.node.data_launcher import (
     data_settings,
     launch,
 )
-from kvorum.node.edge.registry import EdgeRegistry
+from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Effect,
@@ -51,11 +51,11 @@ from kvorum.node.health.resources import Resources
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.http import AccessPolicy, HttpServer, Route
-from kvorum.node.http.status_page import StatusPage
+from kvorum.node.reporting.status_page import StatusPage
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.metrics.monitor import Monitor
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
@@ -64,9 +64,9 @@ from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.server import RespServer
 from kvorum.node.resp.store import KeyStore
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.context import Authorizer, ServiceContext
-from kvorum.node.service.interceptor import Admission
-from kvorum.node.service.server import SERVICES, ServerDependencies, make_server
+from kvorum.node.rpc.context import Authorizer, ServiceContext
+from kvorum.node.rpc.interceptor import Admission
+from kvorum.node.grpc_server import SERVICES, ServerDependencies, make_server
 from kvorum.node.strong.quotas import ArenaQuotas
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates

@@ -23,7 +23,7 @@ from kvorum.client import ClientMetrics, Tier
 from kvorum.client.metrics import PROMPT_TOKENS
 from kvorum.node.config import NodeConfig
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
-from kvorum.node.http.status_page import STATIC_ROUTES, summary
+from kvorum.node.reporting.status_page import STATIC_ROUTES, summary
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cluster_pb2, shard_pb2
 from tests.integration.operations.observed import http_get, observed_cluster

@@ -22,7 +22,7 @@ from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError,
 from kvorum.core.keys import named_slot
 from kvorum.core.validation import check_range
 from kvorum.node.clock import Clock
-from kvorum.node.service.proto_conversion import check_put
+from kvorum.node.rpc.proto_conversion import check_put
 from kvorum.node.strong.named_values import ValueName
 from kvorum.node.strong.tier import TIER_STRONG, StrongTier
 from kvorum.placement.moves import Fence

@@ -31,7 +31,7 @@ from kvorum.node.bulk.shm import pack_locations, read_only
 from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
 from kvorum.node.bulk.view import ViewLeases, view, view_one
-from kvorum.node.cluster.block_routing import block_shards
+from kvorum.placement.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.core.errors import TooLargeError
-from kvorum.node.data.settings import OneSidedAccess
+from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.transports.protocol import CONNECTION_DATA_BYTES_MAX

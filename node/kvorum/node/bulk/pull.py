@@ -17,7 +17,7 @@ from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import EndRead, Miss, NamespaceId, Snapshot
 from kvorum.node.storage.files import read_all
-from kvorum.node.strong.store.paths import segment_path
+from kvorum.node.storage.payload_paths import segment_path
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs

@@ -32,7 +32,7 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
-from kvorum.node.data.settings import OneSidedAccess
+from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.driver import Driver
 from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files

@@ -16,7 +16,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
 from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerBulk
 from kvorum.node.config import NodeConfig
-from kvorum.node.replication.compression import Compressor
+from kvorum.node.cluster.compression import Compressor
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, status
 from kvorum.v1.channels import ReopeningChannel, channel_credentials, open_channel

@@ -22,7 +22,7 @@ from kvorum.node.bulk.strong_put import StrongPutReceiver
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
 from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
 from kvorum.node.storage.files import write_all
-from kvorum.node.strong.store.paths import segment_path
+from kvorum.node.storage.payload_paths import segment_path
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.pulls import CHUNK_BYTES, pack_file_pull
 

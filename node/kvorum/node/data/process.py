@@ -28,12 +28,12 @@ from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
-from kvorum.node.data.settings import DataSettings, Endpoints
+from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.driver import Driver, start_offloader, with_offload_counts
-from kvorum.node.edge.engine import EdgeEngine
-from kvorum.node.edge.events import ServedAtEdge, SetLease
-from kvorum.node.edge.invalidations import InvalidationLog
+from kvorum.node.data.edge_engine import EdgeEngine
+from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
+from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -77,7 +77,7 @@ from kvorum.node.ipc.messages import (
 )
 from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.metrics.requests import DataTimings
-from kvorum.node.strong.store.paths import PAYLOAD_DIRECTORY
+from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings

@@ -15,14 +15,14 @@ from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_erro
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import AsyncDriver
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.events import LEASE_S, POLL_S
-from kvorum.node.edge.registry import edge_message
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
+from kvorum.node.groups.edge_registry import edge_message
 from kvorum.node.groups.control_view import ControlUpdate, ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.ipc.messages import SetTenants
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import Admission
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import Admission
 from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
 from kvorum.placement.credentials import Credential, effective
 from kvorum.placement.edges import EDGES_POLICY, Edge, decode_edges

@@ -12,9 +12,9 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import rpc_errors
-from kvorum.node.edge.core_service import block_messages
-from kvorum.node.edge.events import ListUsed, SetLease
-from kvorum.node.edge.mirror import Mirror, Source
+from kvorum.node.service.edge import block_messages
+from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
+from kvorum.node.mirror import Mirror, Source
 from kvorum.node.engine.events import ListOccupiedSlots, Pin
 from kvorum.node.engine.events.cluster import Block
 from kvorum.placement import ClusterMap, Member

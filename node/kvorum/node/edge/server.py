@@ -36,9 +36,9 @@ from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.runtime import wait_for_event
 from kvorum.node.service.blocks.cache import CacheReads
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import Admission, CallInterceptor
-from kvorum.node.service.server import listening_server
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import Admission, CallInterceptor
+from kvorum.node.grpc_server import listening_server
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterMap, Member, SlotMap, split_address
 from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, load_pb2

@@ -16,7 +16,7 @@ from kvorum.core.conditions import CONDITIONS
 from kvorum.node.config import NodeConfig
 from kvorum.node.health import connections
 from kvorum.node.runtime import descriptor_limit
-from kvorum.node.service.interceptor import Admission
+from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import split_address
 

@@ -1,4 +1,4 @@
-"""The node's HTTP endpoint: probes, metrics and the status page.
+"""The HTTP server for a node's probes, metrics and status page.
 
 Runs in the control process.
 """

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.tuning import Tuning
-from kvorum.node.data.settings import DataSettings, Endpoints, OneSidedAccess
-from kvorum.node.edge import events as edge
+from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAccess
+from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Event,

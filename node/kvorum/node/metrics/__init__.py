@@ -1,5 +1,1 @@
-"""What a node measures about itself, and the Prometheus metrics made from it.
-
-Runs in the control process. The data process imports `requests` and `logs`, so this package
-re-exports nothing.
-"""
+"""Counters, logs and the catalog of Prometheus metrics. Runs in both processes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.node.metrics.monitor import Monitor
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, Rebalancer
 from kvorum.node.migration.eventual import EventualMigrator, MoveClient

@@ -47,7 +47,7 @@ from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.replication.compression import WIRE_CODECS, Coded, Compressor
+from kvorum.node.cluster.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2

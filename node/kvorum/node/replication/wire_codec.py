@@ -17,7 +17,7 @@ from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame
 from kvorum.core.codecs.zstd import decompress
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.node.replication.compression import SHARE_MIN, WIRE_CODECS, CodedPart
+from kvorum.node.cluster.compression import SHARE_MIN, WIRE_CODECS, CodedPart
 from kvorum.node.tiers.warm_codec import shape_of
 from kvorum.offload import Offloader
 from kvorum.v1 import replication_pb2

@@ -30,8 +30,8 @@ from kvorum.node.resp.operations import (
 )
 from kvorum.node.resp.protocol import REQUEST_BYTES_MAX, Chunks
 from kvorum.node.resp.store import KeyStore
-from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import Context, WatchStreams
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import Context, WatchStreams
 from kvorum.placement import Member
 from kvorum.v1 import frames, status
 from kvorum.v1.frames import Frame

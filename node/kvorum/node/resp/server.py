@@ -18,7 +18,7 @@ from kvorum.node.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets, Outbo
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.session import AUTHENTICATION_S_MAX, Session, Shared
 from kvorum.node.runtime import descriptor_limit
-from kvorum.node.service.context import ServiceContext
+from kvorum.node.rpc.context import ServiceContext
 from kvorum.placement import split_address
 from kvorum.v1.tls_files import TlsFiles, TlsMaterial
 

@@ -31,7 +31,7 @@ from kvorum.node.ipc.calls import (
     uses_slot,
 )
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.node.service.interceptor import CallInterceptor, Context, Handler, behavior_of
+from kvorum.node.rpc.interceptor import CallInterceptor, Context, Handler, behavior_of
 from kvorum.v1.bulk.calls import PATHS, WINDOW, Method
 
 _LOG: Final = logging.getLogger(__name__)

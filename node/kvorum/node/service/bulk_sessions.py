@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
-from kvorum.node.data.settings import Endpoints
+from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
-from kvorum.node.service.context import ReadContext
-from kvorum.node.service.interceptor import Admission, Context
+from kvorum.node.rpc.context import ReadContext
+from kvorum.node.rpc.interceptor import Admission, Context
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 

@@ -13,12 +13,12 @@ from typing import Final, TypeAlias
 
 from kvorum.consensus import Status
 from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.edge.registry import OffloadFeed
+from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.engine.status import NamespaceUsage
-from kvorum.node.metrics.monitor import Monitor
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.replication.replicator import PeerReport, Replicator
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.node.strong.quotas import strong_usage
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc

@@ -9,8 +9,8 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_view import ControlUpdate
-from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 

@@ -23,8 +23,8 @@ from kvorum.core.errors import (
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.groups.fencing import check_fence
 from kvorum.node.groups.group import CONTROL_SHARD
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context, remaining_s
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.placement import Member
 from kvorum.placement.credentials import ADMIN, Credential, Token, effective
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc

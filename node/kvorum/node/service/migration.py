@@ -20,8 +20,8 @@ from kvorum.core.validation import check_count, check_range
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
 from kvorum.node.migration.throttle import MigrationThrottle
-from kvorum.node.service.context import Authorizer
-from kvorum.node.service.interceptor import ConcurrencyLimit, Context, remaining_s
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import ConcurrencyLimit, Context, remaining_s
 from kvorum.node.strong.tier import StrongHost
 from kvorum.placement.moves import BATCH_SLOTS_MAX
 from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc

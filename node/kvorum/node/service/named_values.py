@@ -47,8 +47,8 @@ from kvorum.node.engine.events import (
     WriteSpan,
 )
 from kvorum.node.engine.events import Condition as WriteCondition
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.node.strong.named_values import (
     ValueName,
     WatchUpdate,

@@ -35,9 +35,9 @@ from kvorum.core.validation import check_name, check_range
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context, remaining_s
-from kvorum.node.service.proto_conversion import fingerprint_of, namespace_message, policy_of
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.rpc.proto_conversion import fingerprint_of, namespace_message, policy_of
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)

@@ -62,12 +62,12 @@ from kvorum.node.engine.events import (
     slots_of,
 )
 from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
-from kvorum.node.replication.compression import WIRE_CODECS
+from kvorum.node.cluster.compression import WIRE_CODECS
 from kvorum.node.replication.stream import LOST
 from kvorum.node.service.blocks.put_stream import PartWriter, check_next
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context
-from kvorum.node.service.proto_conversion import check_payload, check_replica
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context
+from kvorum.node.rpc.proto_conversion import check_payload, check_replica
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame

@@ -26,9 +26,9 @@ from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import format_amount
 from kvorum.core.validation import check_count, check_name, check_range
 from kvorum.node.groups.usage import UsageRecorder
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.interceptor import Context, remaining_s
-from kvorum.node.service.proto_conversion import extras_of
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.rpc.proto_conversion import extras_of
 from kvorum.v1 import common_pb2, prices, usage_pb2, usage_pb2_grpc
 
 PAGE_ROWS_MAX: Final = 2_048

@@ -19,7 +19,7 @@ from kvorum.consensus.machines.shard.manifests import Manifest
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.node.engine.events import Miss
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
-from kvorum.node.service.proto_conversion import check_frame_range, miss_value
+from kvorum.node.rpc.proto_conversion import check_frame_range, miss_value
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.payload import Payload, PayloadId, block_digest

@@ -41,7 +41,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.engine.events import Miss
-from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.rpc.proto_conversion import miss_value
 from kvorum.node.strong.context import StrongContext
 from kvorum.v1 import cache_pb2, common_pb2
 

@@ -38,7 +38,7 @@ from kvorum.core.errors import (
 from kvorum.core.limits import KEY_BYTES
 from kvorum.core.write_id import is_write_id
 from kvorum.node.forwarded_put import ForwardedPut
-from kvorum.node.service.proto_conversion import not_owned
+from kvorum.node.rpc.proto_conversion import not_owned
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.fanout import Fanout, PayloadChunk

@@ -35,7 +35,7 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.strong.quotas import StrongQuotas, state_bytes
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
-from kvorum.node.strong.store.paths import PAYLOAD_DIRECTORY
+from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import ClusterFile, Member
 from kvorum.v1 import cache_pb2, common_pb2, status

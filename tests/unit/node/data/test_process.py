@@ -19,7 +19,7 @@ from kvorum.core.keys import slot_of
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
-from kvorum.node.data.settings import DataSettings
+from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
     ApplyTombstone,

@@ -29,7 +29,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import PromoteCold
-from kvorum.node.service.proto_conversion import check_frame_range, miss_value
+from kvorum.node.rpc.proto_conversion import check_frame_range, miss_value
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 

@@ -33,8 +33,8 @@ from kvorum.node.engine.events import (
     WriteReply,
     WriteSpan,
 )
-from kvorum.node.service.interceptor import Context
-from kvorum.node.service.proto_conversion import check_payload, not_owned
+from kvorum.node.rpc.interceptor import Context
+from kvorum.node.rpc.proto_conversion import check_payload, not_owned
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 

@@ -22,8 +22,8 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.metrics.requests import CallStats
 from kvorum.node.service.blocks.put_stream import check_frame
-from kvorum.node.service.interceptor import Context
-from kvorum.node.service.proto_conversion import miss_value
+from kvorum.node.rpc.interceptor import Context
+from kvorum.node.rpc.proto_conversion import miss_value
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.manifest_ops import fingerprint_digest
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost

@@ -36,7 +36,7 @@ from kvorum.node.strong.payload import (
     header_length,
 )
 from kvorum.node.strong.store.index import Extent
-from kvorum.node.strong.store.paths import SUFFIX, segment_path
+from kvorum.node.storage.payload_paths import SUFFIX, segment_path
 
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2

@@ -23,7 +23,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.engine.events import Outcome, WriteReply
 from kvorum.node.service.blocks.put_stream import PutStream, messages
-from kvorum.node.service.interceptor import Context
+from kvorum.node.rpc.interceptor import Context
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 from tests.unit.node.stand import MIB, SPACE, FakeNode, fake_node, item, opening, put_frame, take

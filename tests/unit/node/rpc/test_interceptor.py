@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.core.errors import OverloadedError
 from kvorum.node.config import NodeConfig
-from kvorum.node.service.interceptor import Admission, CallInterceptor, Context
+from kvorum.node.rpc.interceptor import Admission, CallInterceptor, Context
 
 METHOD = "/kvorum.v1.TestService/Get"
 

@@ -15,11 +15,12 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.driver import Driver
-from kvorum.node.edge import invalidations, mirror
-from kvorum.node.edge.core_service import EdgeService
+from kvorum.node.data import invalidations
+from kvorum.node import mirror
+from kvorum.node.service.edge import EdgeService
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.engine import EdgeEngine
-from kvorum.node.edge.events import ReadInvalidations, SetLease
+from kvorum.node.data.edge_engine import EdgeEngine
+from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.replication.compression import (
+from kvorum.node.cluster.compression import (
     SAMPLE_BYTES,
     SUSPEND_S_MAX,
     SUSPEND_S_MIN,

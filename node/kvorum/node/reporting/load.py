@@ -10,7 +10,7 @@ from kvorum.node.driver import AsyncDriver
 from kvorum.node.engine.events import GetReuse, Miss
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.service.interceptor import Admission
+from kvorum.node.rpc.interceptor import Admission
 from kvorum.v1 import load_pb2
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.driver import Driver
-from kvorum.node.edge.events import POLL_S, Invalidations, ReadInvalidations
+from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,

@@ -19,7 +19,7 @@ from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.http.routes import Access, Request, Response, Route
-from kvorum.node.metrics.monitor import SAMPLE_S, SAMPLES_MAX
+from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
@@ -42,7 +42,7 @@ _FILES: Final = {
 
 
 async def _static(name: str, content_type: str, _: Request) -> Response:
-    file = resources.files("kvorum.node.http") / "static" / name
+    file = resources.files("kvorum.node.reporting") / "static" / name
     return Response(200, file.read_bytes(), content_type)
 
 

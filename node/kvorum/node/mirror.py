@@ -21,8 +21,8 @@ import grpc.aio
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.driver import AsyncDriver
-from kvorum.node.edge.core_service import block_messages
-from kvorum.node.edge.events import LEASE_S, POLL_S
+from kvorum.node.service.edge import block_messages
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.engine.events import (
     DropSlots,
     Effect,

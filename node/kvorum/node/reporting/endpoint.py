@@ -21,8 +21,8 @@ from kvorum.node.http import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.metrics import autoscaler
 from kvorum.node.metrics.catalog import METRICS, Snapshot
-from kvorum.node.metrics.monitor import Monitor
-from kvorum.node.service.context import ServiceContext
+from kvorum.node.reporting.monitor import Monitor
+from kvorum.node.rpc.context import ServiceContext
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 from kvorum.v1.exposition import families

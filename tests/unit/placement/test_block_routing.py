@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.core import limits
-from kvorum.node.cluster.block_routing import block_shards
+from kvorum.placement.block_routing import block_shards
 
 SHARDS = [slot % 5 for slot in range(limits.SLOTS)].__getitem__
 

@@ -15,8 +15,8 @@ from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.service.interceptor import Admission, Context
-from kvorum.node.service.proto_conversion import check_namespace
+from kvorum.node.rpc.interceptor import Admission, Context
+from kvorum.node.rpc.proto_conversion import check_namespace
 from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import common_pb2

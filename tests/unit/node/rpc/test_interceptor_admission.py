@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.service.interceptor import ConcurrencyLimit
+from kvorum.node.rpc.interceptor import ConcurrencyLimit
 
 
 def test_concurrency_limit_refuses_immediately_when_full_and_then_recovers() -> None:

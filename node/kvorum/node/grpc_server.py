@@ -17,15 +17,15 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import (
     DataProcessHandle,
 )
-from kvorum.node.edge.core_service import EdgeService
-from kvorum.node.edge.registry import EdgeRegistry
+from kvorum.node.service.edge import EdgeService
+from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.connections import connections_max
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.http import Route
-from kvorum.node.metrics.endpoint import MetricsEndpoint
-from kvorum.node.metrics.monitor import Monitor
+from kvorum.node.reporting.endpoint import MetricsEndpoint
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
@@ -39,9 +39,9 @@ from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
-from kvorum.node.service.context import ServiceContext
+from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.service.groups import GroupService
-from kvorum.node.service.interceptor import CallInterceptor
+from kvorum.node.rpc.interceptor import CallInterceptor
 from kvorum.node.service.load import LoadService
 from kvorum.node.service.membership import MembershipService
 from kvorum.node.service.migration import MoveService, PassageService, ShardService

@@ -10,7 +10,7 @@ import numpy as np
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
-from kvorum.node.edge.events import ListUsed, UsedBlocks
+from kvorum.node.ipc.mirror_messages import ListUsed, UsedBlocks
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     BeginReadBatch,

@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
-from kvorum.node.edge.events import LEASE_S, POLL_S
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import ControlView

@@ -1,0 +1,1 @@
+"""What a node reports: its status, load, metrics and status page. Runs in the control process."""
