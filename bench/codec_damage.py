@@ -18,7 +18,7 @@ from bench.codec_base import base_of
 from bench.codec_texts import calibration_text, texts
 from kvorum.cli.demo.model import REAL, load, quiet_libraries
 from kvorum.client.engines.calibrate import attention_mass
-from kvorum.client.engines.kv_cache import cache_argument, layers_of, new_cache
+from kvorum.client.engines.huggingface.kv_cache import cache_argument, layers_of, new_cache
 from kvorum.core.codecs import Calibration, Codec, FrameShape, decode_frame, encode_frame
 
 PREFIX_TOKENS: Final = 640

@@ -37,7 +37,7 @@ from kvorum.cli.bench.worker_pool import Subject, running_workers, separate
 from kvorum.client import Fingerprint
 from kvorum.core.errors import KvorumError
 from kvorum.core.layout import BlockLayout
-from kvorum.v1 import memfd
+from kvorum.system import memfd
 
 PATHS: Final = ("shm", "tcp", "grpc", "tcp+tls", "grpc+tls")
 _WORKER: Final = Path(__file__).with_name("tensors_worker.py")

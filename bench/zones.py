@@ -20,7 +20,7 @@ import numpy as np
 from bench import prefix_tree
 from bench.cluster_replay import BLOCK_BYTES, NAMESPACE, ZONES, Cluster
 from kvorum.cli.output import Table
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.core import limits
 from kvorum.core.keys import SALT_BYTES, slot_of
 from kvorum.core.tuning import DEFAULT_EVICTION

@@ -35,7 +35,7 @@ from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
 from kvorum.offload import OffloadSettings
-from kvorum.v1.exposition import Metric
+from kvorum.system.exposition import Metric
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = [

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NoReturn
 
-from kvorum.client.policies import Policies
+from kvorum.client.admin.policies import Policies
 from kvorum.core.errors import (
     KvorumError,
     LeaseExpiredError,

@@ -29,7 +29,7 @@ from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
-from kvorum.v1.malloc import tune
+from kvorum.system.malloc import tune
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from kvorum.client.stats import ClientStats
 from kvorum.core.histogram import Histogram
-from kvorum.v1.exposition import Metric, Series, families
+from kvorum.system.exposition import Metric, Series, families
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

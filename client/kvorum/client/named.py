@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
 from kvorum.client.client import AsyncClient
-from kvorum.client.cluster.metadata import ClusterMetadata
-from kvorum.client.history.recording import NamedValueRecorder
+from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.ops.recording import NamedValueRecorder
 from kvorum.client.ops.named import NamedValueOps, check_value_name, prepare_put
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite

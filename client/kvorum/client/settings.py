@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass, fields
 from typing import Final
 
-from kvorum.client.transport.options import Tls, Transport, call_metadata
+from kvorum.client.options import Tls, Transport, call_metadata
 from kvorum.core import limits
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown

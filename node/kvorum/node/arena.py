@@ -14,7 +14,7 @@ import os
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.v1 import memfd
+from kvorum.system import memfd
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 
 _FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)

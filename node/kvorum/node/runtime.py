@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.v1.bulk.stream import use_batch_scheduling
-from kvorum.v1.malloc import SWITCH, TRIM_BYTES, set_option, tune
+from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8

@@ -9,7 +9,7 @@ import torch
 import transformers
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.client.engines.kv_cache import cache_argument
+from kvorum.client.engines.huggingface.kv_cache import cache_argument
 from kvorum.client.engines.transformers import KvorumCache
 from kvorum.core.limits import BLOCK_TOKENS_DEFAULT
 from tests.engines.environments import MODEL

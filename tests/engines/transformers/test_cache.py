@@ -14,7 +14,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from kvorum.client import Client, ClientMetrics
-from kvorum.client.engines.kv_cache import cache_argument
+from kvorum.client.engines.huggingface.kv_cache import cache_argument
 from kvorum.client.engines.transformers import GeneratorSettings, KvorumCache, fingerprint_of
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from tests.engines.transformers.tiny import (

@@ -12,7 +12,7 @@ from tests.engines.transformers.tiny import (
 )
 
 # isort: split
-from kvorum.client.engines import kv_cache
+from kvorum.client.engines.huggingface import kv_cache
 from kvorum.client.engines.transformers import fingerprint_of
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]

@@ -15,7 +15,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from kvorum.client.engines import kv_cache  # noqa: E402
+from kvorum.client.engines.huggingface import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
 from tests.engines.transformers.conftest import OpenClient  # noqa: E402
 from tests.engines.transformers.tiny import (  # noqa: E402

@@ -5,7 +5,7 @@ import pytest
 from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch, transformers
 
 # isort: split
-from kvorum.client.engines.snapshot import fold
+from kvorum.client.weights import fold
 from kvorum.client.engines.transformers import fingerprint_of
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]

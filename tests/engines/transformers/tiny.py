@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from kvorum.client import Client  # noqa: E402
-from kvorum.client.engines import kv_cache  # noqa: E402
+from kvorum.client.engines.huggingface import kv_cache  # noqa: E402
 from kvorum.client.engines.transformers import CachedGenerator, GeneratorSettings  # noqa: E402
 
 BLOCK_TOKENS: Final = 16

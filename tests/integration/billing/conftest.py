@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.client.billing import meter
+from kvorum.client.cluster import usage_meter as meter
 from tests.integration.cli.commands import SMALL
 from tests.integration.cli.conftest import here, kvorum  # noqa: F401  # fixtures
 

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy
-from kvorum.client.billing import meter
+from kvorum.client.cluster import usage_meter as meter
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.v1 import usage_pb2

@@ -17,7 +17,7 @@ from aetcd import rpc
 
 from kvorum.consensus.etcd.connection import CallFailedError, Connection, get, put
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.system.tls_files import TlsFiles
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.consensus.groups import EtcdGroup
 from tests.integration.support.settling import eventually_async

@@ -19,7 +19,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.authority import Authority
 from kvorum.client import AsyncAdmin, AsyncClient, Client, ClientSettings, Hit, NamespacePolicy, Tls
-from kvorum.client.edges import EdgeInfo
+from kvorum.client.admin.edges import EdgeInfo
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import ClusterFile, Member

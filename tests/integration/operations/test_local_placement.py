@@ -17,7 +17,7 @@ from kvorum.cli.main import run
 from kvorum.client import AsyncAdmin, Client, ClientSettings, Consistency, NamespacePolicy
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.ops.explain import explain
+from kvorum.client.explain import explain
 from kvorum.core.errors import UnavailableError
 from kvorum.v1.zone_traffic import cross_zone_bytes
 from tests.integration.node.rig import OPAQUE, TENSORS

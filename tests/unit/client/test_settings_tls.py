@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.client import Tls
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.values import OPAQUE
 

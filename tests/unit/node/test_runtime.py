@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.node import runtime
 from kvorum.node.runtime import raise_descriptor_limit
-from kvorum.v1 import malloc
+from kvorum.system import malloc
 
 GLIBC = platform.libc_ver()[0] == "glibc"
 

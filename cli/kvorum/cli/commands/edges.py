@@ -19,7 +19,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_count, format_size, print_result
 from kvorum.client import AsyncAdmin
-from kvorum.client.edges import EdgeInfo
+from kvorum.client.admin.edges import EdgeInfo
 from kvorum.core.parsing.values import parse_number
 
 

@@ -29,7 +29,7 @@ from kvorum.cli.output import (
 )
 from kvorum.cli.parameters import duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
-from kvorum.client.edges import EdgeInfo
+from kvorum.client.admin.edges import EdgeInfo
 from kvorum.core.conditions import active_conditions
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.node_latency import NodeLatency, node_latencies

@@ -26,7 +26,7 @@ from kvorum.cli.options import (
     run_admin,
 )
 from kvorum.cli.output import FunctionT, Table, print_result
-from kvorum.client.billing.admin import DailyUsage
+from kvorum.client.admin.billing import DailyUsage
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import EXACT, PriceList, format_amount
 from kvorum.placement.cluster_file import DEFAULT_TENANT

@@ -133,7 +133,7 @@ def worker_main(pipe: Connection, spec: WorkerSpec) -> None:
 
 def _serve(pipe: Connection, spec: WorkerSpec) -> None:
     from kvorum.client import Client  # only workers need them
-    from kvorum.client.engines.kv_cache import CacheShape, text_config
+    from kvorum.client.engines.huggingface.kv_cache import CacheShape, text_config
     from kvorum.client.engines.transformers import (
         CachedGenerator,
         GeneratorSettings,

@@ -12,7 +12,7 @@ from kvorum import native
 from kvorum.cli.output import format_size
 from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.node.memory_budget import cgroup_limits
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.system.tls_files import TlsMaterial
 
 _EXPIRY_WARNING_S: Final = 14 * 86_400
 _DESCRIPTORS_BASE: Final = 128

@@ -38,11 +38,12 @@ def command(
 async def _run(name: str, namespace: str | None, http_listen: str | None) -> None:
     # These need the optional extra, which the help does not.
     from kvorum.autoscaler.kubernetes import api, controller, election  # noqa: PLC0415
-    from kvorum.cli.kubernetes.credentials import ClusterCredentials  # noqa: PLC0415
+    from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials  # noqa: PLC0415
+    from kvorum.cli.kubernetes.certificates import issue, new_ca  # noqa: PLC0415
 
     async with (
         api.connect(namespace) as kubernetes,
-        contextlib.aclosing(ClusterCredentials(kubernetes)) as credentials,
+        contextlib.aclosing(ClusterCredentials(kubernetes, new_ca, issue)) as credentials,
         contextlib.AsyncExitStack() as stack,
     ):
         lock = election.LeaseLock(kubernetes, socket.gethostname())

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
-from kvorum.client.cluster.metadata import ClusterMetadata, Prompt
+from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
 
-from kvorum.client.cluster.metadata import (
+from kvorum.client.metadata import (
     ClusterMetadata,
     check_namespace,
     choose_map,

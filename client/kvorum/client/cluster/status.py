@@ -8,7 +8,7 @@ from dataclasses import fields
 from typing import Final
 
 from kvorum.client.cluster.hangs import hung_error, ignores_ping
-from kvorum.client.cluster.metadata import STATES
+from kvorum.client.metadata import STATES
 from kvorum.client.topology import (
     GroupReplica,
     NamespaceUse,

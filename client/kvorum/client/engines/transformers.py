@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Self
 import torch
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines import rope
-from kvorum.client.engines.generation import (
+from kvorum.client.engines.huggingface import rope
+from kvorum.client.engines.huggingface.generation import (
     FirstLogits,
     Generation,
     Prompt,
@@ -26,13 +26,13 @@ from kvorum.client.engines.generation import (
     split_prompt,
     uncacheable_option,
 )
-from kvorum.client.engines.guard import UncacheableError
-from kvorum.client.engines.identity import Tokenizer, fingerprint_of
-from kvorum.client.engines.kv_cache import Model, cache_argument, new_cache
-from kvorum.client.engines.model_connector import ModelConnector
-from kvorum.client.engines.prefix import Prefix
+from kvorum.client.engines.huggingface.guard import UncacheableError
+from kvorum.client.engines.huggingface.identity import Tokenizer, fingerprint_of
+from kvorum.client.engines.huggingface.kv_cache import Model, cache_argument, new_cache
+from kvorum.client.engines.huggingface.model_connector import ModelConnector
+from kvorum.client.engines.huggingface.prefix import Prefix
 from kvorum.client.engines.settings import GeneratorSettings
-from kvorum.client.engines.transformers_cache import KvorumCache
+from kvorum.client.engines.huggingface.transformers_cache import KvorumCache
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tokens import token_array
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from transformers.cache_utils import DynamicCache
 
     from kvorum.client import Client
-    from kvorum.client.engines.store_queue import StoreStats
+    from kvorum.client.engines.huggingface.store_queue import StoreStats
 
 __all__ = [
     "CachedGenerator",

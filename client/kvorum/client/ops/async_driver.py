@@ -15,17 +15,17 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvorum.client.buffers.codec import BlockCodec
+from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.buffers.destinations import part_layout
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.health import HealthTracker
-from kvorum.client.cluster.metadata import ClusterMetadata, Prompt, to_topology
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.metadata import ClusterMetadata, Prompt, to_topology
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.errors import miss_reason_of
-from kvorum.client.history.recording import BlockRecorder
+from kvorum.client.ops.recording import BlockRecorder
 from kvorum.client.metrics import ClientMetrics
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall

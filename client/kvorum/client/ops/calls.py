@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvorum.client.buffers.codec import decoding_destination
+from kvorum.client.ops.codec import decoding_destination
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.buffers.tensors import Into, Kv
-from kvorum.client.cluster.metadata import Prompt
+from kvorum.client.metadata import Prompt
 from kvorum.client.history.operation import Operation
 from kvorum.client.ops.planner import LookupBudget, LookupPlan
 from kvorum.client.policy import Consistency, check_consistency

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum.client.buffers.codec import BlockCodec, with_decoding
+from kvorum.client.ops.codec import BlockCodec, with_decoding
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.planner import FetchPlan, RequestPlanner, is_overloaded

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context

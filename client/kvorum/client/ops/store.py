@@ -19,7 +19,7 @@ from typing import Final
 
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome

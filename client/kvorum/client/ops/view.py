@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from kvorum.client.buffers.tensors import STORAGE_DTYPE, Array
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import ViewCall
 from kvorum.client.results import Fetched, KvView, LocatedBlock, SharedLeases

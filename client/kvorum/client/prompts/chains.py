@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from kvorum.client.billing.meter import unmetered
+from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.policy import Consistency

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
 from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
-from kvorum.client.transport.options import Tls, call_metadata
+from kvorum.client.options import Tls, call_metadata
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
@@ -36,13 +36,13 @@ from kvorum.v1 import (
     shard_pb2_grpc,
     usage_pb2_grpc,
 )
-from kvorum.v1.channels import open_channel
+from kvorum.system.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
-    from kvorum.client.cluster.health import HealthTracker
+    from kvorum.client.transport.health import HealthTracker
 
 _MESSAGE_BYTES: Final = limits.MESSAGE_BYTES_MAX + (64 << 10)
 _OPTIONS: Final = (

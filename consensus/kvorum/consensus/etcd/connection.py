@@ -19,9 +19,9 @@ from aetcd import rpc
 from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd.settings import PAGE_BYTES_MAX, EtcdSettings, EtcdTls
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.v1.channels import open_channel
-from kvorum.v1.proxy import proxy_option
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.system.channels import open_channel
+from kvorum.system.proxy import proxy_option
+from kvorum.system.tls_files import TlsMaterial
 
 log = logging.getLogger(__name__)
 

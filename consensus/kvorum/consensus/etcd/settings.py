@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.consensus.validation import check_settings, is_loopback
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.system.tls_files import TlsFiles
 
 FORMAT_VERSION: Final = 1
 """Version of the value encoding."""

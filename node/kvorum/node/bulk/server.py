@@ -38,7 +38,7 @@ from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.system.tls_files import TlsFiles
 
 if TYPE_CHECKING:
     from kvorum.node.bulk.one_sided import ArenaRegistration

@@ -22,7 +22,7 @@ from kvorum.client.transport.bulk.call import CONNECT_S, AsyncCall, Call
 from kvorum.client.transport.bulk.endpoints import Endpoint, resolved
 from kvorum.client.transport.bulk.executor import TRANSFER_THREADS_MAX, IoExecutor
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.options import Tls, Transport
+from kvorum.client.options import Tls, Transport
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.node.ipc.messages import PullSource
@@ -31,7 +31,7 @@ from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
 from kvorum.v1.bulk.calls import Method
 from kvorum.v1.bulk.stream import use_batch_scheduling
 from kvorum.v1.frames import Frame, serialize
-from kvorum.v1.proxy import peer_proxy
+from kvorum.system.proxy import peer_proxy
 
 _LOG: Final = logging.getLogger(__name__)
 

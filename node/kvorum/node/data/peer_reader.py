@@ -13,12 +13,12 @@ from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
 from kvorum.client.transport.bulk.pool import IDLE_S_MAX, ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import Move, StripedTransfer, is_large
-from kvorum.client.transport.options import Tls, Transport
+from kvorum.client.options import Tls, Transport
 from kvorum.core.errors import UnavailableError
 from kvorum.node.ipc.messages import PullSource
 from kvorum.v1.bulk.stream import use_batch_scheduling
-from kvorum.v1.proxy import peer_proxy
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.system.proxy import peer_proxy
+from kvorum.system.tls_files import TlsFiles
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""

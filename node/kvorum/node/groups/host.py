@@ -35,7 +35,7 @@ from kvorum.node.groups.peer_client import GroupClient
 from kvorum.node.groups.replica import M, ReplicaGroup
 from kvorum.node.tls.certificates import setting_file_errors
 from kvorum.placement import ClusterFile, ClusterMap, Member
-from kvorum.v1.tls_files import TlsFiles
+from kvorum.system.tls_files import TlsFiles
 
 _LOG: Final = logging.getLogger(__name__)
 

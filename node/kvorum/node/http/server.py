@@ -29,7 +29,7 @@ from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Request, Response, Route
 from kvorum.node.tls.checks import node_files
 from kvorum.placement import ClusterMap, split_address
-from kvorum.v1.tls_files import TlsFiles, TlsMaterial
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
 

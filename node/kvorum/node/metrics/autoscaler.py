@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, Literal
 
 from kvorum.v1.autoscaler_pb2 import AutoscalerState
-from kvorum.v1.exposition import Metric, Series
+from kvorum.system.exposition import Metric, Series
 
 
 def _metric(

@@ -25,7 +25,7 @@ from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
-from kvorum.v1.exposition import families
+from kvorum.system.exposition import families
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family

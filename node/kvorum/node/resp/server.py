@@ -20,7 +20,7 @@ from kvorum.node.resp.session import AUTHENTICATION_S_MAX, Session, Shared
 from kvorum.node.runtime import descriptor_limit
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.placement import split_address
-from kvorum.v1.tls_files import TlsFiles, TlsMaterial
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
 

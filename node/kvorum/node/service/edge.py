@@ -1,7 +1,5 @@
 """`EdgeService`: what a core node does for edge nodes and for the mirrors of hot slots."""
 
-# ruff: noqa: N802  # gRPC names the methods of its services
-
 from __future__ import annotations
 
 from collections.abc import Iterable

@@ -16,7 +16,7 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.tls import checks
 from kvorum.placement import ClusterMap
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.system.tls_files import TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
 

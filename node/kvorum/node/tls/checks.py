@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvorum.v1.tls_files import TlsFiles, TlsMaterial
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 CHAIN: Final = "(chain)"
 """The key in `problems` for everything except names."""

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.runs import split_rows
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.system.tls_files import TlsMaterial
 
 _WAIT_S_MAX: Final = 3600.0
 _RECORD_BYTES: Final = 16 << 10

@@ -11,7 +11,7 @@ from kvorum.cli import authority
 from kvorum.cli.main import run
 from kvorum.node.tls import checks
 from kvorum.placement import ClusterFile
-from kvorum.v1.tls_files import TlsMaterial
+from kvorum.system.tls_files import TlsMaterial
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ import pytest
 from kvorum.client import ClientSettings
 from kvorum.client.cluster import bloom as subject
 from kvorum.client.cluster.bloom import BloomFilterCache
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.stats import ClientStats
 from kvorum.core import limits
 from kvorum.core.bloom import Bloom

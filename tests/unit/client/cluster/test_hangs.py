@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import DeadlineError

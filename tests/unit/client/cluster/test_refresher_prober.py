@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from kvorum.client import ClientSettings
-from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.cluster.refresher import HealthProber
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import KvorumError, UnavailableError

@@ -15,7 +15,7 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster import refresher
-from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.cluster.refresher import TopologyWatcher
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.blocks import BlockId, BlockOps
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (

@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from kvorum.client.cluster.health import HealthTracker
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.lookup import LookupRunner
 from kvorum.client.ops.planner import LookupBudget, RequestPlanner
 from kvorum.client.settings import ClientSettings

@@ -15,8 +15,8 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.cluster.health import HealthTracker
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
 from kvorum.client.settings import ClientSettings

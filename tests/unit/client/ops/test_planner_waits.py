@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.client.cluster.health import HealthTracker
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.ops.planner import FetchPlan, LookupBudget, LookupPlan, RequestPlanner, StorePlan
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.billing.admin import Billing
+from kvorum.client.admin.billing import Billing
 from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.billing import Totals
 from kvorum.node.auth import Caller

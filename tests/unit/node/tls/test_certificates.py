@@ -14,7 +14,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.config import NodeConfig
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterFile
-from kvorum.v1.channels import open_channel
+from kvorum.system.channels import open_channel
 
 NAMES = ("kvorum-a-0", "127.0.0.1")
 CA, OTHER_CA = trustme.CA(), trustme.CA()

@@ -20,7 +20,7 @@ from pathlib import Path
 from kvorum.cli.bench.clients import raw_socket as protocol
 from kvorum.cli.bench.results import CLIENTS_MAX, PROMPT_BYTES_MAX
 from kvorum.cli.bench.stream import HOST, Stream
-from kvorum.v1 import memfd
+from kvorum.system import memfd
 
 
 def serve(connection: socket.socket, tls: Mapping[str, str], file: int) -> None:

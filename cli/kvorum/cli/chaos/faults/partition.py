@@ -19,7 +19,7 @@ from typing import Final, Self
 
 from kvorum.cli.local.ports import LOOPBACK
 from kvorum.core.errors import UnavailableError
-from kvorum.v1.proxy import NODE_HEADER, PROXY_VARIABLE
+from kvorum.system.proxy import NODE_HEADER, PROXY_VARIABLE
 
 _READ_BYTES: Final = 1 << 18
 _HEAD_S: Final = 10.0

@@ -16,7 +16,7 @@ from kvorum.cli.files.store import FileStore
 from kvorum.cli.options import Connection, acting_options, common_options, connection_options
 from kvorum.cli.output import Table, format_count, format_uptime, print_result
 from kvorum.client import Client, KeyExtras
-from kvorum.client.ops.explain import Explanation, ReplicaView, explain
+from kvorum.client.explain import Explanation, ReplicaView, explain
 from kvorum.core.errors import NamespaceNotFoundError
 
 _CAUSES: Final = {

@@ -19,7 +19,7 @@ from kvorum.cli.options import Connection, common_options, connection_options, r
 from kvorum.cli.output import format_count, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin, AsyncClient, ClientSettings, NamespacePolicy, Tier
-from kvorum.client.cluster.metadata import ClusterMetadata
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.tokens import token_array
 

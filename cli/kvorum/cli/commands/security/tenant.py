@@ -25,7 +25,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, print_result
 from kvorum.client import AsyncAdmin
-from kvorum.client.credentials import TokenChange
+from kvorum.client.admin.credentials import TokenChange
 from kvorum.core.validation import check_name
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 

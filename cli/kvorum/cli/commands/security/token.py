@@ -22,7 +22,7 @@ from kvorum.cli.options import (
 from kvorum.cli.output import FunctionT, print_result
 from kvorum.cli.parameters import duration, read_file
 from kvorum.client import AsyncAdmin
-from kvorum.client.credentials import OVERLAP_S_MAX, TokenChange, new_token
+from kvorum.client.admin.credentials import OVERLAP_S_MAX, TokenChange, new_token
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.placement import ClusterFile

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.client import Hit, KeyExtras
-from kvorum.client.billing.meter import unmetered
+from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.messages import (

@@ -16,7 +16,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
-from kvorum.client.transport.options import Transport
+from kvorum.client.options import Transport
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.v1.bulk import LAST, QUIET, Opcode
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, WINDOW, Method, pack_call

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
-from kvorum.client.transport.options import Transport
+from kvorum.client.options import Transport
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
@@ -57,7 +57,7 @@ from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.bulk.one_sided import RemoteArena
-    from kvorum.client.transport.bulk.shm import SharedMemory, StagingArea
+    from kvorum.client.buffers.shm import SharedMemory, StagingArea
     from kvorum.client.transport.messages import LookupQuery
 
 T = TypeVar("T")
@@ -508,7 +508,7 @@ class Connection:
         """Return the staging area, opening up to `size` bytes on first use; None if unsupported."""
         if self.stage is not None or not self.welcome.stage_bytes_max:
             return self.stage
-        from kvorum.client.transport.bulk.shm import StagingArea  # noqa: PLC0415  # loads NumPy
+        from kvorum.client.buffers.shm import StagingArea  # noqa: PLC0415  # loads NumPy
 
         size = min(size, self.welcome.stage_bytes_max)
         request = self.send(Opcode.STAGE, pack_stage(size), timeouts)
@@ -576,7 +576,7 @@ class Connection:
             _close_all(descriptors)
 
     def _map(self, header: Header, descriptors: Sequence[int]) -> SharedMemory | None:
-        from kvorum.client.transport.bulk.shm import SharedMemory  # noqa: PLC0415  # loads NumPy
+        from kvorum.client.buffers.shm import SharedMemory  # noqa: PLC0415  # loads NumPy
 
         try:
             return SharedMemory(self.welcome, header.incarnation, descriptors)

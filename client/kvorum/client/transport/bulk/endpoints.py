@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvorum.client.transport.options import Tls, Transport
+from kvorum.client.options import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
 from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
-from kvorum.v1.proxy import open_tunnel
+from kvorum.system.proxy import open_tunnel
 
 if TYPE_CHECKING:
     from kvorum.v1 import bulk_pb2

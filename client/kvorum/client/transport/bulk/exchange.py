@@ -20,7 +20,7 @@ from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.put import put, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.client.transport.bulk.shm import SharedMemory, ShmLocations
+from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.client.transport.exceptions import clear_tracebacks

@@ -19,7 +19,7 @@ from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.shm import SharedMemory
+from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums

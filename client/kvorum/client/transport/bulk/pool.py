@@ -20,7 +20,7 @@ from kvorum.v1.bulk import ViewLease
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.bulk.one_sided import RemoteArena
-    from kvorum.client.transport.bulk.shm import SharedMemory
+    from kvorum.client.buffers.shm import SharedMemory
 
 _LOG: Final = logging.getLogger(__name__)
 

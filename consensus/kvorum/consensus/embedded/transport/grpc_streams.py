@@ -38,7 +38,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.v1 import raft_pb2, raft_pb2_grpc
-from kvorum.v1.proxy import proxy_option
+from kvorum.system.proxy import proxy_option
 from kvorum.v1.status import abort
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.cli.local.ports import LOOPBACK
-from kvorum.v1.proxy import open_tunnel
+from kvorum.system.proxy import open_tunnel
 
 TIMEOUT_S = 20.0
 SILENCE_S = 0.3

@@ -17,7 +17,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.put import put
-from kvorum.client.transport.bulk.shm import SharedMemory
+from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
@@ -30,7 +30,8 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.v1 import bulk, memfd
+from kvorum.v1 import bulk
+from kvorum.system import memfd
 from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, send_lookup, timeouts
 
 KEYS = (bytes(64), bytes([1]) * 64)

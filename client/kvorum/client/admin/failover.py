@@ -1,0 +1,94 @@
+"""Sends administrative requests to any node that responds."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self, TypeAlias, TypeVar
+
+import grpc.aio
+from google.protobuf.message import Message
+
+from kvorum.client import environment
+from kvorum.client.admin.backups import Backups
+from kvorum.client.admin.billing import Billing
+from kvorum.client.cluster.checks import NodeHealth, node_health
+from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.cluster.load import LoadReports
+from kvorum.client.cluster.status import node_statuses
+from kvorum.client.admin.credentials import Credentials
+from kvorum.client.admin.edges import Edges
+from kvorum.client.errors import grpc_write_error
+from kvorum.client.ops import calls
+from kvorum.client.admin.policies import Policies
+from kvorum.client.policy import NamespacePolicy
+from kvorum.client.settings import ClientSettings, Tls, call_metadata
+from kvorum.client.stats import ClientStats
+from kvorum.client.topology import NodeStatus
+from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
+from kvorum.client.tuning import ClusterTuning
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.limits import CALL_S_MAX
+from kvorum.core.validation import check_name
+from kvorum.placement import ClusterMap, Member
+from kvorum.placement.slots import check_shard
+from kvorum.v1 import cluster_pb2, membership_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
+
+CONTROL_SHARD: Final = 0
+RequestT = TypeVar("RequestT", bound=Any)
+ResponseT = TypeVar("ResponseT", bound=Message)
+Method: TypeAlias = "Callable[[NodeStubs], grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
+"""Selects a method from a node's stubs."""
+
+
+class FailoverCaller:
+    """Sends a request that any node can serve to the nodes in random order."""
+
+    def __init__(self, rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) -> None:
+        self._rpc = rpc
+        self._discovery = discovery
+        self._timeout_s = timeout_s
+
+    async def call(
+        self,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
+        *,
+        writes: bool = False,
+        shard: int | None = None,
+    ) -> ResponseT:
+        """Fill in the request's context and try the nodes, of `shard` only if given.
+
+        With `writes`, fails over only if the request certainly had no effect, and otherwise raises
+        `OutcomeUnknownError`.
+        """
+        deadline = time.monotonic() + self._timeout_s
+        cluster_map, digest = await self._discovery.current(None)
+        request.context.CopyFrom(request_context(digest))
+        members = [one for one in cluster_map.members if shard in (None, one.shard)]
+        random.shuffle(members)  # spreads load
+        owners = cluster_map.slots.counts()
+        members.sort(key=lambda one: one.shard not in owners)  # the others may not be serving
+        last: KvorumError = UnavailableError("the cluster has no nodes")
+        for count, member in enumerate(members):
+            left_s = max(deadline - time.monotonic(), 0.001)
+            share_s = left_s if writes else left_s / (len(members) - count)
+            call = method(self._rpc.link(member))
+            try:
+                return await self._rpc.unary_untracked(member.name, call, request, share_s)
+            except KvorumError as error:
+                last = grpc_write_error(error, error.__cause__, member.name) if writes else error
+                if not last.retryable:
+                    if last is error:
+                        raise
+                    raise last from error
+        raise last
+
+

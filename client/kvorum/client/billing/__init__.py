@@ -1,1 +1,0 @@
-"""Usage metering in workers, and the administration of usage, prices and the hot pool."""

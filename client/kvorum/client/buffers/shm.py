@@ -1,0 +1,177 @@
+"""Shared memory of a node on this machine: read-only arena, lease board and staging area.
+
+A lease is valid while its board slot holds the generation that it was granted with. The node
+changes the slot before it reuses the memory, so a reader validates its read by checking the board
+afterwards, as with a seqlock.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import numpy as np
+
+from kvorum.client.buffers.destinations import Destination
+from kvorum.client.buffers.tensors import Array
+from kvorum.core.checksum import FrameSums
+from kvorum.core.errors import ChecksumError, InternalError
+from kvorum.system import memfd
+from kvorum.v1.bulk import (
+    ARENA_HEAD_BYTES,
+    AuthResult,
+    Locations,
+    ViewLease,
+    parse_places,
+)
+from kvorum.v1.bulk.frame_sizes import repeated
+
+DESCRIPTORS: Final = 2
+_SLOT_BYTES: Final = 4
+
+
+class SharedMemory:
+    """The mapped arena and lease board of one node incarnation.
+
+    `descriptors` are those of the arena and the board; the caller keeps ownership. Raises
+    `InternalError` if they are too small or not sealed against shrinking.
+    """
+
+    def __init__(self, welcome: AuthResult, incarnation: int, descriptors: Sequence[int]) -> None:
+        if len(descriptors) != DESCRIPTORS:
+            raise InternalError(
+                f"{welcome.node} sent {len(descriptors)} descriptors",
+                field="welcome",
+                limit=f"{DESCRIPTORS}: the arena and the lease board",
+            )
+        arena, board = descriptors
+        self.incarnation = incarnation
+        self.lookups_since_read = 0
+        mapped = _map(arena, ARENA_HEAD_BYTES + welcome.arena_bytes)
+        self.arena: Array = np.frombuffer(mapped, dtype=np.uint8, offset=ARENA_HEAD_BYTES)
+        self.capacity = welcome.arena_bytes
+        self.board_slots = welcome.board_slots
+        self._bytes = self.arena.data
+        slots = _map(board, welcome.board_slots * _SLOT_BYTES)
+        self._board = memoryview(slots).cast("B").cast("I")
+
+    def read(
+        self, ranges: Iterable[tuple[int, int]], targets: Sequence[memoryview], sums: FrameSums
+    ) -> None:
+        """Copy ranges of the arena, as (offset, size), to `targets` and add them to `sums`."""
+        arena = self._bytes
+        sums.copy([arena[offset : offset + size] for offset, size in ranges], targets)
+
+    def contains_places(self, places: Locations) -> bool:
+        """Return whether the locations and their lease slots are within bounds."""
+        end = max(places.offsets) + places.frames * places.frame_bytes
+        return end <= self.arena.nbytes and max(places.slots) < len(self._board)
+
+    def valid(self, leases: Iterable[tuple[int, int]]) -> bool:
+        """Return whether all leases are still valid."""
+        board = self._board
+        for slot, generation in leases:  # noqa: SIM110  # faster than `all` with a generator
+            if board[slot] != generation:
+                return False
+        return True
+
+
+def _map(descriptor: int, size: int) -> mmap.mmap:
+    """Map a file read-only. It must be sealed, because shrinking would SIGBUS the reader."""
+    found = os.fstat(descriptor).st_size
+    if not 0 < size <= found:
+        raise InternalError(
+            f"shared memory size mismatch: expected {size} bytes, got {found}",
+            field="welcome.arena_bytes",
+        )
+    if not memfd.get_seals(descriptor) & memfd.SEAL_SHRINK:
+        raise InternalError("shared memory is not sealed against shrinking", field="welcome")
+    return mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
+
+
+class StagingArea:
+    """Writable memory, private to one connection, from which the node copies stored blocks."""
+
+    def __init__(self, descriptor: int, size: int) -> None:
+        if os.fstat(descriptor).st_size < size:
+            raise InternalError(
+                f"staging area is smaller than the announced {size} bytes", field="stage"
+            )
+        self.array: Array = np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8)
+
+
+class ShmLocations:
+    """Shared-memory locations of a hit's blocks, which let a read skip the request to the node.
+
+    Parsed on the first read, because most lookups are not followed by one. Unpickles as None, since
+    the mapping is local to this process.
+    """
+
+    __slots__ = ("_count", "_packed", "_places", "shared")
+
+    def __init__(self, shared: SharedMemory, packed: bytes, count: int) -> None:
+        self.shared = shared
+        self._packed = packed
+        self._count = count
+        self._places: Locations | None = None
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(None), ()
+
+    @property
+    def leases(self) -> list[ViewLease]:
+        """The leases that protect the blocks."""
+        places = self._places
+        return [] if places is None else list(map(ViewLease, places.slots, places.generations))
+
+    def copy(self, destination: Destination, sizes: tuple[int, ...] | None) -> int:
+        """Copy and verify all blocks; return the bytes copied, or 0 to fall back to a request.
+
+        `sizes` are the expected frame sizes of a block; None accepts any.
+        """
+        places = self._raw_places(sizes)
+        if places is None:
+            return 0
+        _, frames, frame_bytes, _, _, offsets, checksums = places
+        size, count = frames * frame_bytes, len(offsets)
+        try:
+            runs = destination.place(0, count, size)
+        except ChecksumError:
+            return 0
+        sums = FrameSums((frame_bytes,) * (frames * count))
+        self.shared.read([(offset, size) for offset in offsets], runs, sums)
+        return size * count if sums.packed == checksums and self._leases_valid(places) else 0
+
+    def view_blocks(self, sizes: tuple[int, ...] | None, *, verify: bool) -> list[Array] | None:
+        """Return each block without copying; None to fall back to a request."""
+        places = self._raw_places(sizes)
+        if places is None:
+            return None
+        _, frames, frame_bytes, _, _, offsets, checksums = places
+        size, arena = frames * frame_bytes, self.shared.arena
+        arrays = [arena[offset : offset + size] for offset in offsets]
+        if verify:
+            sums = FrameSums((frame_bytes,) * (frames * len(offsets)))
+            sums.update(*[array.data for array in arrays])
+            if sums.packed != checksums or not self._leases_valid(places):
+                return None
+        return arrays
+
+    def _raw_places(self, sizes: Sequence[int] | None) -> Locations | None:
+        """Return the locations if the blocks are raw, of these frame sizes and still leased."""
+        places, self.shared.lookups_since_read = self._places, 0
+        if places is None:
+            places = parse_places(self._packed, self._count)
+            if places is None or not self.shared.contains_places(places):
+                return None
+            self._places = places
+        is_wanted = sizes is None or sizes == repeated(places.frame_bytes, places.frames)
+        return places if is_wanted and not places.codec and self._leases_valid(places) else None
+
+    def _leases_valid(self, places: Locations) -> bool:
+        return self.shared.valid(zip(places.slots, places.generations, strict=True))

@@ -1,0 +1,280 @@
+"""Counts the cached tokens that a client delivers, and reports them in the background.
+
+Recording only counts equal deliveries. The background task later finds their hot-pool tokens and
+sums them into spans, so that memory and reports grow with the distinct lengths, not the traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import random
+import secrets
+import threading
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+
+from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.results import Hit, LocatedBlock
+from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core import limits
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    ProtocolVersionError,
+    UnavailableError,
+)
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.layout import BlockLayout
+from kvorum.v1 import usage_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+REPORT_INTERVAL_S: Final = 5.0
+"""Longest wait before a report. A random part of it spreads the workers' reports."""
+CLOSE_S: Final = 3.0
+"""Time limit of the last report."""
+HELD_BLOCKS_MAX: Final = 32_768
+"""Blocks whose keys are kept for matching. Beyond it, the last known hot pool is used at once."""
+SPANS_MAX: Final = 65_536
+"""Distinct spans that wait for a report. Further ones are dropped."""
+
+_ATTEMPT_S: Final = 1.0
+_CLOSE_ROUNDS: Final = 3
+_CLOSE_PAUSE_S: Final = 0.05
+_CONTROL_SHARD: Final = 0
+
+_Delivery: TypeAlias = tuple[bytes, int, int, bool]
+"""The key of the last block, the first and the end token, and `UsageSpan.continued`."""
+
+
+class _Span(NamedTuple):
+    first_token: int
+    tokens: int
+    free_tokens: int
+    continued: bool
+
+
+def unmetered(hit: Hit) -> Hit:
+    """Return a hit whose fetches are not billed, for a caller that uses `UsageMeter.record`."""
+    return replace(hit, billed=None)
+
+
+class UsageMeter:
+    """The usage of one client. The `record` methods are thread-safe and never wait for I/O."""
+
+    def __init__(
+        self,
+        rpc: RpcClient,
+        meta: Callable[[], ClusterMetadata | None],
+        fingerprint: Fingerprint,
+        *,
+        enabled: bool,
+    ) -> None:
+        self._enabled = enabled
+        self._rpc = rpc
+        self._current_meta = meta
+        self._meta: ClusterMetadata | None = None  # kept when the namespace is deleted
+        self._block_tokens = fingerprint.block_tokens
+        self._layers = 0 if fingerprint.layout == "opaque" else BlockLayout.of(fingerprint).layers
+        self._lock = threading.Lock()
+        self._deliveries: dict[_Delivery, list[Any]] = {}  # each has its count and its blocks
+        self._held_blocks = 0
+        self._spans: Counter[_Span] = Counter()
+        self._dropped = 0
+        self._hot_keys: frozenset[bytes] = frozenset()
+        self._hot_version = 0
+        self._reporter = secrets.token_bytes(limits.USAGE_REPORTER_BYTES)
+        self._sequences = itertools.count(1)
+        self._unconfirmed: usage_pb2.ReportUsageRequest | None = None
+        self._node = random.randrange(1 << 16)  # noqa: S311  # spreads load
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._recorded = asyncio.Event()
+        self._is_idle = True
+
+    def record_fetch(self, hit: Hit, blocks: int, layers: tuple[int, int] | None) -> None:
+        """Count those of a hit's first `blocks` that no earlier fetch of its lookup delivered.
+
+        Only the last layer counts, so that readers of different layers need no shared state.
+        """
+        billed = hit.billed
+        if billed is None or not blocks or (layers is not None and layers[1] != self._layers):
+            return
+        found, size = hit.blocks, self._block_tokens
+        first = found[0].index
+        delivered = ((1 << blocks) - 1) << first
+        with self._lock:
+            earlier = billed[0]
+            billed[0] = earlier | delivered
+            if not earlier & delivered:
+                self._add(found[:blocks], first * size, (first + blocks) * size, bool(earlier))
+            elif delivered & ~earlier:
+                for block in found[:blocks]:
+                    if not earlier >> block.index & 1:
+                        self._add((block,), block.index * size, (block.index + 1) * size, True)
+
+    def record(self, blocks: Sequence[LocatedBlock], first_token: int, end_token: int) -> None:
+        """Count a request that used these positions of an `unmetered` hit's `blocks`.
+
+        Without blocks, none of the tokens is in the hot pool.
+        """
+        if first_token < end_token:
+            with self._lock:
+                self._add(blocks, first_token, end_token, False)
+
+    def _add(self, blocks: Sequence[LocatedBlock], first: int, end: int, continued: bool) -> None:
+        if not self._enabled:
+            return
+        delivery = blocks[-1].key if blocks else b"", first, end, continued
+        if (known := self._deliveries.get(delivery)) is not None:
+            known[0] += 1
+            return
+        self._deliveries[delivery] = [1, blocks]
+        self._held_blocks += len(blocks) or 1
+        if self._held_blocks > HELD_BLOCKS_MAX:
+            self._match_hot_pool()
+        if self._is_idle and self._loop is not None:
+            self._is_idle = False
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._recorded.set)
+
+    def _match_hot_pool(self) -> None:
+        """Turn the deliveries into spans. The caller holds the lock."""
+        for (_, first, end, continued), (count, blocks) in self._deliveries.items():
+            # The hot pool holds prefixes, so its blocks come first.
+            hot = bisect_left(blocks, True, key=self._is_charged) if self._hot_keys else 0
+            free_end = (blocks[hot - 1].index + 1) * self._block_tokens if hot else 0
+            span = _Span(first, end - first, max(min(free_end, end) - first, 0), continued)
+            # Without the hot pool, free tokens could be charged.
+            if self._hot_version and (span in self._spans or len(self._spans) < SPANS_MAX):
+                self._spans[span] += count
+            else:
+                self._dropped += count
+        self._deliveries, self._held_blocks = {}, 0
+
+    def _is_charged(self, block: LocatedBlock) -> bool:
+        return block.key[: limits.HOT_KEY_BYTES] not in self._hot_keys
+
+    @property
+    def _has_usage(self) -> bool:
+        return bool(self._deliveries or self._spans or self._unconfirmed)
+
+    async def run(self) -> NoReturn:
+        """Report until cancelled. Sleeps while there is no usage."""
+        self._loop = asyncio.get_running_loop()
+        while True:
+            with self._lock:
+                self._recorded.clear()
+                self._is_idle = is_idle = not self._has_usage
+            if is_idle:
+                await self._recorded.wait()
+            if not self._hot_version:
+                with contextlib.suppress(KvorumError):
+                    await self._refresh_hot_pool()
+            await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
+            await self._try_report()
+            self._log_dropped()
+
+    async def close(self, meta: ClusterMetadata | None) -> None:
+        """Send the remaining usage with this metadata, after `run` has ended. Never raises."""
+        self._meta = meta or self._meta
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                for _ in range(_CLOSE_ROUNDS):
+                    if not self._has_usage or await self._try_report():
+                        break
+                    await asyncio.sleep(_CLOSE_PAUSE_S)
+        if self._has_usage and self._meta is not None:
+            _LOG.warning("closed with unconfirmed usage: namespace=%s", self._meta.namespace)
+        self._log_dropped()
+
+    def _log_dropped(self) -> None:
+        with self._lock:
+            dropped, self._dropped = self._dropped, 0
+        if dropped:
+            _LOG.warning("usage dropped while it could not be reported: fetches=%d", dropped)
+
+    async def _try_report(self) -> bool:
+        """Send everything recorded so far, and return whether that is settled."""
+        try:
+            await self._refresh_hot_pool()
+            with self._lock:
+                self._match_hot_pool()
+                reports = len(self._spans) // limits.USAGE_SPANS_MAX + 2
+            # Limited, so that steady traffic cannot keep it from returning.
+            for _ in range(reports):
+                # A report stays unchanged until it is confirmed, because it may have been recorded.
+                self._unconfirmed = self._unconfirmed or self._next_report()
+                if self._unconfirmed is not None:
+                    await self._call(lambda stub: stub.ReportUsage, self._unconfirmed)
+                    self._unconfirmed = None
+        except ProtocolVersionError:  # no node has the service, so the cluster does not bill
+            with self._lock:
+                self._deliveries, self._held_blocks, self._dropped = {}, 0, 0
+                self._spans.clear()
+            self._unconfirmed = None
+        except InvalidArgumentError as error:  # a retry would block all later reports
+            _LOG.warning("usage report rejected: %s", error)
+            self._unconfirmed = None
+            return False
+        except KvorumError as error:
+            _LOG.debug("usage report failed: %s", error)
+            return False
+        return True
+
+    def _next_report(self) -> usage_pb2.ReportUsageRequest | None:
+        spans = []
+        with self._lock:
+            for span in list(itertools.islice(self._spans, limits.USAGE_SPANS_MAX)):
+                count = min(self._spans[span], limits.USAGE_SPAN_REQUESTS_MAX)
+                spans.append(usage_pb2.UsageSpan(**span._asdict(), count=count))
+                self._spans[span] -= count
+                if not self._spans[span]:
+                    del self._spans[span]
+        if not spans:
+            return None
+        sequence = next(self._sequences)
+        return usage_pb2.ReportUsageRequest(reporter=self._reporter, sequence=sequence, spans=spans)
+
+    async def _refresh_hot_pool(self) -> None:
+        request = usage_pb2.GetHotKeysRequest(known_version=self._hot_version)
+        response = await self._call(lambda stub: stub.GetHotKeys, request)
+        if response.version != self._hot_version:
+            keys, size = response.keys, limits.HOT_KEY_BYTES
+            found = frozenset(keys[at : at + size] for at in range(0, len(keys), size))
+            with self._lock:
+                self._hot_keys, self._hot_version = found, response.version
+
+    async def _call(
+        self,
+        method: Callable[[Any], Any],
+        request: usage_pb2.ReportUsageRequest | usage_pb2.GetHotKeysRequest,
+    ) -> Any:  # noqa: ANN401  # the method's response
+        """Try each member of the control group once, starting with the last that responded.
+
+        Raises:
+            ProtocolVersionError: none of them has the service.
+            KvorumError: none of them served the request.
+        """
+        self._meta = meta = self._current_meta() or self._meta
+        if meta is None:
+            raise UnavailableError("the client is not connected")
+        request.context.CopyFrom(request_context(meta.map_digest))
+        request.namespace = meta.namespace
+        members = [one for one in meta.map.members if one.shard == _CONTROL_SHARD]
+        failure: KvorumError = ProtocolVersionError("no node has UsageService")
+        for number in range(self._node, self._node + len(members)):
+            member = members[number % len(members)]
+            try:
+                call = method(self._rpc.link(member).usage)
+                return await self._rpc.unary_untracked(member.name, call, request, _ATTEMPT_S)
+            except KvorumError as error:
+                self._node = number + 1
+                if not isinstance(error, ProtocolVersionError):
+                    failure = error
+        raise failure

@@ -1,0 +1,1 @@
+"""The implementation of the transformers connector, `kvorum.client.engines.transformers`."""

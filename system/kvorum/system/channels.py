@@ -1,0 +1,191 @@
+"""gRPC channels whose address and certificates can change under the stubs made from them.
+
+gRPC fixes both when a channel is created, so a long-lived channel could not reconnect after its
+peer moved, its certificate expired or its CA was replaced. It also backs off for up to two minutes,
+without an option to change that, while a DNS name does not resolve, as when a pod is recreated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import time
+from collections.abc import Callable, Sequence
+from functools import partialmethod
+from typing import Any, Final, Self, cast
+
+import grpc
+import grpc.aio
+
+from kvorum.system.tls_files import TlsFiles, TlsMaterial
+
+Options = Sequence[tuple[str, Any]]
+
+RESOLVE_S: Final = 2.0
+"""Seconds between fresh resolutions of a name while its channel cannot connect."""
+
+
+def channel_credentials(material: TlsMaterial) -> grpc.ChannelCredentials:
+    """Return the gRPC credentials of a caller."""
+    return grpc.ssl_channel_credentials(material.ca, material.key, material.cert)
+
+
+def open_channel(
+    address: str, tls: TlsFiles | TlsMaterial | None, options: Options
+) -> grpc.aio.Channel:
+    """Return a channel that follows certificate files, has fixed ones, or does not use TLS."""
+    if isinstance(tls, TlsFiles) or _is_name(address):
+        return cast("grpc.aio.Channel", ReopeningChannel(address, tls, options))
+    return _fixed_channel(address, tls, options)
+
+
+def _fixed_channel(address: str, tls: TlsMaterial | None, options: Options) -> grpc.aio.Channel:
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options=options)
+    return grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+
+
+def _is_name(address: str) -> bool:
+    """Return whether the host of an address is a name whose IP address can change."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return host != "localhost"
+    return False
+
+
+class _Generation:
+    """A gRPC channel with one address and one version of the certificates."""
+
+    def __init__(self, address: str, material: TlsMaterial | None, options: Options) -> None:
+        self.material = material
+        self.channel = _fixed_channel(address, material, options)
+        self.is_named = _is_name(address)
+        self.opened_s = time.monotonic()
+        self.calls = 0
+        self.is_replaced = False
+        self.closing: asyncio.Task[None] | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        return self.closing is not None and self.closing.done()
+
+    def call_done(self, _: object) -> None:
+        self.calls -= 1
+        self.close_if_unused()
+
+    def close_if_unused(self) -> None:
+        if self.is_replaced and not self.calls and self.closing is None:
+            self.closing = asyncio.get_running_loop().create_task(self.channel.close())
+
+
+class ReopeningChannel:
+    """The part of `grpc.aio.Channel` that stubs and connection pools use.
+
+    While it is connected it reads no file. Otherwise each call checks `files` first, and changed
+    ones replace the underlying channel. While calls to a DNS name fail, a spare channel resolves it
+    anew and takes over once it has connected, so that they fail fast until then. A replaced channel
+    stays open until its calls end: closing it would raise `CancelledError` in the tasks that wait
+    for them.
+    """
+
+    def __init__(
+        self, address: str, files: TlsFiles | TlsMaterial | None, options: Options
+    ) -> None:
+        self._address = address
+        self._files = files if isinstance(files, TlsFiles) else None
+        self._options = options
+        material = files.current() if isinstance(files, TlsFiles) else files
+        self._generation = _Generation(address, material, options)
+        self._spare: _Generation | None = None
+        self._replaced: list[_Generation] = []
+        self._closed = False
+
+    def reopen(self, address: str | None = None) -> None:
+        """Use a new connection for later calls, to `address` if one is given."""
+        if self._closed:
+            return
+        self._address = address or self._address
+        self._drop_spare()
+        self._retire(self._generation)
+        self._generation = self._open()
+
+    def _open(self) -> _Generation:
+        material = self._files.loaded if self._files else self._generation.material
+        return _Generation(self._address, material, self._options)
+
+    def _retire(self, old: _Generation) -> None:
+        self._replaced = [old, *(one for one in self._replaced if not one.is_closed)]
+        old.is_replaced = True
+        old.close_if_unused()
+
+    def _drop_spare(self) -> None:
+        if self._spare is not None:
+            self._retire(self._spare)
+            self._spare = None
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        """Return the connectivity of the channel that the next call would use."""
+        return self._current().channel.get_state(try_to_connect)
+
+    async def close(self, grace: float | None = None) -> None:
+        """Close all underlying channels, cancelling their calls after `grace` seconds."""
+        self._closed = True
+        self._drop_spare()
+        for generation in (*self._replaced, self._generation):
+            generation.is_replaced = False  # its cancelled calls must not start another close
+            await (generation.closing or generation.channel.close(grace))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def _current(self) -> _Generation:
+        current = self._generation
+        if self._closed or not (self._files or current.is_named):
+            return current
+        state = current.channel.get_state()
+        if state is grpc.ChannelConnectivity.READY:
+            self._drop_spare()
+        elif self._files is not None and self._files.current() is not current.material:
+            self.reopen()
+        elif state is grpc.ChannelConnectivity.TRANSIENT_FAILURE and current.is_named:
+            self._resolve_anew()
+        return self._generation
+
+    def _resolve_anew(self) -> None:
+        spare = self._spare or self._generation
+        state = spare.channel.get_state(try_to_connect=True)
+        if state is grpc.ChannelConnectivity.READY and self._spare is not None:
+            self._retire(self._generation)
+            self._generation, self._spare = self._spare, None
+        elif (
+            state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+            and time.monotonic() - spare.opened_s >= RESOLVE_S
+        ):
+            self._drop_spare()
+            self._spare = self._open()
+            self._spare.channel.get_state(try_to_connect=True)
+
+    def _method(self, kind: str, *args: object, **kwargs: object) -> Callable[..., grpc.aio.Call]:
+        bound: tuple[_Generation, Any] | None = None
+
+        def start(*call_args: object, **call_kwargs: object) -> grpc.aio.Call:
+            nonlocal bound
+            generation = self._current()
+            if bound is None or bound[0] is not generation:
+                bound = generation, getattr(generation.channel, kind)(*args, **kwargs)
+            call: grpc.aio.Call = bound[1](*call_args, **call_kwargs)
+            generation.calls += 1
+            call.add_done_callback(generation.call_done)
+            return call
+
+        return start
+
+    unary_unary = partialmethod(_method, "unary_unary")
+    unary_stream = partialmethod(_method, "unary_stream")
+    stream_unary = partialmethod(_method, "stream_unary")
+    stream_stream = partialmethod(_method, "stream_stream")

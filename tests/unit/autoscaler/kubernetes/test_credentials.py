@@ -1,0 +1,71 @@
+"""The Secrets that the controller maintains."""
+
+import contextlib
+
+import pytest
+
+from kvorum.autoscaler.kubernetes import credentials
+from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials
+from kvorum.cli.kubernetes import certificates
+from kvorum.cli.kubernetes.certificates import issue, new_ca
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.tls.checks import problems
+from kvorum.placement import ClusterFile
+from kvorum.system.tls_files import TlsMaterial
+from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes
+
+
+async def changed(api):
+    """Run a new controller's first check, and return the names of the Secrets that it wrote."""
+    before = dict(api.secrets)
+    async with contextlib.aclosing(ClusterCredentials(api, new_ca, issue)) as secrets:
+        assert await secrets.connect(api.current) is await secrets.connect(api.current)
+    return {
+        name.removeprefix("kvorum-") for name, s in api.secrets.items() if s != before.get(name)
+    }
+
+
+def rejections(api, shard):
+    data, cluster = api.secrets["kvorum-node-tls"].data, api.current
+    names = cluster.member("c", shard), cluster.address("c", shard).partition(":")[0]
+    return problems(TlsMaterial(data["ca.crt"], data["tls.crt"], data["tls.key"]), names)
+
+
+async def test_secrets_are_created_once_and_follow_max_shards():
+    api = FakeKubernetes()
+    assert await changed(api) == {"cluster", "metrics", "ca", "node-tls", "client"}
+    file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
+    assert file.map.member("kvorum-b-0").address == api.current.address("b", 0)
+    assert await changed(api) == set()
+    assert not rejections(api, 3)
+    assert list(rejections(api, 4)) == ["kvorum-c-4"]
+    api.edit(maxShards=5)
+    assert await changed(api) == {"node-tls"}
+    assert not rejections(api, 4)
+
+
+async def test_old_certificates_are_renewed(monkeypatch):
+    api = FakeKubernetes()
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "CERTIFICATE_S", 60.0)  # and backdated by five minutes
+        await changed(api)
+    assert await changed(api) == {"node-tls", "client"}
+    assert await changed(api) == set()
+
+
+@pytest.mark.parametrize("name", ["kvorum-cluster", "kvorum-ca"])
+async def test_a_deleted_secret_of_a_running_cluster_is_not_replaced(name):
+    api = FakeKubernetes()
+    await changed(api)
+    api.resource["status"] = {"shards": 1}
+    del api.secrets[name]
+    with pytest.raises(InvalidArgumentError, match=f"{name} was deleted"):
+        await changed(api)
+    assert name not in api.secrets
+
+
+async def test_external_certificates_are_only_read():
+    api = FakeKubernetes(tls={"generate": False, "clientSecret": "own"})
+    with pytest.raises(InvalidArgumentError, match="own does not exist"):
+        await changed(api)
+    assert set(api.secrets) == {"kvorum-cluster", "kvorum-metrics"}

@@ -1,0 +1,156 @@
+"""`ShmLocations`: located blocks are read without a request while their leases are valid."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from kvorum.client.buffers.destinations import PackedDestination
+from kvorum.client.results import Hit
+from kvorum.client.transport.bulk.connection import UNUSED_LOCATIONS_MAX
+from kvorum.client.buffers.shm import SharedMemory, ShmLocations
+from kvorum.core.checksum import crc32c
+from kvorum.node.bulk.shm import shared_file
+from kvorum.v1 import bulk
+from tests.unit.client.transport.bulk.peer import Peer, playing, send_lookup, timeouts
+
+SIZE = 300_000
+OFFSETS = (4_096, 512_000, 812_000)
+DATA = tuple(os.urandom(SIZE) for _ in OFFSETS)
+
+
+@dataclass
+class Memory:
+    """A node's arena and lease board, and the locations of three blocks."""
+
+    shared: SharedMemory
+    arena: memoryview
+    board: memoryview
+    places: bulk.Locations
+
+    @property
+    def located(self) -> ShmLocations:
+        *layout, slots, generations, offsets, sums = self.places
+        entries = list(zip(slots, generations, offsets, strict=True))
+        return ShmLocations(self.shared, bulk.pack_places(layout, entries, [sums]), len(DATA))  # type: ignore[arg-type]
+
+
+@contextmanager
+def memory() -> Iterator[Memory]:
+    arena_fd, file = shared_file("arena", bulk.ARENA_HEAD_BYTES + (2 << 20), writable=True)
+    arena = file[bulk.ARENA_HEAD_BYTES :]
+    board_fd, board = shared_file("board", 64, writable=True)
+    welcome = bulk.AuthResult(1, 1, 1, 16, 2 << 20, 0, 1, "n", "z")
+    shared = SharedMemory(welcome, 1, (arena_fd, board_fd))
+    os.close(arena_fd)
+    os.close(board_fd)
+    words = board.cast("I")
+    for slot, (offset, data) in enumerate(zip(OFFSETS, DATA, strict=True)):
+        arena[offset : offset + SIZE], words[slot] = data, slot + 1
+    sums = b"".join(struct.pack("<I", crc32c(data)) for data in DATA)
+    yield Memory(
+        shared, arena, words, bulk.Locations(0, 1, SIZE, (0, 1, 2), (1, 2, 3), OFFSETS, sums)
+    )
+
+
+class HookedDestination(PackedDestination):
+    """A destination that runs a hook before each write."""
+
+    def __init__(self, before: Callable[[], object] = lambda: None) -> None:
+        self.memory = bytearray(SIZE * len(DATA))
+        self.before = before
+        super().__init__(memoryview(self.memory), [SIZE] * len(DATA), None, "uint8")
+
+    def place(self, begin: int, end: int, size: int) -> list[memoryview]:
+        self.before()
+        return super().place(begin, end, size)
+
+
+def test_located_blocks_can_be_copied_and_viewed() -> None:
+    with memory() as made:
+        destination = HookedDestination()
+        assert made.located.copy(destination, (SIZE,)) == 3 * SIZE
+        assert destination.memory == b"".join(DATA)
+        views = made.located.view_blocks(None, verify=True)
+        assert views is not None
+        assert [bytes(block) for block in views] == list(DATA)
+
+
+def test_block_invalidated_during_the_copy_is_discarded() -> None:
+    with memory() as made:
+        located = made.located
+
+        def invalidate() -> None:
+            made.board[1] += 1
+
+        assert located.copy(HookedDestination(invalidate), None) == 0
+        assert located.copy(HookedDestination(), None) == 0
+        assert located.view_blocks(None, verify=False) is None
+
+
+@pytest.mark.parametrize("at", [0, SIZE - 1])
+def test_flipped_bit_is_detected(at: int) -> None:
+    with memory() as made:
+        made.arena[OFFSETS[2] + at] ^= 1
+        assert made.located.copy(HookedDestination(), None) == 0
+        assert made.located.view_blocks(None, verify=True) is None
+
+
+def test_encoded_blocks_and_other_frame_sizes_are_not_read_directly() -> None:
+    with memory() as made:
+        assert made.located.copy(HookedDestination(), (SIZE // 2,) * 2) == 0
+        made.places = made.places._replace(codec=1)
+        assert made.located.copy(HookedDestination(), None) == 0
+        assert made.located.view_blocks(None, verify=False) is None
+
+
+@pytest.mark.parametrize(
+    "changes", [{"offsets": (0, 0, (2 << 20) - 1)}, {"slots": (0, 1, 16)}, {"frames": 0}]
+)
+def test_out_of_range_locations_are_not_read(changes: dict[str, Any]) -> None:
+    with memory() as made:
+        made.places = made.places._replace(**changes)
+        located = made.located
+        for _ in range(2):
+            assert located.copy(HookedDestination(), None) == 0
+            assert located.view_blocks(None, verify=False) is None
+
+
+def test_pickled_hit_drops_its_locations() -> None:
+    with memory() as made:
+        hit = Hit(16, located=made.located)
+        assert pickle.loads(pickle.dumps(hit)).located is None  # noqa: S301  # our own
+
+
+def test_lookups_request_locations_only_while_they_are_used() -> None:
+    """Goal: a lookup-only client stops requesting locations and resumes after a read."""
+    found = bulk.pack_found(bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)]))
+    flags: list[int] = []
+
+    def script(peer: Peer) -> None:
+        while True:
+            request = peer.take()
+            flags.append(request[0].flags)
+            peer.answer(request, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
+
+    with memory() as made, playing(script) as conn:
+        conn.shared = made.shared
+
+        def lookup_flags() -> int:
+            wait = timeouts()
+            send_lookup(conn, [bytes(64)], 0)
+            conn.receive_lookup(1, wait, 20.0)
+            return flags[-1]
+
+        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE
+        made.shared.lookups_since_read = UNUSED_LOCATIONS_MAX
+        assert lookup_flags() == bulk.DESCRIBE
+        made.located.copy(HookedDestination(), None)
+        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE

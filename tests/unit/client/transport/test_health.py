@@ -1,0 +1,39 @@
+"""`HealthTracker`: other threads may add nodes while one thread iterates over them."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from kvorum.client import ClientSettings
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.stats import ClientStats
+from kvorum.core.pacing.circuit_breaker import CircuitBreaker
+
+
+@pytest.fixture
+def health(monkeypatch: pytest.MonkeyPatch) -> HealthTracker:
+    """Return a tracker of two nodes that gains a node whenever a breaker is inspected."""
+    made = HealthTracker(ClientSettings(), ClientStats())
+    made.of("a")
+    made.of("b")
+
+    def add_node(_: CircuitBreaker) -> float:
+        made.of(f"n-{len(made._nodes)}")
+        return math.inf
+
+    monkeypatch.setattr(CircuitBreaker, "probe_at", property(add_node))
+    return made
+
+
+def test_probe_at_tolerates_a_node_added_during_iteration(
+    health: HealthTracker,
+) -> None:
+    assert health.probe_at() == math.inf
+
+
+def test_probes_due_tolerates_a_node_added_during_iteration(
+    health: HealthTracker,
+) -> None:
+    assert health.probes_due(0.0) == []

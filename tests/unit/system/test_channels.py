@@ -1,0 +1,96 @@
+"""Options that every long-lived gRPC channel needs, and the closing of replaced channels."""
+
+import asyncio
+import contextlib
+import socket
+import struct
+
+import grpc
+import pytest
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+
+from kvorum.client.transport import rpc
+from kvorum.consensus.embedded.transport import grpc_streams
+from kvorum.node.cluster import channels
+from kvorum.node import grpc_server as server
+from kvorum.system.channels import ReopeningChannel, open_channel
+from tests.integration.support.settling import eventually_async
+
+
+@pytest.mark.parametrize(
+    "options", [rpc._OPTIONS, channels._OPTIONS, grpc_streams.OPTIONS, server._OPTIONS]
+)
+def test_the_keepalive_timeout_also_applies_behind_a_relay(options) -> None:
+    assert dict(options)["grpc.http2.ping_timeout_ms"] == dict(options)["grpc.keepalive_timeout_ms"]
+
+
+@pytest.mark.parametrize("options", [rpc._OPTIONS, channels._OPTIONS])
+def test_names_are_resolved_again_soon(options) -> None:
+    assert dict(options)["grpc.dns_min_time_between_resolutions_ms"] <= 1_000
+
+
+class Dns(asyncio.DatagramProtocol):
+    """Resolves every name to `ip`, or to nothing."""
+
+    ip = None
+
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def datagram_received(self, query, source):
+        end = query.index(0, 12) + 5
+        is_answered = self.ip is not None and query[end - 4 : end - 2] == b"\0\1"
+        flags = 0x8580 if self.ip else 0x8583
+        record = struct.pack("!HHHIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(self.ip or "0")
+        head = query[:2] + struct.pack("!5H", flags, 1, is_answered, 0, 0)
+        self.transport.sendto(head + query[12:end] + record * is_answered, source)
+
+
+async def test_a_name_that_resolves_again_is_found_despite_the_resolvers_backoff(monkeypatch):
+    """Method: the name has an old address, and a cooldown of an hour stands in for the backoff."""
+    monkeypatch.setattr("kvorum.system.channels.RESOLVE_S", 0.0)
+    node = grpc.aio.server()
+    health_pb2_grpc.add_HealthServicer_to_server(health.aio.HealthServicer(), node)
+    port = node.add_insecure_port("127.0.0.1:0")
+    loop = asyncio.get_running_loop()
+    transport, dns = await loop.create_datagram_endpoint(Dns, ("127.0.0.1", 0))
+    address = f"dns://127.0.0.1:{transport.get_extra_info('sockname')[1]}/pod.test.:{port}"
+    options = [
+        ("grpc.enable_http_proxy", 0),
+        ("grpc.use_local_subchannel_pool", 1),
+        ("grpc.dns_min_time_between_resolutions_ms", 3_600_000),
+    ]
+    async with open_channel(address, None, options) as channel, asyncio.timeout(30):
+        check, first = health_pb2_grpc.HealthStub(channel).Check, channel._generation
+        for dns.ip in ("127.0.0.2", None, None):
+            with pytest.raises(grpc.aio.AioRpcError):
+                await check(health_pb2.HealthCheckRequest())
+        await node.start()
+        dns.ip, response = "127.0.0.1", None
+        while response is None:
+            await asyncio.sleep(0.01)
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                response = await check(health_pb2.HealthCheckRequest())
+        assert first.is_replaced
+    await node.stop(None)
+    transport.close()
+
+
+async def test_a_replaced_channel_is_closed_when_its_last_call_ends() -> None:
+    node = grpc.aio.server()
+    health_pb2_grpc.add_HealthServicer_to_server(health.aio.HealthServicer(), node)
+    address = f"127.0.0.1:{node.add_insecure_port('127.0.0.1:0')}"
+    await node.start()
+    channel = ReopeningChannel(address, None, channels._OPTIONS)
+    stub, old = health_pb2_grpc.HealthStub(channel), channel._generation
+    watch = stub.Watch(health_pb2.HealthCheckRequest())
+    await watch.read()
+    channel.reopen(address)
+    await stub.Check(health_pb2.HealthCheckRequest())
+    assert not watch.done()
+    assert old.closing is None
+    watch.cancel()
+    await eventually_async(lambda: old.is_closed)
+    async with channel:
+        await stub.Check(health_pb2.HealthCheckRequest())
+    await node.stop(None)
