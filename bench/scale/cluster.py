@@ -107,9 +107,9 @@ class Cluster:
         for member in self.map.replicas(slot, REPLICAS):
             driver = self.nodes[member.address].driver
             for block in blocks:
-                grant = driver.tell(BeginReplica(block))
+                grant = driver.apply(BeginReplica(block))
                 assert isinstance(grant, ReplicaGrant), grant
-                driver.tell(CommitReplica(grant.id))
+                driver.apply(CommitReplica(grant.id))
 
     async def run(self) -> None:
         """Run all nodes until cancelled.

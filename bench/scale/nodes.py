@@ -82,7 +82,7 @@ class FakeArena:
 
 
 class InProcessDriver:
-    """An `AsyncDriver` that calls the engine directly instead of through the port."""
+    """An `EngineClient` that calls the engine directly instead of through the port."""
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
@@ -96,19 +96,19 @@ class InProcessDriver:
         self._handlers = self.log.handlers()
         self._driver = driver
 
-    async def tell(self, event: Event[ReplyT]) -> ReplyT:
+    async def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply."""
         if isinstance(event, TakeSnapshot):
             return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
-        reply = self._handlers.get(type(event), self._driver.tell)(event)
+        reply = self._handlers.get(type(event), self._driver.apply)(event)
         return cast("ReplyT", await reply if inspect.isawaitable(reply) else reply)
 
-    async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
+    async def apply_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         """Send several events; return the reply or error for each."""
         replies: list[ReplyT | KvorumError] = []
         for event in events:
             try:
-                replies.append(await self.tell(event))
+                replies.append(await self.apply(event))
             except KvorumError as error:
                 replies.append(error)
         return replies
@@ -116,7 +116,7 @@ class InProcessDriver:
     def post(self, event: Event[Any]) -> None:
         """Send an event and discard the reply."""
         is_lease = isinstance(event, SetLease)
-        self._driver.tell(event.for_engine(self.clock.now_ms()) if is_lease else event)
+        self._driver.apply(event.for_engine(self.clock.now_ms()) if is_lease else event)
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Open a read for a peer."""
@@ -162,7 +162,7 @@ class Node:
         engine = Engine(EngineSettings(capacity_bytes=CAPACITY_BYTES))
         self.driver = Driver(engine, cast("Arena", FakeArena()), clock)
         self.driver.on_effect = lambda _: None  # until replication begins
-        self.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, FINGERPRINT, Policy(2), 1)))
+        self.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, FINGERPRINT, Policy(2), 1)))
         config = NodeConfig(name=member.name)
         self._near = near = InProcessDriver(self.driver)
         self._served = ServedSlots(member.shard, file.map, _ignore_slot_map)
@@ -230,7 +230,7 @@ class Node:
         if keys[-1] not in rows:
             owned = (self._served.serves(slot),) * len(keys)
             for _ in range(min(count, 2)):
-                self.driver.tell(Lookup(SPACE, FINGERPRINT.digest(), keys, owned, 0))
+                self.driver.apply(Lookup(SPACE, FINGERPRINT.digest(), keys, owned, 0))
             return False
         state.slot_reads.add_many(np.full(count * len(keys), slot, np.uint16))
         for row in map(rows.__getitem__, keys):

@@ -73,7 +73,7 @@ async def node(folder: Path, url: str) -> AsyncIterator[Shelves]:
     )
     driver.on_effect = tiers.apply_effect
     await tiers.start()
-    driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))
+    driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))
     try:
         yield Shelves(driver, tiers, time_)
     finally:

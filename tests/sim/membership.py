@@ -66,7 +66,7 @@ class Node:
         self.store.listeners.append(self)
         assert self.store.state.map.epoch >= self.epoch, "the epoch went back in a restart"
         assert self.store.state.revision >= self.revision, "the tokens went back in a restart"
-        driver = SimpleNamespace(tell=self._ignore)
+        driver = SimpleNamespace(apply=self._ignore)
         self.view = ControlView(self._updates, driver, self.store, self._ignore)
         self._task = asyncio.create_task(self.view.run())
 

@@ -98,7 +98,7 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
         loop = asyncio.get_running_loop()
         await loop.create_unix_connection(lambda: driver, sock=own_ipc)
         async with asyncio.timeout(START_S):
-            endpoints = await driver.tell(Boot(settings))
+            endpoints = await driver.apply(Boot(settings))
     except BaseException as error:
         driver.close()
         status = await _reap(process)
@@ -224,9 +224,9 @@ class LagReporter:
     `report` receives `Lifecycle.behind_since_ms` whenever it changes.
     """
 
-    def __init__(self, lifecycle: Lifecycle, tell: Callable[[int], Awaitable[None]]) -> None:
+    def __init__(self, lifecycle: Lifecycle, report: Callable[[int], Awaitable[None]]) -> None:
         self._lifecycle = lifecycle
-        self._report = tell
+        self._report = report
         self._changed = asyncio.Event()
         lifecycle.on_lag = self._changed.set
 

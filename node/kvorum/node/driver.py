@@ -1,8 +1,8 @@
 """Connects the pure engine to the arena, the clock and the handlers of its effects.
 
-Every engine event goes through `tell`, which runs on the event loop's thread without awaiting, so
+Every engine event goes through `apply`, which runs on the event loop's thread without awaiting, so
 events never interleave. The data process owns the engine and its `Driver`. The control process
-reaches it over IPC through an `AsyncDriver`.
+reaches it over IPC through an `EngineClient`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 ReplyT = TypeVar("ReplyT")
 
 
-class AsyncDriver(Protocol):
+class EngineClient(Protocol):
     """The engine's interface for code in another process; implemented by `RemoteDriver`.
 
-    Events are applied in the order of the `tell` and `post` calls. If a caller is cancelled while
+    Events are applied in the order of the `apply` and `post` calls. If a caller is cancelled while
     it waits, any grant in the reply is released.
     """
 
@@ -46,7 +46,7 @@ class AsyncDriver(Protocol):
     def offloader(self) -> Offloader | None:
         """This process's offload engine; None for software."""
 
-    async def tell(self, event: Event[ReplyT]) -> ReplyT:
+    async def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply.
 
         Raises:
@@ -55,12 +55,12 @@ class AsyncDriver(Protocol):
             UnavailableError: the data process exited or is not responding.
         """
 
-    async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
+    async def apply_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         """Send a batch of events and return the reply or error for each.
 
         Raises:
-            OverloadedError: see `tell`; no event was sent.
-            UnavailableError: see `tell`.
+            OverloadedError: see `apply`; no event was sent.
+            UnavailableError: see `apply`.
         """
 
     def post(self, event: Event[Any]) -> None:
@@ -100,7 +100,7 @@ class Driver:
     """Feeds events to the engine and dispatches its effects.
 
     Attributes:
-        engine: for queries only; events go through `tell`.
+        engine: for queries only; events go through `apply`.
         on_effect: executes effects. Set it before the first event that produces one.
         offloader: this process's offload engine; None for software.
     """
@@ -112,7 +112,7 @@ class Driver:
         self.offloader: Offloader | None = None
         self._arena = arena
 
-    def tell(self, event: Event[ReplyT]) -> ReplyT:
+    def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Apply an event, execute its effects and return its reply.
 
         Raises:
@@ -128,7 +128,7 @@ class Driver:
         """Run the engine's deferred bookkeeping.
 
         Call it after sending a small response, to keep this work off the request path. Otherwise
-        the next `tell` runs it.
+        the next `apply` runs it.
         """
         self.engine.catch_up()
 
@@ -141,11 +141,11 @@ class Driver:
         return self._arena.view(offset, size)
 
     def namespace(self, identity: NamespaceId) -> NamespaceRecord:
-        """See `AsyncDriver.namespace`."""
+        """See `EngineClient.namespace`."""
         return require_namespace(identity, self.engine.namespace(identity))
 
     def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """See `AsyncDriver.snapshot`."""
+        """See `EngineClient.snapshot`."""
         return self.engine.snapshot(namespace, key, self.clock.now_ms())
 
 

@@ -20,7 +20,7 @@ import grpc.aio
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.service.edge import block_messages
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.engine.events import (
@@ -82,7 +82,7 @@ class Mirror(abc.ABC):
         own: Member,
         cluster_map: ClusterMap,
         map_digest: bytes,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
     ) -> None:
         self.map = cluster_map
@@ -224,7 +224,7 @@ class Mirror(abc.ABC):
         )
         if blocks:
             self._cancel_fills({block.slot for block in blocks})
-            await self._driver.tell(Invalidate(blocks))
+            await self._driver.apply(Invalidate(blocks))
             self.counters["edge_invalidations"] += len(blocks)
 
     async def _drop(self, slots: Iterable[int]) -> None:
@@ -233,7 +233,7 @@ class Mirror(abc.ABC):
             self._stale.update(slots)
             self._cancel_fills(self._stale)
             while (stale := tuple(filter(self._holds_copies, self._stale))) and (
-                count := await self._driver.tell(DropSlots(stale))
+                count := await self._driver.apply(DropSlots(stale))
             ):
                 self.counters["edge_dropped_blocks"] += count
             self._stale.clear()

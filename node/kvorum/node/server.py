@@ -139,7 +139,7 @@ class Node:
         )
         self._control = ControlClient(self._groups)
         self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
-        skew_estimator = ClockSkewEstimator(clock, self._driver.tell)
+        skew_estimator = ClockSkewEstimator(clock, self._driver.apply)
         self._heartbeats = Heartbeats(
             self._map_store,
             self._channels,
@@ -246,7 +246,7 @@ class Node:
                 self._mirror,
             ),
             "lag reporter": LagReporter(
-                self._lifecycle, lambda at: self._driver.tell(SetBehind(at))
+                self._lifecycle, lambda at: self._driver.apply(SetBehind(at))
             ),
             "control view": self._groups.view,
             "housekeeping": Housekeeper(
@@ -302,7 +302,7 @@ class Node:
         self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
     ) -> None:
         for spec in self._cluster.namespaces:
-            await self._driver.tell(ApplyNamespace(_first_record(spec)))
+            await self._driver.apply(ApplyNamespace(_first_record(spec)))
         deps = self._dependencies(child)
         server, streaming = make_server(deps, self.address, child, self._probes.servicer)
         keyspace = Keyspace(deps.node, deps.keys, self._membership, self._channels)
@@ -353,7 +353,7 @@ class Node:
         """Reject further writes and flush the replication queues."""
         try:
             async with asyncio.timeout(STOP_GRACE_S):
-                await self._driver.tell(EndWrites())
+                await self._driver.apply(EndWrites())
         except (KvorumError, TimeoutError) as error:
             _LOG.warning("failed to stop writes in the data process: %s", error)
         await self._replicator.flush(STOP_GRACE_S)
@@ -422,7 +422,7 @@ class Node:
             _LOG.info("node draining: name=%s", self._lifecycle.identity.member.name)
             try:
                 # Effects of earlier stores precede the reply, so they are queued when it arrives.
-                await self._driver.tell(SetDraining(draining=True))
+                await self._driver.apply(SetDraining(draining=True))
             except KvorumError as error:
                 _LOG.warning("failed to drain the bulk plane: %s", error)
         await self._groups.hand_over()

@@ -33,7 +33,7 @@ RETRY_MS_MAX: Final = 5_000
 
 _URGENT: Final = frozenset({Action.RESUME, Action.LEAVE, Action.OPEN, Action.WITHDRAW})
 """Actions that writes may be blocked on; like commits, they are retried after the minimum delay."""
-_BULKY: Final = frozenset({Action.CARRY, Action.IMPORT, Action.COMPARE, Action.DROP})
+_BULKY: Final = frozenset({Action.COPY_BLOCKS, Action.IMPORT, Action.COMPARE, Action.DROP})
 _MOVED: Final = frozenset({MoveStep.CLEAN, MoveStep.DONE})
 """Steps with almost nothing left to copy."""
 _RANKS: Final[Mapping[MoveStep, int]] = {

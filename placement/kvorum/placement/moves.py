@@ -72,9 +72,9 @@ SWITCHED: Final = frozenset({MoveStep.SWITCH, MoveStep.CLEAN})
 class Action(enum.Enum):
     """A driver's action. Each is idempotent while the batch stays at its step."""
 
-    SETTLE = enum.auto()
+    AWAIT_MEMBERS = enum.auto()
     """Wait until all live members of both shards have applied the batch's step."""
-    CARRY = enum.auto()
+    COPY_BLOCKS = enum.auto()
     """Copy eventual-tier blocks and deletes from the source's members to the target's."""
     IMPORT = enum.auto()
     """Copy strong-tier entries to the target's group."""
@@ -90,7 +90,7 @@ class Action(enum.Enum):
     """Enable reads at the target's group, then release the slots at the source's."""
     OPEN = enum.auto()
     """Enable strong writes at the target."""
-    REST = enum.auto()
+    AWAIT_REQUESTS = enum.auto()
     """Wait until requests with an old map have stopped and the target holds every payload."""
     DROP = enum.auto()
     """Make members that do not own the slots hand off their remaining blocks and drop them."""
@@ -98,18 +98,19 @@ class Action(enum.Enum):
     """Delete the entries from the source's group."""
     WITHDRAW = enum.auto()
     """Delete the imported entries from the target's group."""
+    SETTLE, CARRY, REST = AWAIT_MEMBERS, COPY_BLOCKS, AWAIT_REQUESTS  # names released in 0.1.0
 
 
 ACTIONS: Final[Mapping[MoveStep, tuple[Action, ...]]] = {
     MoveStep.PLANNED: (),
-    MoveStep.PREPARE: (Action.SETTLE,),
-    MoveStep.COPY: (Action.CARRY, Action.IMPORT),
+    MoveStep.PREPARE: (Action.AWAIT_MEMBERS,),
+    MoveStep.COPY: (Action.COPY_BLOCKS, Action.IMPORT),
     # Starts with RESUME because a previous driver may have crashed with writes frozen.
     MoveStep.VERIFY: (Action.RESUME, Action.COMPARE, Action.FREEZE, Action.COMPLETE),
     MoveStep.SWITCH: (Action.LEAVE, Action.OPEN),
-    MoveStep.CLEAN: (Action.REST, Action.DROP, Action.FORGET),
+    MoveStep.CLEAN: (Action.AWAIT_REQUESTS, Action.DROP, Action.FORGET),
     MoveStep.DONE: (),
-    MoveStep.CANCEL: (Action.WITHDRAW, Action.RESUME, Action.SETTLE, Action.DROP),
+    MoveStep.CANCEL: (Action.WITHDRAW, Action.RESUME, Action.AWAIT_MEMBERS, Action.DROP),
 }
 """The actions of each step, in order."""
 

@@ -51,13 +51,13 @@ class Member:
             elif "refused" not in what:
                 self._said.put(what)
 
-    def tell(self, **order: object) -> None:
+    def send(self, **order: object) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(order) + "\n")
         self.process.stdin.flush()
 
     def ask(self, **order: object) -> dict[str, Any]:
-        self.tell(**order)
+        self.send(**order)
         return self._said.get(timeout=30)
 
     def wait_for_keys(self, keys: list[str]) -> None:
@@ -137,13 +137,13 @@ def group(tmp_path: Path) -> Iterator[Group]:
 def test_no_acknowledged_command_is_lost_to_a_kill(group: Group, victims: str) -> None:
     for cycle in range(4):
         leader = group.leader()
-        group.members[leader].tell(op="write", prefix=f"c{cycle}", count=400)
+        group.members[leader].send(op="write", prefix=f"c{cycle}", count=400)
         time.sleep(0.02 + cycle * 0.03)
         killed = (leader,) if victims == "leader" else NAMES
         group.kill(*killed)
         group.start(*killed)
     last = group.leader()
-    group.members[last].tell(op="write", prefix="last", count=1)
+    group.members[last].send(op="write", prefix="last", count=1)
     group.members[last].wait_done()
     acknowledged = [*group.acknowledged, *group.members[last].acknowledged]
     assert "last-0" in acknowledged
@@ -161,13 +161,13 @@ def test_deposed_leader_does_not_acknowledge_unreplicated_commands(group: Group)
     group.kill(*others)
     old = group.members[deposed]
     before = len(old.acknowledged)
-    old.tell(op="write", prefix="alone", count=40)
+    old.send(op="write", prefix="alone", count=40)
     time.sleep(0.1)
     old.process.send_signal(signal.SIGSTOP)
     del group.members[deposed]
     group.start(*others)
     leader = group.leader()
-    group.members[leader].tell(op="write", prefix="new", count=600)  # beyond a snapshot
+    group.members[leader].send(op="write", prefix="new", count=600)  # beyond a snapshot
     group.members[leader].wait_done()
     old.process.send_signal(signal.SIGCONT)
     group.members[deposed] = old

@@ -154,7 +154,7 @@ class Rig:
 
     async def held(self, node: Node, slots: tuple[int, ...]) -> set[bytes]:
         """Return the keys of the blocks of some slots that a node has."""
-        found = await node._driver.tell(FindMissing(SPACE, slots, NOTHING, aged=True))
+        found = await node._driver.apply(FindMissing(SPACE, slots, NOTHING, aged=True))
         assert found is not None
         return {one.key for one in found}
 

@@ -117,7 +117,7 @@ async def move(source: Zones, target: Zones) -> None:
     (written,) = await waiting
     assert isinstance(written, Stored)
     assert written.version > stored.version
-    await moving.act(Action.REST, Action.FORGET)
+    await moving.act(Action.AWAIT_REQUESTS, Action.FORGET)
     assert all(len(zone.store) >= 2 for zone in target.zones)
 
 

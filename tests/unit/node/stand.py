@@ -70,7 +70,7 @@ class Time:
 
 
 class DirectDriver:
-    """An `AsyncDriver` without IPC: it calls the driver directly."""
+    """An `EngineClient` without IPC: it calls the driver directly."""
 
     def __init__(self, driver: Driver) -> None:
         self.clock = driver.clock
@@ -85,7 +85,7 @@ class DirectDriver:
         self.informed = False
         self._driver = driver
 
-    async def tell(self, event: Event[ReplyT]) -> ReplyT:
+    async def apply(self, event: Event[ReplyT]) -> ReplyT:
         if isinstance(event, TakeSnapshot):
             return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
         if isinstance(event, PromoteCold):
@@ -95,19 +95,19 @@ class DirectDriver:
         if isinstance(event, SetSynced):
             self.informed = True
             return cast("ReplyT", None)
-        return self._driver.tell(event)
+        return self._driver.apply(event)
 
-    async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
+    async def apply_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         replies: list[ReplyT | KvorumError] = []
         for event in events:
             try:
-                replies.append(await self.tell(event))
+                replies.append(await self.apply(event))
             except KvorumError as error:
                 replies.append(error)
         return replies
 
     def post(self, event: Event[Any]) -> None:
-        self._driver.tell(event)
+        self._driver.apply(event)
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         return self._driver.snapshot(namespace, key)
@@ -151,7 +151,7 @@ def fake_node(
     made = FakeNode(time, arena, driver, DirectDriver(driver))
     made.driver.on_effect = made.effects.append
     if spaces:
-        made.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, fingerprint, Policy(2), 1)))
+        made.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, fingerprint, Policy(2), 1)))
     return made
 
 

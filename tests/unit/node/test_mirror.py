@@ -61,12 +61,12 @@ class Core(DirectDriver):
         self.open, self.fills, self.is_reachable = asyncio.Event(), 0, True
         self.open.set()
 
-    async def tell(self, event: Event[Any]) -> Any:
+    async def apply(self, event: Event[Any]) -> Any:
         is_read = isinstance(event, ReadInvalidations)
-        return await (self.log.handlers()[type(event)](event) if is_read else super().tell(event))  # type: ignore[misc]  # awaitable
+        return await (self.log.handlers()[type(event)](event) if is_read else super().apply(event))  # type: ignore[misc]  # awaitable
 
     def delete(self, item: cache_pb2.PutItem) -> None:
-        self._driver.tell(Delete(SPACE, DIGEST, (item.block.key,), (item.block.slot,)))
+        self._driver.apply(Delete(SPACE, DIGEST, (item.block.key,), (item.block.slot,)))
 
     async def ReadInvalidations(self, request: Any, **_: Any) -> Any:  # noqa: N802  # gRPC's name
         response = await self.service.ReadInvalidations(request, None)
@@ -99,7 +99,7 @@ class Edge(DirectDriver):
     def __init__(self, core: Core) -> None:
         self.engine = EdgeEngine(EngineSettings(capacity_bytes=MIB))
         super().__init__(Driver(self.engine, Arena(MIB), Clock()))
-        self._driver.tell(ApplyNamespace(core.namespace(SPACE)))
+        self._driver.apply(ApplyNamespace(core.namespace(SPACE)))
         channels: Any = SimpleNamespace(
             open=lambda _: core, metadata=(), reopen=lambda _: None, bulk=lambda _: None
         )
@@ -112,7 +112,7 @@ class Edge(DirectDriver):
 
     def has(self, item: cache_pb2.PutItem) -> bool:
         """Look a block up, which requests it if it is absent."""
-        return bool(self._driver.tell(Lookup(SPACE, DIGEST, (item.block.key,), (True,), 0)).present)
+        return bool(self._driver.apply(Lookup(SPACE, DIGEST, (item.block.key,), (True,), 0)).present)
 
 
 @pytest.fixture

@@ -84,7 +84,7 @@ def test_failed_action_is_retried_with_exponential_backoff() -> None:
     now_ms, pauses = 0, []
     for _ in range(12):
         order = only(made.orders(now_ms))
-        assert order.todo is Action.CARRY
+        assert order.todo is Action.COPY_BLOCKS
         made.report(order, now_ms, is_done=False)
         wake_ms = made.wake_ms()
         assert wake_ms is not None

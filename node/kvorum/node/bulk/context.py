@@ -133,13 +133,13 @@ class ServerContext:
     def end_read(self, grant_id: int, size: int) -> None:
         """Release a read grant of `size` bytes."""
         self._uncharge(grant_id, size)
-        self.driver.tell(EndRead(grant_id))
+        self.driver.apply(EndRead(grant_id))
 
     def _uncharge(self, grant_id: int, size: int) -> None:
         self.granted.release(self._readers.pop(grant_id), size)
 
     def _end(self, grant_id: int) -> None:
-        self.driver.tell(EndRead(grant_id))
+        self.driver.apply(EndRead(grant_id))
 
     def track(self, work: asyncio.Future[Any]) -> None:
         """Track work that may outlive its connection until it is done."""

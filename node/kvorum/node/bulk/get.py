@@ -106,7 +106,7 @@ class BatchRead:
 
     def _end_read(self, grant_id: int) -> None:
         if grant_id:
-            self._context.driver.tell(EndRead(grant_id))
+            self._context.driver.apply(EndRead(grant_id))
 
     def _request(
         self, requested: Sequence[bulk.GetItem]
@@ -117,7 +117,7 @@ class BatchRead:
         ours = [item[:3] for item in compress(requested, served)]
         event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours)
         try:
-            grant_id, answers = driver.tell(event)
+            grant_id, answers = driver.apply(event)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
@@ -222,7 +222,7 @@ def begin_one(
     digest, now_ms = ns.fingerprint_digest, driver.clock.now_ms()
     granted = driver.engine.read(ns.namespace, digest, item, now_ms)
     if granted is None:
-        grant_id, (answer,) = driver.tell(BeginReadBatch(ns.namespace, digest, (item,)))
+        grant_id, (answer,) = driver.apply(BeginReadBatch(ns.namespace, digest, (item,)))
         if type(answer) is not PartSpan:
             return (
                 GrantedParts(0, 0, [bulk.Part(int(answer))]) if isinstance(answer, Miss) else None
@@ -232,7 +232,7 @@ def begin_one(
     try:
         context.granted.check_for(ns.namespace.tenant, size)
     except KvorumError:
-        context.driver.tell(EndRead(grant_id))
+        context.driver.apply(EndRead(grant_id))
         raise
     context.begin_read(ns.namespace.tenant, grant_id, size)
     ns.part_bytes = size
@@ -270,7 +270,7 @@ def report(
             if is_corrupt:
                 context.counters.reports_confirmed += 1
                 event = CorruptPart(ns.namespace, item.key, item.part, part.group, part.offset)
-                is_corrupt = context.driver.tell(event)
+                is_corrupt = context.driver.apply(event)
         finally:
             if batch.grant_id:
                 context.end_read(batch.grant_id, batch.granted)

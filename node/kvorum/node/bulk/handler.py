@@ -235,7 +235,7 @@ class RequestHandler:
         else:
             shards = block_shards(keys, segment, role.shards.__getitem__)
             owned = tuple([shard == mine for shard in shards])
-        found = driver.tell(
+        found = driver.apply(
             Lookup(
                 ns.namespace,
                 ns.fingerprint_digest,

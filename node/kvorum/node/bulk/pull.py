@@ -35,7 +35,7 @@ def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
         if isinstance(found, Snapshot):
             runs, grant_id = [(one.offset, one.size) for one in found.extents], found.grant_id
             if (found.block.group, sum([length for _, length in runs])) != (group, size):
-                driver.tell(EndRead(grant_id))
+                driver.apply(EndRead(grant_id))
                 runs, grant_id, miss = [], 0, Miss.EVICTED
         granted, is_last = size if grant_id else 0, number == len(request.items)
         context.begin_read(PEER, grant_id, granted)

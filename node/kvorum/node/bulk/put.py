@@ -98,7 +98,7 @@ class BatchWrite:
             return True
         parts = [(item.key, item.size) for item in self.items[start:end]]
         event = EvictAhead(self._ns.namespace, parts, self._freed)
-        freed = self._context.driver.tell(event)
+        freed = self._context.driver.apply(event)
         self._freed = freed or 0
         return freed is None
 
@@ -121,7 +121,7 @@ class BatchWrite:
         if self.spans:
             context, results, indexes = self._context, self._results, list(self.spans)
             positions = [self._positions[index] for index in indexes]
-            replies = context.driver.tell(CommitWriteBatch(self._grant_id, positions, trailer))
+            replies = context.driver.apply(CommitWriteBatch(self._grant_id, positions, trailer))
             self.spans = {}
             for index, reply in zip(indexes, replies, strict=True):
                 results[index] = result_of(context, reply)
@@ -134,7 +134,7 @@ class BatchWrite:
             start, end = end, end + len(expected)
             if checksums[start:end] != expected:
                 self._context.counters.crc_failures += 1
-                self._context.driver.tell(
+                self._context.driver.apply(
                     AbortWriteBatch(self._grant_id, [self._positions[index]], True)
                 )
                 del self.spans[index]
@@ -143,7 +143,7 @@ class BatchWrite:
     def abort(self) -> None:
         """Close the window and release its uncommitted items."""
         if self.spans:
-            self._context.driver.tell(AbortWriteBatch(self._grant_id))
+            self._context.driver.apply(AbortWriteBatch(self._grant_id))
             self.spans = {}
         self._context.granted.release(self._ns.namespace.tenant, self._granted)
         self._grant_id = self._granted = 0
@@ -194,7 +194,7 @@ class BatchWrite:
             CONDITIONS[self._put.condition],
             [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
         )
-        self._grant_id, answers = self._context.driver.tell(event)
+        self._grant_id, answers = self._context.driver.apply(event)
         granted = 0
         self._positions = dict(zip(requested, range(len(requested)), strict=True))
         for index, answer in zip(requested, answers, strict=True):

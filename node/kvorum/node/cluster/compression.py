@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId, Snapshot
 from kvorum.placement import Member, split_address
 from kvorum.v1 import replication_pb2
@@ -130,7 +130,7 @@ class Compressor:
         return peer.zone != own.zone and not is_near
 
     async def compress(
-        self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]
+        self, driver: EngineClient, snapshots: Mapping[int, Snapshot]
     ) -> dict[int, Coded]:
         """Return the blocks that shrank, keyed like `snapshots`. The reads must stay open."""
         blocks = self._select(driver, snapshots)
@@ -160,7 +160,7 @@ class Compressor:
         if self._pool is not None:
             await asyncio.to_thread(self._pool.shutdown)
 
-    def _select(self, driver: AsyncDriver, snapshots: Mapping[int, Snapshot]) -> list[_Block]:
+    def _select(self, driver: EngineClient, snapshots: Mapping[int, Snapshot]) -> list[_Block]:
         """Select raw blocks of a suitable size from namespaces that compress well."""
         now_s, chosen = self._now_s(), []
         for sequence, snapshot in snapshots.items():

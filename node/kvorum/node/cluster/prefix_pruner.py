@@ -23,7 +23,7 @@ from kvorum.core.validation import check_range
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import Lookup, NamespaceId, Prune, SegmentEvicted, Stat
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
@@ -40,7 +40,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 async def handle_prune(
-    driver: AsyncDriver, request: replication_pb2.PruneRequest
+    driver: EngineClient, request: replication_pb2.PruneRequest
 ) -> replication_pb2.PruneResponse:
     """Serve one `Prune` request on this node.
 
@@ -50,10 +50,10 @@ async def handle_prune(
     check_range(len(request.evicted), 0, _BATCH_SEGMENTS, "evicted")
     namespace = NamespaceId(request.tenant, request.namespace)
     if request.evict_keys:
-        await driver.tell(Prune(namespace, tuple(request.evict_keys), request.age_ms))
+        await driver.apply(Prune(namespace, tuple(request.evict_keys), request.age_ms))
     digest = driver.namespace(namespace).fingerprint.digest()
     keys = tuple(segment.key for segment in request.evicted)
-    infos = await driver.tell(Stat(namespace, digest, keys)) if keys else ()
+    infos = await driver.apply(Stat(namespace, digest, keys)) if keys else ()
     held = [one for one, info in zip(request.evicted, infos, strict=True) if info.miss is None]
     # A copy that came by repair has no successors yet, and may become the last one.
     if hints := [
@@ -63,7 +63,7 @@ async def handle_prune(
         for one in held
         for key in one.successor_keys[: limits.SEGMENT_SUCCESSORS_MAX]
     ]:
-        await driver.tell_all(hints)
+        await driver.apply_all(hints)
     return replication_pb2.PruneResponse(held_keys=[segment.key for segment in held])
 
 
@@ -73,7 +73,7 @@ class PrefixPruner:
     def __init__(
         self,
         served_slots: ServedSlots,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,

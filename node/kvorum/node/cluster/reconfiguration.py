@@ -10,7 +10,7 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.data_launcher import slot_runs
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.ipc.messages import SetSlots, SetTenants
 from kvorum.placement import ClusterMap, SlotMap
 from kvorum.placement.credentials import Credential, effective
@@ -31,7 +31,7 @@ class Reconfigurer:
         store: ClusterMapStore,
         membership: Membership,
         channels: PeerChannels,
-        driver: AsyncDriver,
+        driver: EngineClient,
         stop: Callable[[], None],
     ) -> None:
         self.served_slots = ServedSlots(store.member.shard, store.map, self._on_slots)
@@ -60,7 +60,7 @@ class Reconfigurer:
         """See `StateListener`."""
         # The data process stops sharing the arena before a second tenant can connect.
         found = effective(self._store.state.bootstrap, changed).values()
-        await self._driver.tell(SetTenants(tuple(one.principal for one in found if one.is_tenant)))
+        await self._driver.apply(SetTenants(tuple(one.principal for one in found if one.is_tenant)))
         self.authenticator.update(changed)
         for callback in self.on_tokens_changed:
             await callback()
@@ -71,4 +71,4 @@ class Reconfigurer:
         self._stop()
 
     async def _on_slots(self, slots: SlotMap) -> None:
-        await self._driver.tell(SetSlots(slot_runs(slots), self._membership.has_peers))
+        await self._driver.apply(SetSlots(slot_runs(slots), self._membership.has_peers))

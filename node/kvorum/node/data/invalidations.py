@@ -92,7 +92,7 @@ class InvalidationLog:
                 appended.set()
 
     def _begin_replica(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
-        reply = self._driver.tell(event)
+        reply = self._driver.apply(event)
         if isinstance(reply, ReplicaGrant):
             self._replicas[reply.id] = event.block
         return reply
@@ -101,16 +101,16 @@ class InvalidationLog:
         block = self._replicas.pop(event.grant_id, None)
         if self._is_followed and block is not None and (block.overwrite or self._exists(block)):
             self._append(Block(block.namespace, block.key, block.slot))
-        return self._driver.tell(event)
+        return self._driver.apply(event)
 
     def _abort_replica(self, event: AbortReplica) -> None:
         self._replicas.pop(event.grant_id, None)
-        self._driver.tell(event)
+        self._driver.apply(event)
 
     def _exists(self, block: ReplicaBlock) -> bool:
         """Return whether another writer's copy is stored, which a peer's block may replace."""
         try:
             stat = Stat(block.namespace, block.fingerprint_digest, (block.key,))
-            return self._driver.tell(stat)[0].miss is None
+            return self._driver.apply(stat)[0].miss is None
         except KvorumError:  # the namespace is gone
             return False

@@ -248,10 +248,10 @@ class DataProcess:
         """A mirror keeps no tombstones, so a running pull would store a dropped block again."""
         mirrored = self._driver.engine.mirrored
         self._puller.discard(slots if self._settings.is_edge else set(slots).intersection(mirrored))
-        return self._driver.tell(request)
+        return self._driver.apply(request)
 
     def _set_lease(self, request: SetLease) -> None:
-        self._driver.tell(request.for_engine(self._driver.clock.now_ms()))
+        self._driver.apply(request.for_engine(self._driver.clock.now_ms()))
 
     def _demote(self, request: ServedAtEdge) -> None:
         if self._tiers is not None:
@@ -264,11 +264,11 @@ class DataProcess:
 
     def _sample_owned(self, runs: Iterable[tuple[int, int]]) -> None:
         owned = b"".join(bytes([shard == self._role.shard]) * count for count, shard in runs)
-        self._driver.tell(SetSampledSlots(owned))
+        self._driver.apply(SetSampledSlots(owned))
 
     def _set_tuning(self, request: SetTuning) -> None:
         self._tuning = tuning = request.tuning
-        self._driver.tell(SetEviction(tuning.eviction))
+        self._driver.apply(SetEviction(tuning.eviction))
         self._warm_tier.compacts = tuning.compact
         if self._tiers is not None:
             self._tiers.tune(tuning)
@@ -321,7 +321,7 @@ class DataProcess:
         """Apply the saved namespaces; the cold tier must already hold the directory lock."""
         for record in () if self._namespaces is None else self._namespaces.read():
             try:
-                self._driver.tell(ApplyNamespace(record))
+                self._driver.apply(ApplyNamespace(record))
                 self._restore_tombstones(record.id)
             except KvorumError as error:
                 _LOG.warning("cannot restore namespace: name=%s: %s", record.id.name, error)
@@ -346,7 +346,7 @@ class DataProcess:
         found = self._deletes.take_restored(record)
         if found or not self._watermarks_restored:
             forgotten = () if self._watermarks_restored else tuple(self._deletes.forgotten.items())
-            self._driver.tell(RestoreTombstones(name, found, forgotten))
+            self._driver.apply(RestoreTombstones(name, found, forgotten))
             self._watermarks_restored = True
 
     async def _save_namespaces(self, request: ApplyNamespace, *, changed: bool) -> bool:
@@ -383,7 +383,7 @@ class DataProcess:
 
     def _delete(self, request: Delete) -> tuple[int, ...] | Awaitable[tuple[int, ...]]:
         """Delete immediately, preserving request order; reply once the delete is durable."""
-        gone = self._driver.tell(request)
+        gone = self._driver.apply(request)
         needs_sync = self._tiers is not None and self._tiers.needs_sync
         if not needs_sync and not self._deletes.needs_sync:
             return gone
@@ -441,7 +441,7 @@ class DataProcess:
 
     async def _tick(self) -> None:
         while True:
-            self._driver.tell(Tick())
+            self._driver.apply(Tick())
             await asyncio.sleep(_SWITCH_TICK_S if self._driver.engine.is_switching else TICK_S)
 
 

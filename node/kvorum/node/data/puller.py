@@ -100,7 +100,7 @@ class ReplicaPuller:
         """Take the next blocks, up to a share of the arena, and reserve memory for the new ones."""
         reserved = 0
         for position, block in blocks:
-            reply = self._driver.tell(BeginReplica(block))
+            reply = self._driver.apply(BeginReplica(block))
             if isinstance(reply, ReplicaGrant):
                 targets.append(_Target(position, block, reply, sum(map(sum, block.frame_sizes))))
                 reserved += targets[-1].size
@@ -118,9 +118,9 @@ class ReplicaPuller:
         for position, _, grant, _ in targets:
             miss = arrived.get(position, Miss.TIMEOUT)
             if miss is None:
-                results[position] = self._driver.tell(CommitReplica(grant.id))
+                results[position] = self._driver.apply(CommitReplica(grant.id))
             else:
-                self._driver.tell(AbortReplica(grant.id))
+                self._driver.apply(AbortReplica(grant.id))
                 results[position] = miss
         return results
 

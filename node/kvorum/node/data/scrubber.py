@@ -63,13 +63,13 @@ class Scrubber:
         position = wrong = 0
         limiter = RateLimiter(self._bytes_per_s)
         while not self._closing.is_set():
-            scrub = self._driver.tell(BeginScrub(position, STEP_BYTES))
+            scrub = self._driver.apply(BeginScrub(position, STEP_BYTES))
             if scrub.grant_id:
                 if self._driver.offloader is None:
                     damaged = self._damaged(scrub.hot)
                 else:  # waiting for an engine must not block the event loop
                     damaged = await asyncio.to_thread(self._damaged, scrub.hot)
-                self._driver.tell(EndScrub(scrub.grant_id, damaged))
+                self._driver.apply(EndScrub(scrub.grant_id, damaged))
                 wrong += len(damaged)
             if self._tiers is not None:
                 wrong += await self._tiers.scrub(scrub.copies)

@@ -13,7 +13,7 @@ from kvorum.consensus.machines import Change
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.groups.edge_registry import edge_message
@@ -40,7 +40,7 @@ class EdgeContext:
 
     cluster: ClusterFile
     served_slots: ServedSlots
-    driver: AsyncDriver
+    driver: EngineClient
     authorizer: Authorizer
     lifecycle: Lifecycle
     admission: Admission
@@ -109,7 +109,7 @@ class ControlLink:
             # The data process stops sharing the arena before a second tenant can connect.
             found = effective(self._node.cluster, changed).values()
             tenants = tuple(one.principal for one in found if one.is_tenant)
-            await self._node.driver.tell(SetTenants(tenants))
+            await self._node.driver.apply(SetTenants(tenants))
             self._node.authorizer.authenticator.update(changed)
             for callback in self.on_tokens_changed:
                 await callback()

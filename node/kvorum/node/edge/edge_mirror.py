@@ -55,7 +55,7 @@ class EdgeMirror(Mirror):
     async def assign(self, edges: Iterable[Member]) -> None:
         """Drop the slots that other edges serve now."""
         self._assignment = EdgeMap(1.0, (self._own, *edges))
-        occupied = await self._driver.tell(ListOccupiedSlots(_ALL_SLOTS))
+        occupied = await self._driver.apply(ListOccupiedSlots(_ALL_SLOTS))
         await self._drop(slot for slot in occupied if not self._is_assigned(slot))
 
     async def run(self) -> NoReturn:
@@ -89,7 +89,7 @@ class EdgeMirror(Mirror):
         while True:
             await asyncio.sleep(REPORT_S)
             with contextlib.suppress(KvorumError):  # the data process is busy
-                used, by_source = await self._driver.tell(ListUsed()), defaultdict(list)
+                used, by_source = await self._driver.apply(ListUsed()), defaultdict(list)
                 for block in used.blocks:
                     for source in filter(None, map(self._followed, self._holders(block))):
                         by_source[source, block.namespace].append(block)
@@ -121,4 +121,4 @@ class EdgeMirror(Mirror):
             for block in blocks
             if (record := self._driver.record(block.namespace)) is not None
         ]
-        await self._driver.tell_all(events)
+        await self._driver.apply_all(events)

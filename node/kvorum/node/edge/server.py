@@ -138,7 +138,7 @@ class EdgeNode:
                 self._arena, replace(settings, has_peers=True, is_edge=True), self._driver
             )
             try:
-                await self._driver.tell(SetDraining(draining=True))  # rejects writes
+                await self._driver.apply(SetDraining(draining=True))  # rejects writes
                 await self._serve(child, ready)
             finally:
                 await self._channels.close()

@@ -29,7 +29,7 @@ from kvorum.consensus.machines.control.namespaces import (
 )
 from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
 from kvorum.core.errors import KvorumError, UnavailableError
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
 from kvorum.node.groups.fencing import POLICY_PREFIX
 from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
@@ -138,7 +138,7 @@ class ControlView:
     """
 
     def __init__(
-        self, source: Source, driver: AsyncDriver, store: StateStore, on_move: OnMove
+        self, source: Source, driver: EngineClient, store: StateStore, on_move: OnMove
     ) -> None:
         self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
         self.nodes: dict[str, NodeEntry] = {}
@@ -221,7 +221,7 @@ class ControlView:
             changed = tuple(one for _, one in sorted(self._credentials.items()))
             await self._store.adopt_credentials(update.revision, changed)
         if not self.revision:
-            await self._driver.tell(SetSynced())
+            await self._driver.apply(SetSynced())
         self._applied.advance(update.revision)
 
     async def _apply_change(self, change: Change) -> None:
@@ -279,14 +279,14 @@ class ControlView:
             self.moves[number] = entry
 
     async def _apply_quota(self, tenant: str, quota_bytes: int) -> None:
-        await self._driver.tell(SetQuota(tenant, quota_bytes))
+        await self._driver.apply(SetQuota(tenant, quota_bytes))
         self.quotas.pop(tenant, None)
         if quota_bytes:
             self.quotas[tenant] = quota_bytes
 
     async def _apply_namespace(self, entry: NamespaceEntry) -> None:
         record = record_of(entry)
-        await self._driver.tell(ApplyNamespace(record))
+        await self._driver.apply(ApplyNamespace(record))
         if entry.deleted:
             self.namespaces.pop(record.id, None)
         else:

@@ -22,7 +22,7 @@ from kvorum.core.parsing.values import parse_addresses
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
 from kvorum.node.groups.group import (
     CONTROL,
@@ -146,21 +146,21 @@ class Groups:
         config: NodeConfig,
         cluster: ClusterFile,
         channels: PeerChannels,
-        driver: AsyncDriver,
+        driver: EngineClient,
         atlas: ClusterMapStore,
         standing: ServedSlots,
     ) -> None:
         self.raft = RaftService(None if config.tls else cluster.peer_token)
-        self.client = GroupClient(atlas, channels, cluster.digest())
-        self.map_store = atlas
-        self._backends = Backends(config, atlas.map, channels, self.raft)
-        self._member = atlas.member
+        self.map_store = map_store = atlas
+        self.client = GroupClient(map_store, channels, cluster.digest())
+        self._backends = Backends(config, map_store.map, channels, self.raft)
+        self._member = map_store.member
         self._folder = config.state_folder
         self._shard: ReplicaGroup[ShardMachine] | None = None
         self._control: ReplicaGroup[ControlMachine] | None = None
         self._feed: ControlFeed | None = None
-        self._controllers = [one.name for one in members_of(atlas.map, CONTROL_SHARD)]
-        self.view = ControlView(self._updates, driver, atlas, standing.update_move)
+        self._controllers = [one.name for one in members_of(map_store.map, CONTROL_SHARD)]
+        self.view = ControlView(self._updates, driver, map_store, standing.update_move)
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:

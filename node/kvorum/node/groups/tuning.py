@@ -7,18 +7,18 @@ from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tuning import Tuning
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.ipc.messages import SetTuning
 
 _LOG: Final = logging.getLogger(__name__)
 
 
-async def apply_tuning(driver: AsyncDriver, value: bytes) -> None:
+async def apply_tuning(driver: EngineClient, value: bytes) -> None:
     """Apply the value of the tuning policy. An invalid one restores the node's own settings."""
     try:
         tuning = Tuning.decode(value)
     except InvalidArgumentError as error:
         _LOG.warning("ignoring the tuning: %s", error)
         tuning = Tuning()
-    await driver.tell(SetTuning(tuning))
+    await driver.apply(SetTuning(tuning))
     _LOG.info("tuning applied: %s", tuning)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.ipc.mirror_messages import LEASE_S, SetLease
 from kvorum.node.mirror import Mirror
 from kvorum.node.engine.events.cluster import Block
@@ -27,7 +27,7 @@ class HotMirror(Mirror):
         self,
         identity: NodeIdentity,
         served_slots: ServedSlots,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         bytes_per_s: int,
     ) -> None:

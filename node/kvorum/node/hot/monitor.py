@@ -15,7 +15,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import SetHotSlots
 from kvorum.node.engine.events.cluster import GetReadLoad
 from kvorum.node.hot.mirror import HotMirror
@@ -46,7 +46,7 @@ class HotSlotMonitor:
         self,
         membership: Membership,
         served_slots: ServedSlots,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         mirror: HotMirror,
@@ -95,7 +95,7 @@ class HotSlotMonitor:
             return {}
         if self._lifecycle.draining:
             return hot.mirrors
-        reads, slots = await self._driver.tell(GetReadLoad())
+        reads, slots = await self._driver.apply(GetReadLoad())
         load, now_s = ReadLoad(reads, tuple(map(SlotLoad._make, slots))), time.monotonic()
         hot.loads = {name: one for name, one in hot.loads.items() if now_s - one[0] < _FRESH_S}
         if planner is not None:
@@ -148,5 +148,5 @@ class HotSlotMonitor:
         )
         served = tuple(sorted(filter(self._served_slots.serves, hot.slots)))
         if served != hot.served:
-            await self._driver.tell(SetHotSlots(served))
+            await self._driver.apply(SetHotSlots(served))
             hot.served = served

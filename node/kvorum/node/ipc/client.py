@@ -1,4 +1,4 @@
-"""The control process's end of the IPC channel: an `AsyncDriver` for the remote engine.
+"""The control process's end of the IPC channel: an `EngineClient` for the remote engine.
 
 Requests execute exactly once and in order, even if the caller is cancelled or times out. Grants in
 a reply that has no waiter are released automatically.
@@ -205,7 +205,7 @@ class RemoteDriver(asyncio.Protocol):
         self._records: dict[NamespaceId, NamespaceRecord] = {}
         self._all_records: tuple[NamespaceRecord, ...] = ()
 
-    async def tell(self, event: Event[ReplyT]) -> ReplyT:
+    async def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply.
 
         Raises:
@@ -216,12 +216,12 @@ class RemoteDriver(asyncio.Protocol):
         reply: ReplyT = await self._reply(self._request(event))
         return reply
 
-    async def tell_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
+    async def apply_all(self, events: Sequence[Event[ReplyT]]) -> list[ReplyT | KvorumError]:
         """Pipeline several events; return the reply or error of each.
 
         Raises:
-            OverloadedError: see `tell`; no event was sent.
-            UnavailableError: see `tell`.
+            OverloadedError: see `apply`; no event was sent.
+            UnavailableError: see `apply`.
         """
         if not events:
             return []
@@ -243,6 +243,8 @@ class RemoteDriver(asyncio.Protocol):
                 self._abandon(call)
             raise
         return replies
+
+    tell, tell_all = apply, apply_all  # names released in 0.1.0
 
     def post(self, event: Event[Any]) -> None:
         """Send an event without waiting; a rejection is logged as a bug."""
@@ -272,11 +274,11 @@ class RemoteDriver(asyncio.Protocol):
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """See `Engine.snapshot`; a cold block is promoted first."""
-        return await self.tell(TakeSnapshot(namespace, key))
+        return await self.apply(TakeSnapshot(namespace, key))
 
     async def status(self) -> EngineStatus:
         """Return the engine's current status."""
-        return with_offload_counts(await self.tell(GetStatus()), self.offloader)
+        return with_offload_counts(await self.apply(GetStatus()), self.offloader)
 
     @property
     def silent_s(self) -> float:

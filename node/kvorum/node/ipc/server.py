@@ -164,7 +164,7 @@ class IpcServer(asyncio.Protocol):
     def _serve(self, number: int, identity: int, body: bytes) -> None:
         try:
             request = request_codec(number).decode(body)
-            handler = self._handlers.get(REQUESTS[number], self._driver.tell)
+            handler = self._handlers.get(REQUESTS[number], self._driver.apply)
             reply = handler(request)
         except Exception as error:  # noqa: BLE001  # a bug must not stop the node
             self._answer_error(identity, error)
@@ -192,7 +192,7 @@ class IpcServer(asyncio.Protocol):
 
     def apply_namespace(self, event: ApplyNamespace) -> bool:
         """Apply a namespace record, and send it to the control process if it changed."""
-        changed = self._driver.tell(event)
+        changed = self._driver.apply(event)
         record = self._driver.engine.namespace(event.record.id)
         if changed and record is not None:
             self._send_namespace(record)

@@ -11,7 +11,7 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.groups import Groups
 from kvorum.node.lifecycle import Lifecycle
 
@@ -27,7 +27,7 @@ class MigrationContext:
     config: NodeConfig
     groups: Groups
     standing: ServedSlots
-    driver: AsyncDriver
+    driver: EngineClient
     channels: PeerChannels
     lifecycle: Lifecycle
     membership: Membership

@@ -99,15 +99,15 @@ class EventualMigrator:
         """See `TierMigrator.carry_out`."""
         source, target, _ = order.batch
         match order.todo:
-            case Action.SETTLE:
+            case Action.AWAIT_MEMBERS:
                 await self._wait_applied([*self._live_members(source), *self._live_members(target)])
-            case Action.CARRY:
+            case Action.COPY_BLOCKS:
                 self._live_members(target)  # raises if no target member is up
                 await self._copy(order)
             case Action.COMPARE:
                 self._live_members(target)  # raises if no target member is up
                 await self._compare(order)
-            case Action.REST:
+            case Action.AWAIT_REQUESTS:
                 await self._wait_applied(
                     [one for one in self._served_slots.map.members if self._is_up(one)]
                 )
@@ -143,7 +143,7 @@ class EventualMigrator:
                 task.cancel()
 
     async def _compare(self, order: Order) -> None:
-        """Backfill what is still missing, one member at a time so that no block is sent twice.
+        """ShardCopier what is still missing, one member at a time so that no block is sent twice.
 
         Each round verifies the previous one. Rounds stop when only a few blocks are missing, or
         when their number stops falling because the target rejects them.

@@ -1,7 +1,7 @@
 """The member's side of eventual-tier migration: forwarding, backfill and cleanup.
 
-While a slot migrates, `MigrationStreams` forwards new writes to the target shard and `Backfill`
-sends the existing blocks that it lacks. Backfill is based on comparison, so it can be interrupted
+While a slot migrates, `MigrationStreams` forwards new writes to the target shard and `ShardCopier`
+sends the existing blocks that it lacks. ShardCopier is based on comparison, so it can be interrupted
 and restarted at any point. `MigrationExecutor` runs the coordinator's orders and rejects stale
 ones.
 
@@ -188,7 +188,7 @@ class BackfillResult(NamedTuple):
     more: bool
 
 
-class Backfill:
+class ShardCopier:
     """Sends another shard the blocks and tombstones that it lacks."""
 
     def __init__(
@@ -208,7 +208,7 @@ class Backfill:
         Raises:
             KvorumError: the engine or a target failed, or `request.check` raised.
         """
-        deletes = await self._driver.tell(ListTombstones(tuple(request.slots)))
+        deletes = await self._driver.apply(ListTombstones(tuple(request.slots)))
         throttle = BackfillThrottle(self._context.config, request.bytes_per_s)
         for member in self._live_members(request.shard):
             for delete in deletes:
@@ -363,7 +363,7 @@ class Fences:
 class MigrationExecutor:
     """Executes the coordinator's orders on this node."""
 
-    def __init__(self, context: MigrationContext, backfill: Backfill) -> None:
+    def __init__(self, context: MigrationContext, backfill: ShardCopier) -> None:
         self._served_slots = context.standing
         self._driver = context.driver
         self._shard = context.lifecycle.identity.member.shard
@@ -373,7 +373,7 @@ class MigrationExecutor:
     async def backfill(
         self, order: shard_pb2.MoveOrder, scope: shard_pb2.BringScope.ValueType
     ) -> BackfillResult:
-        """Backfill the other shard; see `BringScope`.
+        """ShardCopier the other shard; see `BringScope`.
 
         Raises:
             InvalidArgumentError: the order is stale.
@@ -410,7 +410,7 @@ class MigrationExecutor:
         ends_s = loop.time() + DROP_S
         while loop.time() < ends_s:
             self._batch(order)  # the slots may migrate back as soon as the batch ends
-            if not await self._driver.tell(DropSlots(batch.slots)):
+            if not await self._driver.apply(DropSlots(batch.slots)):
                 return False
         return True
 
@@ -444,7 +444,7 @@ class MigrationExecutor:
 class OrphanCleanup:
     """Moves blocks in other shards' slots to their owners, every `repair_s`."""
 
-    def __init__(self, context: MigrationContext, backfill: Backfill) -> None:
+    def __init__(self, context: MigrationContext, backfill: ShardCopier) -> None:
         self._interval_s = context.config.repair_s
         self._bytes_per_s = context.config.repair_max
         self._served_slots = context.standing
@@ -476,7 +476,7 @@ class OrphanCleanup:
         """
         await self._send_tombstones()
         for request in self._requests(
-            await self._driver.tell(ListOccupiedSlots(self._foreign_slots()))
+            await self._driver.apply(ListOccupiedSlots(self._foreign_slots()))
         ):
             while (await self._backfill.send_blocks(request)).more:
                 pass
@@ -487,7 +487,7 @@ class OrphanCleanup:
         """Send tombstones to the owner, once for each slot that has become foreign."""
         foreign = set(self._foreign_slots())
         if fresh := foreign - self._tombstones_sent:
-            deletes = await self._driver.tell(ListTombstones(tuple(fresh)))
+            deletes = await self._driver.apply(ListTombstones(tuple(fresh)))
             for request in self._requests({one.slot for one in deletes}):
                 await self._backfill.send_tombstones(request)
         self._tombstones_sent = foreign
@@ -509,7 +509,7 @@ class OrphanCleanup:
             # Recomputed each time, as a slot may migrate back. Its backfill starts only after this
             # node has applied that step, and the engine receives events in order.
             left = tuple(set(slots) & set(self._foreign_slots()))
-            dropped = await self._driver.tell(DropSlots(left))
+            dropped = await self._driver.apply(DropSlots(left))
             if not dropped:
                 return count
             count += dropped

@@ -9,7 +9,7 @@ from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, Rebalancer
 from kvorum.node.migration.eventual import EventualMigrator, MoveClient
 from kvorum.node.migration.executor import (
-    Backfill,
+    ShardCopier,
     MigrationExecutor,
     MigrationStreams,
     OrphanCleanup,
@@ -22,16 +22,17 @@ class MigrationHost:
     """Owns a node's migration components. Without a `monitor`, its throttle does not adapt."""
 
     def __init__(self, ground: MigrationContext, monitor: Monitor | None = None) -> None:
-        self.streams = MigrationStreams(ground)
-        self.throttle = MigrationThrottle(ground)
+        context = ground  # the parameter's name was released in 0.1.0
+        self.streams = MigrationStreams(context)
+        self.throttle = MigrationThrottle(context)
         self._monitor = monitor
-        backfill = Backfill(ground, self.streams, self.throttle)
-        self.executor = MigrationExecutor(ground, backfill)
-        self._cleanup = OrphanCleanup(ground, backfill)
-        self.rebalancer = Rebalancer(ground)
-        eventual = EventualMigrator(ground, MoveClient(ground))
-        strong = StrongMigrator(RemoteShards(ground), ground.groups)
-        self._coordinator = MigrationCoordinator(ground.groups, ground.lifecycle, eventual, strong)
+        copier = ShardCopier(context, self.streams, self.throttle)
+        self.executor = MigrationExecutor(context, copier)
+        self._cleanup = OrphanCleanup(context, copier)
+        self.rebalancer = Rebalancer(context)
+        eventual = EventualMigrator(context, MoveClient(context))
+        strong = StrongMigrator(RemoteShards(context), context.groups)
+        self._coordinator = MigrationCoordinator(context.groups, context.lifecycle, eventual, strong)
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""

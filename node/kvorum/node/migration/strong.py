@@ -200,7 +200,7 @@ class StrongMigrator:
             Action.COMPLETE: self._complete,
             Action.LEAVE: self._leave,
             Action.OPEN: self._open,
-            Action.REST: self._finish_payloads,
+            Action.AWAIT_REQUESTS: self._finish_payloads,
             Action.FORGET: self._forget,
             Action.WITHDRAW: self._withdraw,
         }

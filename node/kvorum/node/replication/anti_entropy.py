@@ -17,7 +17,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.lifecycle import Lifecycle
@@ -43,7 +43,7 @@ class AntiEntropy:
         config: NodeConfig,
         served_slots: ServedSlots,
         replicator: Replicator,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         *,

@@ -24,7 +24,7 @@ import grpc.aio
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     BUCKETS,
     CLAIMS_MAX,
@@ -105,7 +105,7 @@ class ReplicaComparer:
     """Compares this node with one peer, over a dedicated channel."""
 
     def __init__(
-        self, peer: Member, channels: PeerChannels, driver: AsyncDriver, lifecycle: Lifecycle
+        self, peer: Member, channels: PeerChannels, driver: EngineClient, lifecycle: Lifecycle
     ) -> None:
         self._peer = peer
         self._metadata = channels.metadata
@@ -146,7 +146,7 @@ class ReplicaComparer:
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
             return
-        pending = deque(plan_sketches(await self._driver.tell(GetDigest(namespace)), theirs, slots))
+        pending = deque(plan_sketches(await self._driver.apply(GetDigest(namespace)), theirs, slots))
         while pending:
             planned = pending.popleft()
             try:
@@ -154,7 +154,7 @@ class ReplicaComparer:
                 if theirs.blocks:
                     sketch = await self._fetch_sketch(namespace, planned)
                 event = FindMissing(namespace, tuple(planned.slots), sketch, releasing)
-                found = await self._driver.tell(event)
+                found = await self._driver.apply(event)
             except TooLargeError:
                 found = None
                 planned = planned._replace(width=_WIDTH_MAX)
@@ -174,14 +174,14 @@ class ReplicaComparer:
     ) -> tuple[int, ...]:
         """Return the slots in which this node may hold blocks that the peer lacks."""
         theirs = (await self._fetch_digest(namespace)).sums
-        ours = (await self._driver.tell(GetDigest(namespace))).sums
+        ours = (await self._driver.apply(GetDigest(namespace))).sums
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple([slot for slot in slots if slot % BUCKETS in buckets]) if buckets else ()
 
     async def buckets_behind(self, namespace: NamespaceId) -> set[int]:
         """Return the buckets in which the peer may hold blocks that this node lacks."""
         theirs = (await self._fetch_digest(namespace)).sums
-        ours = (await self._driver.tell(GetDigest(namespace))).sums
+        ours = (await self._driver.apply(GetDigest(namespace))).sums
         return {at for at in range(BUCKETS) if theirs[at] not in (0, ours[at])}
 
     async def announce_drain(self) -> bool:
@@ -279,7 +279,7 @@ def _width(differences: float) -> int:
 class DeleteAuditor:
     """Checks local blocks against one peer and applies the deletes that the peer knows of."""
 
-    def __init__(self, comparer: ReplicaComparer, driver: AsyncDriver) -> None:
+    def __init__(self, comparer: ReplicaComparer, driver: EngineClient) -> None:
         self._comparer = comparer
         self._driver = driver
         self._cursors: dict[NamespaceId, int] = {}
@@ -292,7 +292,7 @@ class DeleteAuditor:
             return
         for _ in range(PAGES_MAX):
             start = self._cursors.pop(namespace, 0)
-            page = await self._driver.tell(ListBlocks(namespace, differing, start))
+            page = await self._driver.apply(ListBlocks(namespace, differing, start))
             if page.following:  # advance first, so that a failing page does not block the rest
                 self._cursors[namespace] = page.following
             if page.blocks:
@@ -311,7 +311,7 @@ class DeleteAuditor:
         for start in range(0, len(blocks), CLAIMS_MAX):
             batch = blocks[start : start + CLAIMS_MAX]
             keys = tuple(block.key for block in batch)
-            infos = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), keys))
+            infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
             found = await self._check(record.id, batch, [info.group for info in infos])
             suspect.update(keys[at] for at in (*found.deleted, *found.doubtful))
         return suspect
@@ -326,7 +326,7 @@ class DeleteAuditor:
         found = await self._comparer.audit(namespace, claims)
         for at, clock in found.deleted.items():
             block = blocks[at]
-            await self._driver.tell(
+            await self._driver.apply(
                 ApplyTombstone(namespace, block.key, slot=block.slot, clock=clock)
             )
         return found

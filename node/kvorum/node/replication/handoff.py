@@ -23,7 +23,7 @@ from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     BUCKETS,
     DropBlocks,
@@ -149,9 +149,9 @@ class Handoff:
         """Forget the rejections in all other namespaces."""
         self._rejections.retain_namespaces(namespaces)
 
-    async def run_once(self, driver: AsyncDriver, record: NamespaceRecord) -> int:
+    async def run_once(self, driver: EngineClient, record: NamespaceRecord) -> int:
         """Hand off one namespace and return the number of blocks dropped."""
-        contents = await driver.tell(GetDigest(record.id))
+        contents = await driver.apply(GetDigest(record.id))
         left = deque([self._foreign_slots(record, contents.sums)])
         kept = list[Replicate]()
         dropped = 0
@@ -162,7 +162,7 @@ class Handoff:
                 continue
             try:
                 event = FindMissing(record.id, tuple(batch), _EMPTY_SKETCH, aged=True)
-                found = await driver.tell(event) or ()
+                found = await driver.apply(event) or ()
             except TooLargeError:
                 half = len(batch) // 2
                 left.extendleft((batch[half:], batch[:half]) if half else ())
@@ -170,7 +170,7 @@ class Handoff:
             taken = await self._hand_off(record, found)
             kept += self._rejections.rejected(found)  # only these: `found` may total millions
             if taken:
-                dropped += await driver.tell(DropBlocks(record.id, taken))
+                dropped += await driver.apply(DropBlocks(record.id, taken))
         if not left:
             self._rejections.retain(record.id, kept)
         if dropped:

@@ -14,7 +14,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropBlocks,
     ListBlocks,
@@ -41,7 +41,7 @@ _OFFER_BYTES: Final = 256 << 20
 class HeldBlocks:
     """The blocks that this node holds for its peers."""
 
-    def __init__(self, driver: AsyncDriver) -> None:
+    def __init__(self, driver: EngineClient) -> None:
         self._driver = driver
         # By peer, namespace and key: whether this node has the block only for that peer.
         self._held = defaultdict[str, dict[NamespaceId, dict[bytes, bool]]](dict)
@@ -53,7 +53,7 @@ class HeldBlocks:
         driver, response = self._driver, node_health_pb2.HoldResponse()
         digest = driver.namespace(namespace).fingerprint.digest()
         infos, status = (
-            await driver.tell(Stat(namespace, digest, tuple(sizes))),
+            await driver.apply(Stat(namespace, digest, tuple(sizes))),
             await driver.status(),
         )
         room = _FILL_MAX * status.arena_bytes - status.used_bytes
@@ -73,7 +73,7 @@ class HeldBlocks:
         keys, found = tuple(self._held[peer].get(namespace, ())), dict[bytes, Replicate]()
         for start in range(0, len(keys), limits.BATCH_ITEMS_MAX):
             event = ListPrefixes(namespace, keys[start : start + limits.BATCH_ITEMS_MAX])
-            found.update({block.key: block for block in await self._driver.tell(event)})
+            found.update({block.key: block for block in await self._driver.apply(event)})
         return list(found.values())
 
     async def release(self, peer: str) -> None:
@@ -84,7 +84,7 @@ class HeldBlocks:
             copies = [one for one in await self.blocks_of(peer, namespace) if is_copy.get(one.key)]
             for end in range(len(copies), 0, -limits.BATCH_ITEMS_MAX):  # children first
                 batch = copies[max(end - limits.BATCH_ITEMS_MAX, 0) : end]
-                await self._driver.tell(DropBlocks(namespace, tuple(batch)))
+                await self._driver.apply(DropBlocks(namespace, tuple(batch)))
         self._held.pop(peer, None)
 
 
@@ -94,7 +94,7 @@ class HoldRequester:
     def __init__(
         self,
         streams: Mapping[str, ReplicationStream],
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
     ) -> None:
@@ -110,7 +110,7 @@ class HoldRequester:
         for record in self._driver.records():
             start, left = 0, 0
             while record.policy.at_writer and not record.deleted:
-                page = await self._driver.tell(ListBlocks(record.id, slots, start))
+                page = await self._driver.apply(ListBlocks(record.id, slots, start))
                 for blocks in _batches(page.blocks):
                     left += len(await self._offer_in_turn(usable, record, blocks))
                 if not (start := page.following):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Final, TypeAlias
 
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     ListPins,
     ListPrefixes,
@@ -31,7 +31,7 @@ Merge: TypeAlias = "Callable[[NamespaceRecord, Sequence[PinMark]], Awaitable[Pin
 class PinSender:
     """Sends marks to one peer through `merge`, which raises `KvorumError` if it fails."""
 
-    def __init__(self, driver: AsyncDriver, merge: Merge) -> None:
+    def __init__(self, driver: EngineClient, merge: Merge) -> None:
         self._driver = driver
         self._merge = merge
         self._cursors: dict[NamespaceId, tuple[int, int]] = {}
@@ -47,13 +47,13 @@ class PinSender:
         record, wanted = self._driver.namespace(namespace), tuple(slots)
         new, old = self._cursors.get(namespace, (0, 0)) if periodic else (0, 0)
         for _ in range(OLD_PAGES_MAX if new else 0):
-            page = await self._driver.tell(ListPins(namespace, wanted, old))
+            page = await self._driver.apply(ListPins(namespace, wanted, old))
             yield await self._send(record, page.marks)
             if not (old := page.last if page.more else 0):
                 break
         pages, more = 0, True
         while more and not (periodic and pages == NEW_PAGES_MAX):
-            marks, new, more = await self._driver.tell(ListPins(namespace, wanted, new))
+            marks, new, more = await self._driver.apply(ListPins(namespace, wanted, new))
             yield await self._send(record, marks)
             pages += 1
         if periodic and new:
@@ -72,8 +72,8 @@ class PinSender:
         if unpins := tuple(
             marks[at]._replace(clock=hlc, pinned=False) for at, hlc in found.unpinned.items()
         ):
-            await self._driver.tell(MergePins(record.id, record.created, unpins))
+            await self._driver.apply(MergePins(record.id, record.created, unpins))
         if not found.lacking:
             return ()
         keys = tuple(marks[at].key for at in found.lacking)
-        return await self._driver.tell(ListPrefixes(record.id, keys))
+        return await self._driver.apply(ListPrefixes(record.id, keys))

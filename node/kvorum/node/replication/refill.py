@@ -20,7 +20,7 @@ from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_erro
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord, Replicate
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import is_spread
@@ -71,7 +71,7 @@ class Backfill:
         config: NodeConfig,
         served_slots: ServedSlots,
         replicator: Replicator,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
     ) -> None:
@@ -255,7 +255,7 @@ class Refill:
         self,
         config: NodeConfig,
         served_slots: ServedSlots,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,

@@ -23,7 +23,7 @@ from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import AbsenceTracker, Membership, MemberState
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropCold,
     Effect,
@@ -74,7 +74,7 @@ class Refetcher:
         self,
         members: Sequence[Member],
         channels: PeerChannels,
-        driver: AsyncDriver,
+        driver: EngineClient,
         lifecycle: Lifecycle,
         membership: Membership,
         bytes_per_s: int = REFETCH_BYTES_PER_S,
@@ -183,7 +183,7 @@ class Refetcher:
         while in_flight:
             namespace_id = in_flight[0].namespace
             digest = self._driver.namespace(namespace_id).fingerprint.digest()
-            found = await self._driver.tell(
+            found = await self._driver.apply(
                 Stat(namespace_id, digest, tuple(one.key for one in in_flight))
             )
             in_flight = [
@@ -237,7 +237,7 @@ class Replicator:
         self,
         config: NodeConfig,
         cluster_map: ClusterMap,
-        driver: AsyncDriver,
+        driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,
@@ -319,7 +319,7 @@ class Replicator:
         if stream is None or not slots:
             return []
         record = self._driver.namespace(namespace_id)
-        infos = await self._driver.tell(
+        infos = await self._driver.apply(
             Stat(namespace_id, record.fingerprint.digest(), tuple(slots))
         )
         held = []

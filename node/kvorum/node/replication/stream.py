@@ -33,7 +33,7 @@ from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_erro
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     Corrupt,
     EndRead,
@@ -135,7 +135,7 @@ class ReplicationEncoder:
     """
 
     def __init__(
-        self, driver: AsyncDriver, write: Write, on_lost: Callable[[], None], traffic: TrafficStats
+        self, driver: EngineClient, write: Write, on_lost: Callable[[], None], traffic: TrafficStats
     ) -> None:
         self.compressor: Compressor | None = None
         self.may_pull = False
@@ -154,7 +154,7 @@ class ReplicationEncoder:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
         events = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
-        replies = await self._driver.tell_all(events)
+        replies = await self._driver.apply_all(events)
         for sequence, reply in zip(effects, replies, strict=True):
             if not isinstance(reply, KvorumError):
                 self._opened[sequence] = reply
@@ -328,7 +328,7 @@ class ReplicationStream:
         peer: Member,
         queue: ReplicationQueue,
         channels: PeerChannels,
-        driver: AsyncDriver,
+        driver: EngineClient,
         lifecycle: Lifecycle,
         membership: Membership,
     ) -> None:

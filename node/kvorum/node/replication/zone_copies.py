@@ -14,7 +14,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.zone_prices import CopyBudget
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceRecord, Refetch, Replicate, Stat
 from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.groups.prices import ClusterPrices
@@ -30,7 +30,7 @@ class ZoneCopies:
     """Makes this node's copies, and keeps its budget."""
 
     def __init__(
-        self, config: NodeConfig, driver: AsyncDriver, replicator: Replicator, prices: ClusterPrices
+        self, config: NodeConfig, driver: EngineClient, replicator: Replicator, prices: ClusterPrices
     ) -> None:
         self._driver = driver
         self._replicator = replicator
@@ -48,7 +48,7 @@ class ZoneCopies:
     ) -> None:
         """Copy the absent blocks in `slots` (key to slot) from the other zones that have them."""
         digest = record.fingerprint.digest()
-        infos = await self._driver.tell(Stat(record.id, digest, tuple(slots)))
+        infos = await self._driver.apply(Stat(record.id, digest, tuple(slots)))
         absent = tuple(key for key, info in zip(slots, infos, strict=True) if info.miss is not None)
         if not absent or (to_pin and not self._budget.allows(1, is_pinned=True)):
             return
@@ -57,7 +57,7 @@ class ZoneCopies:
                 wanted = [Refetch(record.id, key, slots[key], 1, 0) for key in absent]
                 await self._replicator.fetch_now(wanted)
         if to_pin:
-            arrived = await self._driver.tell(Stat(record.id, digest, absent))
+            arrived = await self._driver.apply(Stat(record.id, digest, absent))
             self._charge(sum(info.size_bytes for info in arrived))
 
     async def offer(
@@ -84,7 +84,7 @@ class ZoneCopies:
         async for pinned in comparer.pins.send(record.id, ALL_SLOTS, periodic=True):
             for block in pinned:
                 self._refused_pins += not await send(block, is_pinned=True)
-        used = await self._driver.tell(ListMostUsed(record.id))
+        used = await self._driver.apply(ListMostUsed(record.id))
         if used and self._budget.allows(used[0].size_bytes, is_pinned=False):
             await stream.wait_acknowledged()  # queued blocks would look missing
             lacking = comparer.compare(record.id, {block.slot for block in used}, releasing=True)

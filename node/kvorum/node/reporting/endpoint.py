@@ -95,7 +95,7 @@ class MetricsEndpoint:
 
     async def _snapshot(self) -> Snapshot:
         node, disk_bytes = self._node, await self._disk_bytes()
-        timings, status = await node.driver.tell(GetTimings()), await self._status()
+        timings, status = await node.driver.apply(GetTimings()), await self._status()
         status.activity.CopyFrom(self._monitor.activity())
         status.counters["open_calls"] = node.admission.calls.active
         cluster_map = node.map_store.map

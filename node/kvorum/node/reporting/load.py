@@ -6,7 +6,7 @@ import time
 from dataclasses import asdict
 
 from kvorum.core.histogram import Histogram
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import GetReuse, Miss
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.lifecycle import Lifecycle
@@ -18,7 +18,7 @@ from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 class LoadMeter:
     """Reads the counters of both processes."""
 
-    def __init__(self, driver: AsyncDriver, admission: Admission, lifecycle: Lifecycle) -> None:
+    def __init__(self, driver: EngineClient, admission: Admission, lifecycle: Lifecycle) -> None:
         self._driver = driver
         self._admission = admission
         self._lifecycle = lifecycle
@@ -28,8 +28,8 @@ class LoadMeter:
     async def report(self) -> load_pb2.GetLoadResponse:
         """Return a report without readiness, replication and fills."""
         driver, admission, calls = self._driver, self._admission, self._admission.stats
-        status, reuse = await driver.status(), await driver.tell(GetReuse())
-        timings = await driver.tell(GetTimings())
+        status, reuse = await driver.status(), await driver.apply(GetReuse())
+        timings = await driver.apply(GetTimings())
         grpc = Histogram.merged(calls.durations.values())
 
         def total(*names: str) -> int:

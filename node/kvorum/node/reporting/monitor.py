@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.histogram import Histogram
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.ipc.messages import GetTimings, Ping
@@ -56,7 +56,7 @@ class Monitor:
 
     def __init__(
         self,
-        driver: AsyncDriver,
+        driver: EngineClient,
         groups: Groups,
         calls: CallStats,
         round_trips: Mapping[str, LatencyWindow],
@@ -87,7 +87,7 @@ class Monitor:
         Raises:
             KvorumError: the data process did not respond.
         """
-        timings = await self._driver.tell(GetTimings())
+        timings = await self._driver.apply(GetTimings())
         timed = (*timings.requests.values(), *self._calls.durations.values())
         return sum(sum(one.counts) for one in (*timed, self._calls.resp.durations))
 
@@ -101,7 +101,7 @@ class Monitor:
         while True:
             await asyncio.sleep(due_s - now())
             with contextlib.suppress(KvorumError):  # a timeout counts as a delay
-                await self._driver.tell(Ping())
+                await self._driver.apply(Ping())
             done_s = now()
             due_s = min(max(due_s, done_s - WINDOW_S), done_s)
             while due_s <= done_s:
@@ -136,7 +136,7 @@ class Monitor:
             before = totals
 
     async def _totals(self) -> _Totals:
-        status, timings = await self._driver.status(), await self._driver.tell(GetTimings())
+        status, timings = await self._driver.status(), await self._driver.apply(GetTimings())
         calls = self._calls
         return _Totals(
             status.lookup_hits + calls.strong_hit_blocks,

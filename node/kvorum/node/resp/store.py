@@ -207,10 +207,10 @@ class KeyStore:
     async def _open(
         self, record: NamespaceRecord, key: bytes, *, promote: bool = True
     ) -> AsyncIterator[_Entry | Miss]:
-        found = await self._driver.tell(TakeSnapshot(record.id, key, promote=False))
+        found = await self._driver.apply(TakeSnapshot(record.id, key, promote=False))
         if found is Miss.OFFLOADED and promote:
             # A promotion without room fails, which would turn a key on disk into a miss.
-            (info,) = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), (key,)))
+            (info,) = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (key,)))
             async with self._staging.hold(info.size_bytes):
                 found = await self._driver.snapshot(record.id, key)
         if isinstance(found, Miss):
@@ -316,7 +316,7 @@ class KeyStore:
 
     async def _delete(self, record: NamespaceRecord, key: bytes) -> None:
         digest = record.fingerprint.digest()
-        await self._driver.tell(Delete(record.id, digest, (key,), (slot_of(key),)))
+        await self._driver.apply(Delete(record.id, digest, (key,), (slot_of(key),)))
 
     async def _write(
         self,
@@ -352,7 +352,7 @@ class KeyStore:
         except BaseException:
             self._driver.post(AbortWriteBatch(grant_id))
             raise
-        (reply,) = await self._driver.tell(CommitWriteBatch(grant_id, (0,)))
+        (reply,) = await self._driver.apply(CommitWriteBatch(grant_id, (0,)))
         # Without the namespace, a concurrent FLUSHDB has removed the key already.
         if isinstance(reply, KvorumError) and not isinstance(reply, NamespaceNotFoundError):
             raise reply
@@ -365,7 +365,7 @@ class KeyStore:
         event = BeginWriteBatch(record.id, digest, writer, Condition.OVERWRITE, [item])
         backoff = Backoff(_POLL_S, 0.1)
         while True:
-            grant_id, (span,) = await self._driver.tell(event)
+            grant_id, (span,) = await self._driver.apply(event)
             if isinstance(span, WriteSpan):
                 self._room_s = _ROOM_S
                 return grant_id, span
@@ -394,7 +394,7 @@ class KeyStore:
         # Rows differ between nodes and restarts, so a cursor from elsewhere starts again.
         tag, row = divmod(operation.cursor, 1 << _ROW_BITS)
         start = row if tag == self._cursor_tag else 0
-        page = await self._driver.tell(ListBlocks(record.id, slots, start))
+        page = await self._driver.apply(ListBlocks(record.id, slots, start))
         wants_keys = operation.action is Action.LIST
 
         async def find(key: bytes) -> bytes | Miss:

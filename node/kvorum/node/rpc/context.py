@@ -9,7 +9,7 @@ from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, MapMismatchError, ProtocolVersionError
 from kvorum.node.auth import Authenticator, Caller
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
@@ -112,7 +112,7 @@ class ReadContext(Protocol):
         """The slots that the node serves."""
 
     @property
-    def driver(self) -> AsyncDriver:
+    def driver(self) -> EngineClient:
         """The engine."""
 
     @property
@@ -131,7 +131,7 @@ class ServiceContext:
     cluster: ClusterFile
     map_store: ClusterMapStore
     served_slots: ServedSlots
-    driver: AsyncDriver
+    driver: EngineClient
     authorizer: Authorizer
     lifecycle: Lifecycle
     admission: Admission

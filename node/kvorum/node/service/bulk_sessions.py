@@ -40,7 +40,7 @@ async def filter_response(
     Raises:
         NamespaceNotFoundError: the namespace does not exist.
     """
-    view = await node.driver.tell(GetFilter(namespace, version))
+    view = await node.driver.apply(GetFilter(namespace, version))
     age_ms = max(node.driver.clock.now_ms() - view.built_ms, 1) if view.version else 0
     return bulk_pb2.FilterResponse(
         answerer=node.lifecycle.answerer(),
@@ -88,7 +88,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             )
             response.endpoints.extend(self._endpoints)
             if request.one_sided_transport:
-                access = await self._node.driver.tell(GetOneSided())
+                access = await self._node.driver.apply(GetOneSided())
                 if access is not None and access.transport == request.one_sided_transport:
                     response.one_sided.connection_data = access.connection_data
                     response.one_sided.arena_bytes = access.arena_bytes
@@ -118,7 +118,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             del self._sessions[next(iter(self._sessions))]
         self._sessions[digest] = session
         try:
-            await self._node.driver.tell(
+            await self._node.driver.apply(
                 OpenSession(digest, session.tenant, session.expires_ms, session.zone)
             )
         except OverloadedError:

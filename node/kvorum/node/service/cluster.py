@@ -174,7 +174,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             misses={miss.name: count for miss, count in status.misses.items()},
             counters=self._node.admission.with_traffic(status.counters)
             | {name: getattr(status, name) for name in _GAUGES}
-            | self._edge_counters(peers, counters.get("refill_unsent_blocks", 0))
+            | self._refusal_and_queue_counters(peers, counters.get("refill_unsent_blocks", 0))
             | counters,
             peers=[_peer_status(peer) for peer in peers],
             namespaces=[_namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
@@ -231,7 +231,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             incarnation=incarnation,
         )
 
-    def _edge_counters(self, peers: Iterable[PeerReport], unsent: int) -> dict[str, int]:
+    def _refusal_and_queue_counters(self, peers: Iterable[PeerReport], unsent: int) -> dict[str, int]:
         admission = self._node.admission
         queued = sum(peer.lag_entries for peer in peers)
         lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)

@@ -58,7 +58,7 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         incarnation = self._node.lifecycle.identity.incarnation
         position = request.position if request.incarnation == incarnation else None
         check_count(request.slots, limits.SLOTS, "slots", low=0)
-        found = await self._driver.tell(ReadInvalidations(position, tuple(request.slots)))
+        found = await self._driver.apply(ReadInvalidations(position, tuple(request.slots)))
         return edge_pb2.ReadInvalidationsResponse(
             incarnation=incarnation,
             position=found.position,
@@ -71,7 +71,7 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
     ) -> None:
         """Stream the requested blocks that are present."""
         record, keys = self._blocks(request, context)
-        infos = await self._driver.tell(Stat(record.id, record.fingerprint.digest(), keys))
+        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
         entries = [
             QueueEntry(at, Replicate(record.id, key, 0, 0, 0, info.size_bytes, overwrite=False), 0)
             for at, (key, info) in enumerate(zip(keys, infos, strict=True), 1)
@@ -99,8 +99,8 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         """Keep the blocks that an edge serves from being lost as unused, and demote them."""
         record, keys = self._blocks(request, context)
         digest = record.fingerprint.digest()
-        await self._driver.tell(Touch(record.id, digest, keys, 0))
-        infos = await self._driver.tell(Stat(record.id, digest, keys))
+        await self._driver.apply(Touch(record.id, digest, keys, 0))
+        infos = await self._driver.apply(Stat(record.id, digest, keys))
         self._driver.post(ServedAtEdge(record.id, keys))
         pinned = [key for key, info in zip(keys, infos, strict=True) if info.pinned]
         return edge_pb2.ReportUseResponse(pinned_keys=pinned)

@@ -31,7 +31,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import named_block_key, named_slot, slot_of
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     BeginWriteBatch,
@@ -79,7 +79,7 @@ class TimestampedValue(NamedTuple):
 class LastWriterValues:
     """Reads and writes eventual-tier named values on this node."""
 
-    def __init__(self, driver: AsyncDriver, served_slots: ServedSlots) -> None:
+    def __init__(self, driver: EngineClient, served_slots: ServedSlots) -> None:
         self._driver = driver
         self._served_slots = served_slots
 
@@ -100,7 +100,7 @@ class LastWriterValues:
             WriteCondition.OVERWRITE,
             [item],
         )
-        grant_id, (span,) = await self._driver.tell(event)
+        grant_id, (span,) = await self._driver.apply(event)
         if isinstance(span, FingerprintError):
             raise FingerprintError(
                 f"eventual namespace {record.id.name!r} cannot hold named values: {span.message}",
@@ -117,7 +117,7 @@ class LastWriterValues:
         except BaseException:
             self._driver.post(AbortWriteBatch(grant_id))
             raise
-        (reply,) = await self._driver.tell(CommitWriteBatch(grant_id, (0,)))
+        (reply,) = await self._driver.apply(CommitWriteBatch(grant_id, (0,)))
         if isinstance(reply, KvorumError):
             raise reply
         found = await self._driver.snapshot(record.id, key)
@@ -160,7 +160,7 @@ class LastWriterValues:
         """Delete a value in all zones; return whether this node had it."""
         key = self._key(record, name)
         event = Delete(record.id, record.fingerprint.digest(), (key,), (slot_of(key),))
-        return any(await self._driver.tell(event))
+        return any(await self._driver.apply(event))
 
     def _key(self, record: NamespaceRecord, name: str) -> bytes:
         """Return the block key for a name, if this node can serve it."""

@@ -37,7 +37,7 @@ from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.peer_calls import PeerBulk
 from kvorum.node.cluster.prefix_pruner import handle_prune
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     BUCKETS,
     CLAIMS_MAX,
@@ -191,7 +191,7 @@ class ReplicaStream:
     """
 
     def __init__(
-        self, driver: AsyncDriver, *, quiet: bool = False, peer: PeerBulk | None = None
+        self, driver: EngineClient, *, quiet: bool = False, peer: PeerBulk | None = None
     ) -> None:
         self._peer = peer
         self.acknowledged = 0
@@ -237,7 +237,7 @@ class ReplicaStream:
             await self._begin_first(entries)
         await self._commit()
         if self._has_deleted:  # deletes must be durable before they are acknowledged
-            await self._driver.tell(SyncDeletes())
+            await self._driver.apply(SyncDeletes())
             self._has_deleted = False
 
     def abort(self) -> None:
@@ -288,7 +288,7 @@ class ReplicaStream:
             blocks = [one.block for one in wanted.values() if isinstance(one, BeginReplica)]
             replies = await self._pull(blocks)
         else:
-            replies = await self._driver.tell_all(list(wanted.values()))
+            replies = await self._driver.apply_all(list(wanted.values()))
         for sequence, reply in zip(wanted, replies, strict=True):
             self._prepared[sequence] = Outcome.STORED if reply is None else reply
 
@@ -298,7 +298,7 @@ class ReplicaStream:
         if self._peer is None or source is None:
             raise UnavailableError("cannot pull from the sender", field="entries.pulled")
         try:
-            replies = await self._driver.tell(PullReplicas(source, tuple(blocks)))
+            replies = await self._driver.apply(PullReplicas(source, tuple(blocks)))
         except KvorumError as error:
             _LOG.warning("replica pull failed: peer=%s: %s", source.node, error)
             self._peer.pause_pulls()
@@ -418,7 +418,7 @@ class ReplicaStream:
         granted = [entry for entry in done if entry.grant_id is not None]
         commits = [CommitReplica(entry.grant_id) for entry in granted if entry.grant_id is not None]
         try:
-            outcomes = await self._driver.tell_all(commits)
+            outcomes = await self._driver.apply_all(commits)
         except OverloadedError:
             self._complete = done  # the commit was not sent
             raise
@@ -535,7 +535,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         """Return the bucket checksums of a namespace."""
         self._node.authorizer.peer(request.context, context)
         name = NamespaceId(request.tenant, request.namespace)
-        held = await self._node.driver.tell(GetDigest(name))
+        held = await self._node.driver.apply(GetDigest(name))
         return replication_pb2.DigestResponse(
             sums=held.sums, blocks=held.blocks, has_room=held.has_room
         )
@@ -550,7 +550,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         slots = [slot for bucket in request.buckets for slot in slots_of(bucket)]
         name = NamespaceId(request.tenant, request.namespace)
         event = GetSketch(name, (*slots, *request.slots), request.width)
-        return replication_pb2.OutlineResponse(sketch=await self._node.driver.tell(event))
+        return replication_pb2.OutlineResponse(sketch=await self._node.driver.apply(event))
 
     async def Audit(
         self, request: replication_pb2.AuditRequest, context: Context
@@ -562,7 +562,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             Claim(one.key, one.slot, one.group, one.clock, one.overwrite) for one in request.claims
         )
         name = NamespaceId(request.tenant, request.namespace)
-        found = await self._node.driver.tell(CheckClaims(name, claims))
+        found = await self._node.driver.apply(CheckClaims(name, claims))
         return replication_pb2.AuditResponse(**found._asdict())
 
     async def MergePins(
@@ -576,7 +576,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             for one in request.marks
         )
         name = NamespaceId(request.tenant, request.namespace)
-        found = await self._node.driver.tell(MergePins(name, request.created, marks))
+        found = await self._node.driver.apply(MergePins(name, request.created, marks))
         return replication_pb2.MergePinsResponse(**found._asdict())
 
     async def Resend(

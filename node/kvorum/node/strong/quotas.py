@@ -25,7 +25,7 @@ from kvorum.consensus.machines.shard.named_values import (
     NAMED_MAX,
 )
 from kvorum.core.errors import KvorumError, QuotaError
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import SetQuota
 from kvorum.node.groups.group import Group
 from kvorum.node.memory_budget import BLOCK_BYTES, VALUE_BYTES
@@ -152,7 +152,7 @@ class StrongQuotas:
 class ArenaQuotas:
     """Keeps each tenant's quota in the arena at what its strong data leaves."""
 
-    def __init__(self, strong: Callable[[], StrongQuotas], driver: AsyncDriver) -> None:
+    def __init__(self, strong: Callable[[], StrongQuotas], driver: EngineClient) -> None:
         self._strong = strong
         self._driver = driver
 
@@ -165,7 +165,7 @@ class ArenaQuotas:
             limited |= quotas.keys()
             try:
                 if limited:
-                    await self._driver.tell_all([SetQuota(x, quotas.get(x, 0)) for x in limited])
+                    await self._driver.apply_all([SetQuota(x, quotas.get(x, 0)) for x in limited])
                 limited = set(quotas)
             except KvorumError as error:
                 _LOG.warning("failed to update the arena quotas: %s", error)

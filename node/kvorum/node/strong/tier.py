@@ -19,7 +19,7 @@ from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.groups import Groups
@@ -281,7 +281,7 @@ class StrongHost:
         cluster: ClusterFile,
         channels: PeerChannels,
         groups: Groups,
-        driver: AsyncDriver,
+        driver: EngineClient,
     ) -> None:
         self._driver = driver
         self._config = config
@@ -316,7 +316,7 @@ class StrongHost:
         state = self._config.state_folder
         folder = state / PAYLOAD_DIRECTORY
         self._store = await PayloadStore.open(folder, self._config.payload_max)
-        self._store.write_payloads = self._driver.tell
+        self._store.write_payloads = self._driver.apply
         _LOG.info(
             "payload store opened: count=%d bytes=%d", len(self._store), self._store.used_bytes
         )

@@ -64,9 +64,9 @@ class ReadThroughDriver(Driver):
         super().__init__(engine, arena, clock)
         self.on_missed: Callable[[NamespaceId, Sequence[bytes]], None] | None = None
 
-    def tell(self, event: Event[ReplyT]) -> ReplyT:
+    def apply(self, event: Event[ReplyT]) -> ReplyT:
         """See `Driver`."""
-        reply = super().tell(event)
+        reply = super().apply(event)
         if type(event) is Lookup and self.on_missed is not None:
             assert isinstance(reply, LookupReply)  # noqa: S101  # for the type checker
             missed = [
@@ -151,7 +151,7 @@ class Tiers:
             (answer,) = await self._store.read([(handle, block, parts)], is_use=False)
             if answer is not None:
                 is_corrupt = isinstance(answer, ChecksumError)
-                self._driver.tell(ForgetCold([handle], is_corrupt=is_corrupt))
+                self._driver.apply(ForgetCold([handle], is_corrupt=is_corrupt))
                 wrong += is_corrupt
         return wrong
 
@@ -239,7 +239,7 @@ class Tiers:
             self._remote.put_soon(block, handle)
 
     def _on_lost(self, handles: Sequence[int]) -> None:
-        self._driver.tell(ForgetCold(handles))
+        self._driver.apply(ForgetCold(handles))
 
     async def _run(self) -> None:
         idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
@@ -275,7 +275,7 @@ class Tiers:
     def _offer(self, rows: ColdRows) -> list[bool] | None:
         if rows.namespace not in self._known:
             return None
-        return self._driver.tell(RestoreColdBatch(rows))
+        return self._driver.apply(RestoreColdBatch(rows))
 
 
 def build_tiers(

@@ -220,7 +220,7 @@ class WarmTier:
                     recoded += self._commit(one, made)
         finally:
             for one in left:
-                self._driver.tell(AbortRecode(one.id))
+                self._driver.apply(AbortRecode(one.id))
         return recoded
 
     def _begin(self) -> tuple[Recodable, ...]:
@@ -235,10 +235,10 @@ class WarmTier:
         chosen = [name for name, one in enabled.items() if not one.is_raw]
         blocks: tuple[Recodable, ...] = ()
         if chosen and self._pressure.update(self._used_share()):
-            blocks = self._driver.tell(BeginRecode(chosen, *limits))
+            blocks = self._driver.apply(BeginRecode(chosen, *limits))
         if compacts and enabled and not blocks:
             idle_ms = math.ceil(settings.compact_idle_s * 1000)
-            blocks = self._driver.tell(BeginRecode(list(enabled), *limits, idle_ms))
+            blocks = self._driver.apply(BeginRecode(list(enabled), *limits, idle_ms))
         return blocks
 
     def _refresh_namespaces(self, *, includes_raw: bool) -> None:
@@ -287,22 +287,22 @@ class WarmTier:
         counters, gain = self.counters, self._namespaces[one.namespace].gain
         raw_bytes = sum(extent.size for extent in one.extents)
         if isinstance(made, KvorumError):
-            self._driver.tell(AbortRecode(one.id, is_futile=True))
+            self._driver.apply(AbortRecode(one.id, is_futile=True))
             self._report(one, made)
             return 0
         gain.record(self._now_s(), raw_bytes, made.size)
         if not gain.saves(raw_bytes, made.size):
             counters.futile_blocks += 1
-            self._driver.tell(AbortRecode(one.id, is_futile=True))
+            self._driver.apply(AbortRecode(one.id, is_futile=True))
             return 0
-        extents = self._driver.tell(StageRecode(one.id, made.parts, self._encoder.CODEC))
+        extents = self._driver.apply(StageRecode(one.id, made.parts, self._encoder.CODEC))
         if extents is None:
             counters.outdated += 1
-            self._driver.tell(AbortRecode(one.id))
+            self._driver.apply(AbortRecode(one.id))
             return 0
         for extent, frames in zip(extents, made.frames, strict=True):
             self._driver.view(extent)[:] = b"".join(frames)
-        if not self._driver.tell(CommitRecode(one.id)):
+        if not self._driver.apply(CommitRecode(one.id)):
             counters.outdated += 1
             return 0
         counters.recoded_blocks += 1
@@ -317,7 +317,7 @@ class WarmTier:
         self.counters.corrupt += 1
         # Any part will do: the whole block is discarded.
         offset = one.extents[0].offset
-        self._driver.tell(CorruptPart(one.namespace, one.key, 0, one.group, offset))
+        self._driver.apply(CorruptPart(one.namespace, one.key, 0, one.group, offset))
 
     async def _run(self) -> None:
         idle = Backoff(self._settings.period_s, _IDLE_S_MAX)

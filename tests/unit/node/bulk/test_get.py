@@ -62,10 +62,10 @@ class ColdEngine:
         self.promoted: list[list[bytes]] = []
         self.error: Exception | None = None
         self.comes_back = True
-        self._send: Any = rig.fake_node.driver.tell
-        monkeypatch.setattr(Driver, "tell", lambda _, event: self.tell(event))
+        self._send: Any = rig.fake_node.driver.apply
+        monkeypatch.setattr(Driver, "apply", lambda _, event: self.apply(event))
 
-    def tell(self, event: object) -> object:
+    def apply(self, event: object) -> object:
         reply = self._send(event)
         if isinstance(event, BeginReadBatch):
             assert isinstance(reply, ReadBatch)

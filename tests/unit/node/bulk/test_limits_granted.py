@@ -45,7 +45,7 @@ async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
         session_ms = rig.fake_node.driver.clock.now_ms() + 60_000
         rig.sessions.open(hashlib.sha256(OTHER).digest(), "other", session_ms)
         record = NamespaceRecord(NamespaceId("other", "ns"), OPAQUE, Policy(1), 1)
-        rig.fake_node.driver.tell(ApplyNamespace(record))
+        rig.fake_node.driver.apply(ApplyNamespace(record))
         other = await rig.client(opened=False)
         await rig.call(other.open, OTHER)
         items = [item(bytes([number]) * (175 * KIB)) for number in range(5)]

@@ -48,7 +48,7 @@ async def strong(**settings: Any) -> AsyncIterator[tuple[Rig, Control, Client]]:
     control = Control()
     async with running(forwarder=control.forwarder, **settings) as rig:
         space = NamespaceId(SPACE.tenant, "strong")
-        rig.fake_node.driver.tell(
+        rig.fake_node.driver.apply(
             ApplyNamespace(NamespaceRecord(space, OPAQUE, Policy(2, tier=2), 1))
         )
         client = await rig.client("unix", opened=False)

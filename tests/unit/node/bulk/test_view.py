@@ -59,7 +59,7 @@ async def test_a_view_outlives_its_block_but_not_its_lease() -> None:
         await rig.call(client.put, one, payload=DATA[:5_000])
         shown = await rig.call(client.view, wanted(one), view_ms=10_000)
         assert shown.lease_ms == 10_000
-        rig.fake_node.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
+        rig.fake_node.driver.apply(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
         others = [item(DATA[i : i + MIB]) for i in range(32)]
         for other in others:
             at = others.index(other)
@@ -83,13 +83,13 @@ async def test_board_generation_changes_before_the_grant_is_released(
         shown = await rig.call(client.view, wanted(one), view_ms=1_000)
         assert rig.server._context is not None
         seen = []
-        tell = rig.fake_node.driver.tell
+        apply = rig.fake_node.driver.apply
 
         def watch(event: object) -> object:
             seen.append((type(event).__name__, shared.valid(shown)))
-            return tell(event)  # type: ignore[arg-type]
+            return apply(event)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(rig.fake_node.driver, "tell", watch)
+        monkeypatch.setattr(rig.fake_node.driver, "apply", watch)
         rig.fake_node.time.pass_ms(1_001)
         await eventually_async(lambda: bool(seen))
         assert seen == [("EndRead", False)]

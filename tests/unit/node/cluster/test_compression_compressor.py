@@ -106,7 +106,7 @@ def held(
     made: FakeNode, fingerprint: Fingerprint, *keys: bytes
 ) -> list[tuple[Miss | None, int, int]]:
     """Return each block's miss reason, group and checksum digest."""
-    infos = made.driver.tell(Stat(SPACE, fingerprint.digest(), keys))
+    infos = made.driver.apply(Stat(SPACE, fingerprint.digest(), keys))
     return [(info.miss, info.group, info.digest) for info in infos]
 
 

@@ -25,11 +25,11 @@ class Peer(Node):
     def namespace(self, name):
         return self.engine.namespace(name)
 
-    async def tell(self, event):
+    async def apply(self, event):
         self.now_ms += 100
         return self.send(event)
 
-    async def tell_all(self, many):
+    async def apply_all(self, many):
         return [self.send(event) for event in many]
 
     async def Prune(self, request, **_):  # noqa: N802  # gRPC's name

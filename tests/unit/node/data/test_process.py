@@ -65,7 +65,7 @@ async def test_delete_is_acknowledged_after_its_tombstones_are_synced(
     await tiers.start()
     process._deletes.open(0)
     process._ipc = cast("IpcServer", SimpleNamespace(push=lambda _: None))
-    process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
+    process._driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     request = Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,))
     assert process._deletes.needs_sync  # a new file is not durable yet
     assert await cast("Awaitable[tuple[int, ...]]", process._handlers()[Delete](request)) == (0,)
@@ -103,7 +103,7 @@ class _FakeIpcServer:
         self.pushed.append(effect)
 
     def apply_namespace(self, event: ApplyNamespace) -> bool:
-        return self._process._driver.tell(event)
+        return self._process._driver.apply(event)
 
 
 def block_of(key: bytes, clock: int) -> ReplicaBlock:
@@ -136,13 +136,13 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     request = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
     await cast("Awaitable[object]", process._handlers()[Delete](request))
     clock = process._driver.clock.now_ms() << 16
-    process._driver.tell(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
+    process._driver.apply(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
     process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed, not closed
     await process._start()
     process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
-    answers = [process._driver.tell(BeginReplica(block_of(key, clock - 9))) for key in keys]
+    answers = [process._driver.apply(BeginReplica(block_of(key, clock - 9))) for key in keys]
     assert answers[:2] == [Outcome.ALREADY_STORED] * 2
     assert isinstance(answers[2], ReplicaGrant)
 
@@ -200,7 +200,7 @@ async def test_set_synced_marks_the_role_as_informed(tmp_path: Path) -> None:
     handlers = process._handlers()
     assert not process._role.informed
     async with connected({SetSynced: handlers[SetSynced]}) as port:
-        await port.driver.tell(SetSynced())
+        await port.driver.apply(SetSynced())
     assert process._role.informed
 
 
@@ -208,9 +208,9 @@ async def test_set_behind_updates_the_roles_staleness(tmp_path: Path) -> None:
     process = process_of(tmp_path)
     handlers = process._handlers()
     async with connected({SetBehind: handlers[SetBehind]}) as port:
-        await port.driver.tell(SetBehind(1_000))
+        await port.driver.apply(SetBehind(1_000))
         assert process._role.staleness_ms(1_700) == 700
-        await port.driver.tell(SetBehind(0))
+        await port.driver.apply(SetBehind(0))
         assert process._role.staleness_ms(1_700) == 0
 
 
@@ -219,8 +219,8 @@ def test_delete_is_replicated_only_if_the_node_has_peers(tmp_path: Path, has_pee
     process = process_of(tmp_path, has_peers=has_peers)
     port = _FakeIpcServer(process)
     process._ipc = cast("IpcServer", port)
-    process._driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
-    process._driver.tell(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))
+    process._driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
+    process._driver.apply(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))
     assert len(port.pushed) == has_peers
 
 

@@ -36,10 +36,10 @@ class PullingDriver(DirectDriver):
         self.peers = PeerReader(lambda: None)
         self.puller = ReplicaPuller(target.driver, target.arena.capacity, self.peers)
 
-    async def tell(self, event):
+    async def apply(self, event):
         if isinstance(event, PullReplicas):
             return await self.puller.pull(event)
-        return await super().tell(event)
+        return await super().apply(event)
 
 
 class Link:
@@ -59,7 +59,7 @@ class Link:
         return one, data
 
     def delete(self, one):
-        self.source.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
+        self.source.driver.apply(Delete(SPACE, OPAQUE.digest(), (one.key,), (one.slot,)))
 
     async def encode(self):
         for effect in self.source.effects:
@@ -81,7 +81,7 @@ class Link:
         found = self.target.driver.snapshot(SPACE, one.key)
         if isinstance(found, Miss):
             return None
-        self.target.driver.tell(EndRead(found.grant_id))
+        self.target.driver.apply(EndRead(found.grant_id))
         return b"".join(map(self.target.driver.view, found.extents))
 
     def served_bytes(self):
@@ -191,10 +191,10 @@ async def test_an_edge_discards_a_block_that_is_invalidated_during_its_pull(tmp_
         stored = [await link.store(MIB, bytes([number]) * 64) for number in (33, 66)]
         snapshots = [link.source.driver.snapshot(SPACE, one.key) for one, _ in stored]
         for snapshot in snapshots:
-            link.source.driver.tell(EndRead(snapshot.grant_id))
+            link.source.driver.apply(EndRead(snapshot.grant_id))
         stale, kept = (snapshot.block for snapshot in snapshots)
         edge = process_of(tmp_path, is_edge=True)
-        edge._driver.tell(ApplyNamespace(link.source.driver.engine.namespace(SPACE)))
+        edge._driver.apply(ApplyNamespace(link.source.driver.engine.namespace(SPACE)))
         handlers = edge._handlers()
         request = PullReplicas(link.peer.pull_source(), (stale, kept))
         drop = Invalidate((Block(SPACE, stale.key, stale.slot),))

@@ -51,7 +51,7 @@ class Control:
         self.callbacks.append(callback)
         return lambda: None
 
-    def tell(self, kind: Kind, body: bytes) -> None:
+    def apply(self, kind: Kind, body: bytes) -> None:
         index = self.machine.applied + 1
         result = Result.decode(self.machine.apply(index, NO_SESSION.command(kind, body)))
         assert result.outcome is Outcome.OK
@@ -59,7 +59,7 @@ class Control:
             callback(AppliedThrough(index))
 
     def create(self, name: str) -> None:
-        self.tell(Kind.CREATE_NAMESPACE, create_namespace("t", name, CANONICAL, NamespacePolicy(2)))
+        self.apply(Kind.CREATE_NAMESPACE, create_namespace("t", name, CANONICAL, NamespacePolicy(2)))
 
 
 class Follower:
@@ -116,13 +116,13 @@ async def test_a_watcher_sees_each_value_of_its_policy():
     async def record(value):
         seen.append(value)
 
-    control.tell(Kind.SET_POLICY, set_policy("autoscaler/one", b"first"))
+    control.apply(Kind.SET_POLICY, set_policy("autoscaler/one", b"first"))
     follower = Follower(control)
     follower.view.watch_policy("autoscaler/one", record)
     with following(follower):
         await follower.catch_up(control)
-        control.tell(Kind.SET_POLICY, set_policy("autoscaler/other", b"other"))
-        control.tell(Kind.SET_POLICY, set_policy("autoscaler/one", b""))
+        control.apply(Kind.SET_POLICY, set_policy("autoscaler/other", b"other"))
+        control.apply(Kind.SET_POLICY, set_policy("autoscaler/one", b""))
         await follower.catch_up(control)
     assert seen == [b"first", b""]
     assert follower.view.policies == {"autoscaler/other": b"other"}
@@ -132,13 +132,13 @@ async def test_view_applies_changes_from_before_and_after_it_started() -> None:
     control = Control()
     for name in ("one", "two", "gone"):
         control.create(name)
-    control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "gone"))
+    control.apply(Kind.DELETE_NAMESPACE, delete_namespace("t", "gone"))
     follower = Follower(control)
     with following(follower):
         await follower.catch_up(control)
         assert follower.names() == {"one", "two"}
-        control.tell(Kind.CHANGE_NAMESPACE, change_namespace("t", "one", NamespacePolicy(2, 77)))
-        control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "two"))
+        control.apply(Kind.CHANGE_NAMESPACE, change_namespace("t", "one", NamespacePolicy(2, 77)))
+        control.apply(Kind.DELETE_NAMESPACE, delete_namespace("t", "two"))
         control.create("three")
         await follower.catch_up(control)
     assert follower.names() == {"one", "three"}
@@ -155,14 +155,14 @@ async def test_set_synced_is_sent_once_after_the_initial_state_is_applied() -> N
     follower = Follower(control)
     known: list[int] = []
     async_driver = follower.fake_node.async_driver
-    tell = async_driver.tell
+    apply = async_driver.apply
 
     async def watched(event: Any) -> Any:  # any event has any reply
         if isinstance(event, SetSynced):
             known.append(len(follower.names()))
-        return await tell(event)
+        return await apply(event)
 
-    async_driver.tell = watched  # type: ignore[method-assign]
+    async_driver.apply = watched  # type: ignore[method-assign]
     with following(follower):
         await follower.catch_up(control)
         assert async_driver.informed
@@ -183,8 +183,8 @@ async def test_invalidation_gives_the_namespace_a_new_creation_number() -> None:
             record = follower.fake_node.async_driver.record(NamespaceId("t", "ns"))
             assert record is not None
             numbers.append(record.created)
-            control.tell(Kind.BUMP_GENERATION, bump_generation("t", "ns"))
-        control.tell(Kind.DELETE_NAMESPACE, delete_namespace("t", "ns"))
+            control.apply(Kind.BUMP_GENERATION, bump_generation("t", "ns"))
+        control.apply(Kind.DELETE_NAMESPACE, delete_namespace("t", "ns"))
         control.create("ns")
         await follower.catch_up(control)
         again = follower.fake_node.async_driver.record(NamespaceId("t", "ns"))
@@ -238,14 +238,14 @@ async def test_revision_is_applied_only_after_its_slot_map_is_adopted() -> None:
     )
     slots = SlotMap.even(2)
     control = Control()
-    control.tell(Kind.BOOTSTRAP, Bootstrap("c", 1, slots, members).encode())
+    control.apply(Kind.BOOTSTRAP, Bootstrap("c", 1, slots, members).encode())
     follower = Follower(control)
     with following(follower):
         await follower.catch_up(control)
         assert follower.maps[-1] == (1, slots)
         follower.fail_next = True
         moved = SlotMap(slots.owners[::-1])
-        control.tell(Kind.SET_SLOTS, set_slots(1, moved))
+        control.apply(Kind.SET_SLOTS, set_slots(1, moved))
         await follower.catch_up(control)
         assert not follower.fail_next
         assert follower.maps[-1] == (2, moved)
@@ -253,22 +253,22 @@ async def test_revision_is_applied_only_after_its_slot_map_is_adopted() -> None:
 
 async def test_quotas_are_applied_and_cleared_when_removed() -> None:
     control = Control()
-    control.tell(Kind.SET_QUOTA, set_quota("t", 1_000))
-    control.tell(Kind.SET_QUOTA, set_quota("gone", 2_000))
+    control.apply(Kind.SET_QUOTA, set_quota("t", 1_000))
+    control.apply(Kind.SET_QUOTA, set_quota("gone", 2_000))
     follower = Follower(control)
     quotas_set: list[tuple[str, int]] = []
-    tell = follower.fake_node.async_driver.tell
+    apply = follower.fake_node.async_driver.apply
 
     async def watched(event: Any) -> Any:  # any event has any reply
         if isinstance(event, SetQuota):
             quotas_set.append((event.tenant, event.quota_bytes))
-        return await tell(event)
+        return await apply(event)
 
-    follower.fake_node.async_driver.tell = watched  # type: ignore[method-assign]
+    follower.fake_node.async_driver.apply = watched  # type: ignore[method-assign]
     with following(follower):
         await follower.catch_up(control)
         assert follower.view.quotas == {"t": 1_000, "gone": 2_000}
-        control.tell(Kind.SET_QUOTA, set_quota("t", 0))
+        control.apply(Kind.SET_QUOTA, set_quota("t", 0))
         await follower.catch_up(control)
         assert quotas_set[-1] == ("t", 0)
         follower.cut = True
@@ -287,8 +287,8 @@ async def test_view_reports_added_and_removed_migration_batches() -> None:
         Member(f"n{shard}", "a", shard, f"127.0.0.1:{7_000 + shard}") for shard in (0, 1)
     )
     control = Control()
-    control.tell(Kind.BOOTSTRAP, Bootstrap("c", 1, SlotMap.even(2), members).encode())
-    control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (3,)),)).encode())
+    control.apply(Kind.BOOTSTRAP, Bootstrap("c", 1, SlotMap.even(2), members).encode())
+    control.apply(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (3,)),)).encode())
     (first,) = control.machine.moves.table.records()
     follower = Follower(control)
     with following(follower):
@@ -297,7 +297,7 @@ async def test_view_reports_added_and_removed_migration_batches() -> None:
         follower.cut = True
         control.create("new")
         control.machine.moves.table.remove(first.name)
-        control.tell(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (4,)),)).encode())
+        control.apply(Kind.PLAN_MOVES, PlanMoves(1, (Batch(0, 1, (4,)),)).encode())
         control.machine.feed.reset(control.machine.revision)
         follower.cut = False
         await follower.catch_up(control)

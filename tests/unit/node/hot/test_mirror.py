@@ -38,7 +38,7 @@ class Node(DirectDriver):
     def __init__(self, owner):
         self.engine = Engine(EngineSettings(capacity_bytes=MIB))
         super().__init__(Driver(self.engine, Arena(MIB), Clock()))
-        self._driver.tell(ApplyNamespace(owner.namespace(SPACE)))
+        self._driver.apply(ApplyNamespace(owner.namespace(SPACE)))
         self.slots = ServedSlots(1, owned_by(0), lambda _: asyncio.sleep(0))
         channels = SimpleNamespace(open=lambda _: owner, metadata=(), bulk=lambda _: None)
         identity = NodeIdentity(MEMBERS[1], 1, bytes(32))
@@ -49,7 +49,7 @@ class Node(DirectDriver):
         super().post(event.for_engine(self.clock.now_ms()) if type(event) is SetLease else event)
 
     def miss(self, item):
-        return self._driver.tell(lookup(item)).blocks[0].miss
+        return self._driver.apply(lookup(item)).blocks[0].miss
 
     @property
     def blocks(self):
@@ -122,15 +122,15 @@ async def test_a_delete_in_a_slot_assigned_during_a_poll_is_not_skipped(mirrored
         asyncio.Event(),
         asyncio.Event(),
     )
-    tell = owner.tell
+    apply = owner.apply
 
     async def delayed(event):
         if isinstance(event, ReadInvalidations):
             polling.set()
             await released.wait()
-        return await tell(event)
+        return await apply(event)
 
-    monkeypatch.setattr(owner, "tell", delayed)
+    monkeypatch.setattr(owner, "apply", delayed)
     await polling.wait()
     await node.mirror.assign([item.block.slot, other.block.slot])
     await eventually_async(lambda: node.miss(other) is None)

@@ -51,20 +51,20 @@ def begin(*numbers: int) -> BeginWriteBatch:
 
 
 async def store(one: Connected, *numbers: int) -> None:
-    batch = await one.driver.tell(begin(*numbers))
-    await one.driver.tell(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
+    batch = await one.driver.apply(begin(*numbers))
+    await one.driver.apply(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
 
 
 def store_directly(one: Connected, *numbers: int) -> None:
     """Store without IPC, as the data process does for its own clients."""
-    tell = one.made.driver.tell
-    batch = tell(begin(*numbers))
-    tell(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
+    apply = one.made.driver.apply
+    batch = apply(begin(*numbers))
+    apply(CommitWriteBatch(batch.grant_id, tuple(range(len(numbers)))))
 
 
 async def open_grants(one: Connected) -> int:
     """Return the number of open grants after all earlier requests have been answered."""
-    await one.driver.tell(Ping())  # grants of abandoned requests are released after this
+    await one.driver.apply(Ping())  # grants of abandoned requests are released after this
     status = await one.driver.status()
     return status.open_reads + status.open_writes
 
@@ -85,15 +85,15 @@ async def test_effects_of_a_store_arrive_before_its_reply() -> None:
 
 async def test_namespace_change_is_visible_on_both_sides_after_its_reply() -> None:
     async with connected() as one:
-        await one.driver.tell(Ping())
+        await one.driver.apply(Ping())
         assert one.driver.records() == one.made.driver.engine.namespaces()
         name = NamespaceId("default", "new")
         made = NamespaceRecord(name, OPAQUE, Policy(1), revision=1)
         gone = NamespaceRecord(name, OPAQUE, Policy(1), revision=2, deleted=True)
         for record in (made, gone):
-            assert await one.driver.tell(ApplyNamespace(record))
+            assert await one.driver.apply(ApplyNamespace(record))
             assert one.driver.record(name) == record
-        assert not await one.driver.tell(ApplyNamespace(gone))
+        assert not await one.driver.apply(ApplyNamespace(gone))
         with pytest.raises(NamespaceNotFoundError):
             one.driver.namespace(name)
         assert one.driver.namespace(SPACE).fingerprint == OPAQUE
@@ -103,8 +103,8 @@ async def test_error_is_returned_to_its_caller_and_later_requests_continue() -> 
     async with connected() as one:
         gone = BeginReadBatch(NamespaceId("default", "none"), OPAQUE.digest(), [])
         with pytest.raises(NamespaceNotFoundError):
-            await one.driver.tell(gone)
-        kinds = await one.driver.tell_all([gone, Ping(), EndRead(77)])
+            await one.driver.apply(gone)
+        kinds = await one.driver.apply_all([gone, Ping(), EndRead(77)])
         assert [type(kind) for kind in kinds] == [NamespaceNotFoundError, type(None), InternalError]
 
 
@@ -116,8 +116,8 @@ async def test_handler_exception_becomes_internal_error_and_the_channel_survives
 
     async with connected({PromoteCold: defect}) as one:
         with pytest.raises(InternalError):
-            await one.driver.tell(PromoteCold(SPACE, ()))
-        await one.driver.tell(Ping())
+            await one.driver.apply(PromoteCold(SPACE, ()))
+        await one.driver.apply(Ping())
     assert "ZeroDivisionError" in caplog.text
 
 
@@ -156,7 +156,7 @@ async def test_grant_of_a_cancelled_request_is_released(granting: Event[Any]) ->
     async with connected() as one:
         await store(one, 1)
         for rounds in range(20):
-            pending = asyncio.ensure_future(one.driver.tell(granting))
+            pending = asyncio.ensure_future(one.driver.apply(granting))
             for _ in range(rounds):
                 await asyncio.sleep(0)
             if pending.done():
@@ -172,7 +172,7 @@ async def test_grant_of_a_cancelled_request_is_released(granting: Event[Any]) ->
 
 async def test_cancelled_batch_of_requests_releases_all_grants() -> None:
     async with connected() as one:
-        pending = asyncio.ensure_future(one.driver.tell_all([begin(1), begin(2), begin(3)]))
+        pending = asyncio.ensure_future(one.driver.apply_all([begin(1), begin(2), begin(3)]))
         await asyncio.sleep(0)
         pending.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -185,14 +185,14 @@ async def test_batch_of_requests_is_sent_entirely_or_not_at_all(
 ) -> None:
     """Goal: a caller that gets `OverloadedError` knows that the engine received nothing."""
     async with connected() as one:
-        batches = [await one.driver.tell(begin(number)) for number in range(3)]
+        batches = [await one.driver.apply(begin(number)) for number in range(3)]
         commits = [CommitWriteBatch(batch.grant_id, (0,)) for batch in batches]
         with monkeypatch.context() as patched:
             patched.setattr(client, "CALLS_MAX", 2)
             with pytest.raises(OverloadedError):
-                await one.driver.tell_all(commits)
+                await one.driver.apply_all(commits)
         assert (await one.driver.status()).blocks == 0
-        await one.driver.tell_all(commits)
+        await one.driver.apply_all(commits)
         assert (await one.driver.status()).blocks == 3
 
 
@@ -207,7 +207,7 @@ async def test_request_times_out_and_its_late_grant_is_released(
         transport: Any = one.server._transport
         transport.pause_reading()
         with pytest.raises(UnavailableError):
-            await one.driver.tell(begin(1))
+            await one.driver.apply(begin(1))
         transport.resume_reading()
         assert await open_grants(one) == 0
         watching.cancel()
@@ -228,16 +228,16 @@ async def test_closed_channel_fails_all_pending_and_later_requests() -> None:
     async with connected() as one:
         never = asyncio.get_running_loop().create_future()
         one.server._handlers[PromoteCold] = lambda _: never
-        pending = asyncio.ensure_future(one.driver.tell(PromoteCold(SPACE, ())))
+        pending = asyncio.ensure_future(one.driver.apply(PromoteCold(SPACE, ())))
         watching = asyncio.ensure_future(one.driver.watch())
-        await one.driver.tell(Ping())
+        await one.driver.apply(Ping())
         transport: Any = one.server._transport
         transport.abort()
         for waiting in (pending, watching):
             with pytest.raises(UnavailableError):
                 await waiting
         with pytest.raises(UnavailableError):
-            await one.driver.tell(Ping())
+            await one.driver.apply(Ping())
         one.driver.post(AbortWriteBatch(1))  # a no-op on a closed channel
 
 
@@ -267,7 +267,7 @@ async def test_effect_overflow_drops_and_counts_the_oldest(
         await store(one, 1, 2, 3, 4, 5)
         assert one.effects == []
         one.server.resume_writing()
-        await one.driver.tell(Ping())
+        await one.driver.apply(Ping())
         assert one.lost == [2]
         assert one.server.lost == 2
         assert [e.key for e in one.effects if isinstance(e, Replicate)] == [key(3), key(4), key(5)]

@@ -208,7 +208,7 @@ class World:
             step, guard, entry = order.todo, LeaseGuard("moves", order.fence.token), self.entry
             done = self._send(lambda: self.control.step(entry, step, order.step, guard))
             return done in {Outcome.OK, Outcome.ALREADY_STORED}
-        if order.todo is Action.REST:
+        if order.todo is Action.AWAIT_REQUESTS:
             self.maps.discard(0)
         return await self._mover.carry_out(order)
 

@@ -65,7 +65,7 @@ async def test_failed_action_is_retried_and_blocks_the_switch() -> None:
 
 async def test_cancelled_batch_stops_its_action_and_rolls_back() -> None:
     control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
-    eventual.blocks = {Action.CARRY}
+    eventual.blocks = {Action.COPY_BLOCKS}
     async with driving(control, eventual, strong):
         control.log.plan(BATCHES[0])
         await eventually_async(lambda: eventual.blocked == 1)
@@ -97,7 +97,7 @@ async def test_another_node_takes_over_from_one_that_died() -> None:
 @virtual.timed
 async def test_coordinator_stops_its_actions_when_it_loses_the_lease() -> None:
     control, migrator = Control(), FakeMigrator()
-    migrator.blocks = {Action.CARRY}
+    migrator.blocks = {Action.COPY_BLOCKS}
     async with driving(control, migrator, migrator):
         control.log.plan(BATCHES[0])
         await eventually_async(lambda: migrator.blocked == 1)

@@ -89,15 +89,15 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 async def test_settle_waits_for_both_shards_and_rest_for_all_live_nodes(cluster: Cluster) -> None:
     cluster.down = {"b1"}
-    both = await cluster.carry_out(Action.SETTLE)
+    both = await cluster.carry_out(Action.AWAIT_MEMBERS)
     assert [name for name, _ in both] == ["a0", "b0", "a1"]
-    every = await cluster.carry_out(Action.REST, MoveStep.CLEAN)
+    every = await cluster.carry_out(Action.AWAIT_REQUESTS, MoveStep.CLEAN)
     assert {name for name, _ in every} == {"a0", "b0", "a1", "a2", "b2"}
 
 
 async def test_each_zone_backfills_its_blocks_with_its_share_of_the_rate(cluster: Cluster) -> None:
     cluster.cut_short = 1
-    requests = await cluster.carry_out(Action.CARRY)
+    requests = await cluster.carry_out(Action.COPY_BLOCKS)
     assert sorted({*requests}) == [
         (f"{zone}0", what) for zone in "ab" for what in ("DELETES/1", "ZONE/2")
     ]
@@ -116,7 +116,7 @@ async def test_failure_of_one_member_cancels_the_other_backfills(cluster: Cluste
 
     cast("Any", cluster).backfill = fail_in_b
     with pytest.raises(UnavailableError):
-        await cluster.carry_out(Action.CARRY)
+        await cluster.carry_out(Action.COPY_BLOCKS)
     await asyncio.sleep(0)
     before = len(cluster.requests)
     for _ in range(10):
@@ -150,7 +150,7 @@ async def test_drop_is_sent_to_the_shard_that_does_not_own_the_slots(cluster: Cl
     assert requests == [("a1", "leave"), ("b1", "leave")]
 
 
-@pytest.mark.parametrize("action", [Action.SETTLE, Action.CARRY, Action.COMPARE])
+@pytest.mark.parametrize("action", [Action.AWAIT_MEMBERS, Action.COPY_BLOCKS, Action.COMPARE])
 async def test_action_fails_without_requests_while_a_whole_shard_is_down(
     cluster: Cluster, action: Action
 ) -> None:

@@ -14,7 +14,7 @@ from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.migration import executor
 from kvorum.node.migration.executor import (
-    Backfill,
+    ShardCopier,
     BackfillRequest,
     BackfillResult,
     MigrationExecutor,
@@ -56,7 +56,7 @@ class Node:
             config=SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=100),
         )
         self.streams = MigrationStreams(cast("Any", context))
-        self.backfiller = Backfill(cast("Any", context), self.streams, cast("Any", self))
+        self.backfiller = ShardCopier(cast("Any", context), self.streams, cast("Any", self))
         self.share = 1.0
         self.links = {member.name: FakeStream() for member in MEMBERS}
         cast("Any", self.streams).stream_to = lambda member: self.links[member.name]
@@ -167,7 +167,7 @@ class Driver:
     def __init__(self) -> None:
         self.blocks = 3
 
-    async def tell(self, _: object) -> int:
+    async def apply(self, _: object) -> int:
         dropped, self.blocks = min(self.blocks, 2), max(self.blocks - 2, 0)
         return dropped
 

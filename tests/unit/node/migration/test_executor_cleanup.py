@@ -43,7 +43,7 @@ class FakeBackfill:
         return BackfillResult(1, more=len(self.sent) == 1)
 
 
-async def tell(_: SlotMap) -> None:
+async def apply(_: SlotMap) -> None:
     """Stand in for the data process."""
 
 
@@ -54,7 +54,7 @@ async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, FakeNode]:
     for word in "abc":
         put(made.driver.engine, "chat", word)
     owners = [int(at in (THEIRS, MOVING)) for at in range(limits.SLOTS)]
-    served_slots = ServedSlots(0, ClusterMap("c", 1, MEMBERS, SlotMap(tuple(owners))), tell)
+    served_slots = ServedSlots(0, ClusterMap("c", 1, MEMBERS, SlotMap(tuple(owners))), apply)
     await served_slots.update_move(1, MoveEntry(1, Batch(0, 1, (MOVING,)), MoveStep.CLEAN, 0))
     await served_slots.release(1)
     context = SimpleNamespace(
@@ -95,7 +95,7 @@ async def test_tombstones_of_orphaned_slots_are_sent_to_their_owner_once() -> No
     backfill = FakeBackfill()
     cleanup, made = await node(backfill)
     keys = tuple(map(key_of, "abc"))
-    made.driver.tell(
+    made.driver.apply(
         Delete(NamespaceId("t", "chat"), fingerprint().digest(), keys, (OURS, THEIRS, MOVING))
     )
     backfill.is_cut = True

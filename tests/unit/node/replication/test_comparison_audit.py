@@ -34,7 +34,7 @@ class Pair:
         self.claimed: list[bytes] = []
         self.auditor = comparison.DeleteAuditor(cast("Any", self), cast("Any", self))
 
-    async def tell(self, event: Event[Any]) -> Any:
+    async def apply(self, event: Event[Any]) -> Any:
         return self.here.handle(event, 0)[0]
 
     async def differing_slots(self, _: NamespaceId, slots: tuple[int, ...]) -> tuple[int, ...]:
@@ -87,5 +87,5 @@ async def test_dropped_tombstone_makes_only_older_blocks_that_the_peer_lacks_sus
     put(pair.here, "chat", "c", now_ms=6)
     delete(pair.there, "d", 5)
     pair.there.handle(RestoreTombstones(CHAT, (), [(item(word).slot, 99) for word in "abc"]), 0)
-    page = await pair.tell(ListBlocks(CHAT, ALL_SLOTS, 0))
+    page = await pair.apply(ListBlocks(CHAT, ALL_SLOTS, 0))
     assert await pair.auditor.suspect(record("chat"), page.blocks) == {key_of("a"), key_of("d")}

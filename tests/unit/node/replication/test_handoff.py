@@ -93,7 +93,7 @@ class Engine:
     def __init__(self) -> None:
         self.blocks = dict(BLOCKS)
 
-    async def tell(self, event: object) -> Any:
+    async def apply(self, event: object) -> Any:
         match event:
             case GetDigest():
                 return SimpleNamespace(sums=[1] * BUCKETS)
@@ -167,14 +167,14 @@ def test_blocks_dropped_by_queue_overflow_are_offered_until_they_arrive() -> Non
 def test_only_foreign_slots_of_nonempty_buckets_are_listed(buckets) -> None:
     listed = []
 
-    async def tell(event):
+    async def apply(event):
         if isinstance(event, GetDigest):
             return SimpleNamespace(sums=[int(bucket in buckets) for bucket in range(BUCKETS)])
         listed.extend(event.slots)
         return ()
 
     handoff = make_handoff(Home(MEMBERS[1], set()), Home(MEMBERS[2], set()))
-    virtual.run(handoff.run_once(SimpleNamespace(tell=tell), RECORD))
+    virtual.run(handoff.run_once(SimpleNamespace(apply=apply), RECORD))
     slots = sorted(slot for bucket in buckets for slot in slots_of(bucket))
     assert sorted(listed) == [slot for slot in slots if MEMBERS[0] not in MAP.homes(0, slot, 2)]
 

@@ -41,7 +41,7 @@ class Node:
     def handle(self, event):
         return self.engine.handle(event, self.now_ms())[0]
 
-    async def tell(self, event):
+    async def apply(self, event):
         return self.handle(event)
 
     def namespace(self, name):

@@ -42,9 +42,9 @@ def deliver(made: FakeNode, key: bytes) -> None:
     """Store a block as if replication had delivered it."""
     item = WriteItem(key, ROOT, 0, slot_of(key), 0, 1, (10,), (1,))
     event = BeginWriteBatch(SPACE, OPAQUE.digest(), "w", Condition.IF_ABSENT, (item,))
-    (grant,) = write_answers(event, made.driver.tell(event))
+    (grant,) = write_answers(event, made.driver.apply(event))
     assert isinstance(grant, WriteGrant)
-    made.driver.tell(grant.commit())
+    made.driver.apply(grant.commit())
 
 
 @asynccontextmanager

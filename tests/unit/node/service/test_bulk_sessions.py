@@ -30,7 +30,7 @@ class Rig:
         self.time = Time()
         self.opened: list[OpenSession] = []
 
-        async def tell(event: OpenSession) -> None:
+        async def apply(event: OpenSession) -> None:
             self.opened.append(event)
 
         node: Any = SimpleNamespace(
@@ -41,7 +41,7 @@ class Rig:
                 ),
             ),
             lifecycle=SimpleNamespace(answerer=common_pb2.Answerer),
-            driver=SimpleNamespace(clock=Clock(self.time), tell=tell),
+            driver=SimpleNamespace(clock=Clock(self.time), apply=apply),
         )
         self._service = BulkService(node, "10.0.0.1", endpoints, Admission(NodeConfig(name="a")))
 

@@ -22,7 +22,7 @@ async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() 
     assert [entry.created for frame in frames for entry in frame.head.entries] == [1]
     known = target.driver.engine.namespace(SPACE)
     assert known is not None
-    target.driver.tell(ApplyNamespace(replace(known, created=2)))
+    target.driver.apply(ApplyNamespace(replace(known, created=2)))
     for frame in frames:
         await ReplicaStream(target.async_driver).receive(frame)
     assert [miss for miss, _, _ in blocks(target, one)] == [Miss.NEVER_STORED]
@@ -37,7 +37,7 @@ async def test_replicated_delete_is_synced_before_it_is_acknowledged() -> None:
     for frame in await history(source):
         await ReplicaStream(target.async_driver).receive(frame)
     assert seen == [], "nothing was deleted"
-    source.driver.tell(Delete(SPACE, OPAQUE.digest(), (one.block.key,), (one.block.slot,)))
+    source.driver.apply(Delete(SPACE, OPAQUE.digest(), (one.block.key,), (one.block.slot,)))
     for frame in await history(source):
         await ReplicaStream(target.async_driver).receive(frame)
     assert seen == [0]
@@ -56,15 +56,15 @@ async def test_deletes_between_blocks_do_not_break_up_engine_batches(
         items.append(await stored(source, DATA[number * 10 : number * 10 + 10]))
         if number in (20, 40):
             doomed = items.pop(number // 2).block
-            source.driver.tell(Delete(SPACE, OPAQUE.digest(), (doomed.key,), (doomed.slot,)))
+            source.driver.apply(Delete(SPACE, OPAQUE.digest(), (doomed.key,), (doomed.slot,)))
     turns: list[int] = []
-    tell_all = target.async_driver.tell_all
+    apply_all = target.async_driver.apply_all
 
     async def counted(events: Sequence[Event[Any]]) -> list[Any]:
         turns.append(len(events))
-        return await tell_all(events)
+        return await apply_all(events)
 
-    monkeypatch.setattr(target.async_driver, "tell_all", counted)
+    monkeypatch.setattr(target.async_driver, "apply_all", counted)
     [message] = await history(source, skipped=2)
     stream = ReplicaStream(target.async_driver)
     await stream.receive(message)

@@ -84,7 +84,7 @@ async def history(made: FakeNode, *, skipped: int = 0, lost: int = 0) -> Message
 
 def blocks(made: FakeNode, *items: cache_pb2.PutItem) -> list[tuple[Miss | None, int, int]]:
     keys = tuple(one.block.key for one in items)
-    infos = made.driver.tell(Stat(SPACE, OPAQUE.digest(), keys))
+    infos = made.driver.apply(Stat(SPACE, OPAQUE.digest(), keys))
     return [(info.miss, info.group, info.digest) for info in infos]
 
 
@@ -100,7 +100,7 @@ async def test_blocks_and_deletes_are_replicated_unchanged() -> None:
     assert stream.pop_rejected() == []
     assert stream.behind_since_ms is None
     assert blocks(target, large, small, doomed) == blocks(source, large, small, doomed)
-    source.driver.tell(Delete(SPACE, OPAQUE.digest(), (doomed.block.key,), (doomed.block.slot,)))
+    source.driver.apply(Delete(SPACE, OPAQUE.digest(), (doomed.block.key,), (doomed.block.slot,)))
     [frame] = await history(source)
     await ReplicaStream(target.async_driver).receive(frame)
     assert blocks(target, doomed) == [(Miss.INVALIDATED, 0, 0)]
@@ -110,7 +110,7 @@ async def test_blocks_and_deletes_are_replicated_unchanged() -> None:
 async def test_deleted_or_corrupt_block_is_skipped_by_the_sender() -> None:
     source = fake_node()
     gone, broken, kept = [await stored(source, DATA[i * 99 : i * 99 + 99]) for i in range(3)]
-    source.driver.tell(Delete(SPACE, OPAQUE.digest(), (gone.block.key,), (gone.block.slot,)))
+    source.driver.apply(Delete(SPACE, OPAQUE.digest(), (gone.block.key,), (gone.block.slot,)))
     at = bytes(source.arena.view(0, source.arena.capacity)).index(DATA[99:198])
     source.arena.view(at, 1)[0] ^= 1
     target = fake_node()
@@ -328,7 +328,7 @@ async def test_entries_of_one_message_that_depend_on_each_other_keep_their_order
     runs = [(1, 0, 0, 1), (3, 0, 0, 1)]
     await stream.receive(message(first, tombstone, last, runs=runs, payload=b"xx"))
     assert (stream.acknowledged, stream.pop_rejected()) == (3, [])
-    [info] = target.driver.tell(Stat(SPACE, OPAQUE.digest(), (first.block.key,)))
+    [info] = target.driver.apply(Stat(SPACE, OPAQUE.digest(), (first.block.key,)))
     assert (info.miss, info.group) == (None, 8)
     assert target.open_grants == 0
 
@@ -351,14 +351,14 @@ async def test_overloaded_commit_leaks_no_grant(
 ) -> None:
     """Method: the engine grants memory for a block, and then refuses the commit as overloaded."""
     target = fake_node()
-    tell_all = target.async_driver.tell_all
+    apply_all = target.async_driver.apply_all
 
     async def busy(events: Sequence[Event[Any]]) -> list[Any]:
         if any(isinstance(event, CommitReplica) for event in events):
             raise OverloadedError("busy")
-        return await tell_all(events)
+        return await apply_all(events)
 
-    monkeypatch.setattr(target.async_driver, "tell_all", busy)
+    monkeypatch.setattr(target.async_driver, "apply_all", busy)
     stream = ReplicaStream(target.async_driver)
     with pytest.raises(OverloadedError):
         await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))

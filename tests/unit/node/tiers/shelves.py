@@ -59,23 +59,23 @@ class Shelves:
             key(number), ROOT, 0, slot_of(key(number)), 0, 1, (SIZE,),
             frame_checksums(memoryview(data), (SIZE,)),
         )  # fmt: skip
-        grant, [span] = self.driver.tell(
+        grant, [span] = self.driver.apply(
             BeginWriteBatch(SPACE, OPAQUE.digest(), "shelf", condition, [item])
         )
         assert isinstance(span, WriteSpan), span
         self.driver._arena.view(span.offset, span.size)[:] = data
-        [reply] = self.driver.tell(CommitWriteBatch(grant, [0]))
+        [reply] = self.driver.apply(CommitWriteBatch(grant, [0]))
         assert isinstance(reply, WriteReply), reply
 
     def ask(self, number: int) -> bytes | Miss | Cold:
         """Read a block without promoting it."""
-        grant, [answer] = self.driver.tell(
+        grant, [answer] = self.driver.apply(
             BeginReadBatch(SPACE, OPAQUE.digest(), [(key(number), 0, 0)])
         )
         if not isinstance(answer, PartSpan):
             return answer
         data = bytes(self.driver._arena.view(answer.offset, answer.size))
-        self.driver.tell(EndRead(grant))
+        self.driver.apply(EndRead(grant))
         return data
 
     async def get(self, number: int) -> bytes | Miss | Cold:
@@ -88,7 +88,7 @@ class Shelves:
 
     def is_present(self, number: int) -> bool:
         """Whether a lookup finds a block."""
-        reply = self.driver.tell(Lookup(SPACE, OPAQUE.digest(), (key(number),), (True,), 0))
+        reply = self.driver.apply(Lookup(SPACE, OPAQUE.digest(), (key(number),), (True,), 0))
         return reply.present == 1
 
     async def copied(self) -> None:
@@ -125,5 +125,5 @@ async def open_shelves(
     driver.on_effect = tiers.apply_effect
     await tiers.start()
     record = NamespaceRecord(SPACE, OPAQUE, policy or Policy(2), created, created=created)
-    driver.tell(ApplyNamespace(record))
+    driver.apply(ApplyNamespace(record))
     return Shelves(driver, tiers, time)

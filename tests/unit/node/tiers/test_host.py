@@ -105,7 +105,7 @@ async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: 
     shelves = await open_shelves(tmp_path)
     await fill(shelves, 60)
     gone = [key(number) for number in range(0, 60, 3)]
-    shelves.driver.tell(
+    shelves.driver.apply(
         Delete(SPACE, OPAQUE.digest(), tuple(gone), tuple(slot_of(one) for one in gone))
     )
     shelves.put(1, Condition.OVERWRITE, salt=1_000)
@@ -140,7 +140,7 @@ async def test_delete_is_durable_after_sync(
         synced.append(str(Path(f"/proc/self/fd/{fd}").readlink()))
 
     monkeypatch.setattr(os, "fsync", slow)
-    shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+    shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
     assert shelves.tiers.needs_sync
     with pytest.raises(DeadlineError) as caught:
         await shelves.tiers.sync()
@@ -218,12 +218,12 @@ async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -
     again = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
     again.time.pass_ms(20_000)
-    again.driver.tell(Tick())
+    again.driver.apply(Tick())
     assert not again.is_present(3)
     await eventually_async(lambda: again.tiers.status()["records"] == 0)
     await fill(again, 5)
-    again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
-    again.driver.tell(Tick())
+    again.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
+    again.driver.apply(Tick())
     await eventually_async(lambda: again.tiers.status()["records"] == 0)
     await again.tiers.close()
 
@@ -254,7 +254,7 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
     again = await open_shelves(tmp_path, settings=delayed)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
-    again.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
+    again.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
     await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
     await again.tiers.close()
@@ -290,7 +290,7 @@ async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
 
     async def delete_meanwhile(items: Any) -> Any:
         answers = await write(items)
-        shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+        shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
         return answers
 
     monkeypatch.setattr(store, "write", delete_meanwhile)

@@ -74,7 +74,7 @@ def driver_of(
     driver = Driver(engine, Arena(memory), Clock(time or Time()))
     driver.on_effect = lambda _: None
     record = NamespaceRecord(SPACE, SHAPED, Policy(1, codec=policy.number), 1)
-    driver.tell(ApplyNamespace(record))
+    driver.apply(ApplyNamespace(record))
     return driver
 
 
@@ -84,15 +84,15 @@ def put(driver: Driver, number: int, data: bytes) -> None:
         frame_checksums(memoryview(data), SIZES),
     )  # fmt: skip
     event = BeginWriteBatch(SPACE, SHAPED.digest(), "w", Condition.IF_ABSENT, [item])
-    grant, [span] = driver.tell(event)
+    grant, [span] = driver.apply(event)
     assert isinstance(span, WriteSpan)
     driver.span(span.offset, span.size)[:] = data
-    driver.tell(CommitWriteBatch(grant, [0]))
+    driver.apply(CommitWriteBatch(grant, [0]))
 
 
 def get(driver: Driver, number: int) -> tuple[int, bytes] | Miss:
     """Read a block as a client does; return its codec and the decoded bytes."""
-    grant, [answer] = driver.tell(BeginReadBatch(SPACE, SHAPED.digest(), [(key(number), 0, 0)]))
+    grant, [answer] = driver.apply(BeginReadBatch(SPACE, SHAPED.digest(), [(key(number), 0, 0)]))
     if not isinstance(answer, PartSpan):
         assert isinstance(answer, Miss)
         return answer
@@ -106,7 +106,7 @@ def get(driver: Driver, number: int) -> tuple[int, bytes] | Miss:
         decode_frame(Codec(answer.codec), data[at : at + size], into, shape)
         decoded += into
         at += size
-    driver.tell(EndRead(grant))
+    driver.apply(EndRead(grant))
     return answer.codec, bytes(decoded)
 
 
@@ -142,7 +142,7 @@ async def test_only_namespaces_whose_codec_policy_allows_it_are_encoded(
 
 async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
     driver = driver_of()
-    driver.tell(
+    driver.apply(
         ApplyNamespace(
             NamespaceRecord(SPACE, OPAQUE, Policy(1, codec=CodecPolicy.LOSSLESS.number), 2)
         )
@@ -175,9 +175,9 @@ async def test_corrupt_block_is_dropped_instead_of_encoded() -> None:
     driver = driver_of()
     put(driver, 0, tensor(0))
     put(driver, 1, tensor(1))
-    _, [span] = driver.tell(BeginReadBatch(SPACE, SHAPED.digest(), [(key(0), 0, 0)]))
+    _, [span] = driver.apply(BeginReadBatch(SPACE, SHAPED.digest(), [(key(0), 0, 0)]))
     assert isinstance(span, PartSpan)
-    driver.tell(EndRead(_))
+    driver.apply(EndRead(_))
     driver.span(span.offset, 1)[0] ^= 1
     tier = WarmTier(driver, EAGER)
     assert await tier.run_once() == 1
@@ -236,11 +236,11 @@ async def test_lookups_report_the_raw_size_once_the_namespace_is_raw(blocks: int
         pass
     await tier.close()
     lookup = Lookup(SPACE, SHAPED.digest(), tuple(map(key, range(blocks))), (True,) * blocks, 0)
-    assert max(view.size_bytes for view in driver.tell(lookup).blocks) < LAYOUT.part_bytes
+    assert max(view.size_bytes for view in driver.apply(lookup).blocks) < LAYOUT.part_bytes
     raw = Policy(1, codec=CodecPolicy.RAW.number)
-    driver.tell(ApplyNamespace(NamespaceRecord(SPACE, SHAPED, raw, 2)))
-    assert {view.size_bytes for view in driver.tell(lookup).blocks} == {LAYOUT.part_bytes}
-    assert driver.tell(Stat(SPACE, SHAPED.digest(), (key(0),)))[0].size_bytes == LAYOUT.part_bytes
+    driver.apply(ApplyNamespace(NamespaceRecord(SPACE, SHAPED, raw, 2)))
+    assert {view.size_bytes for view in driver.apply(lookup).blocks} == {LAYOUT.part_bytes}
+    assert driver.apply(Stat(SPACE, SHAPED.digest(), (key(0),)))[0].size_bytes == LAYOUT.part_bytes
     assert driver.engine.find(SPACE, SHAPED.digest(), key(0), 0, driver.clock.now_ms()) is None
 
 
@@ -263,8 +263,8 @@ async def test_compaction_leaves_a_leased_block_where_a_view_maps_it() -> None:
     driver = driver_of(CodecPolicy.RAW, 4 * LAYOUT.part_bytes, time)
     for number in range(3):
         put(driver, number, tensor(number))
-    driver.tell(Touch(SPACE, SHAPED.digest(), (key(0),), 60_000))
-    driver.tell(Touch(SPACE, SHAPED.digest(), (key(1), key(2)), 0))
+    driver.apply(Touch(SPACE, SHAPED.digest(), (key(0),), 60_000))
+    driver.apply(Touch(SPACE, SHAPED.digest(), (key(1), key(2)), 0))
     time.pass_ms(30_000)
     tier = WarmTier(driver)
     tier.compacts = True
@@ -296,7 +296,7 @@ async def test_grpc_readers_of_a_raw_namespace_get_raw_frames(layers: tuple[int,
         return reader.frames[0].head.chunks[0].header, reader.items()[0][1]
 
     assert (await read())[0].codec == Codec.LOSSLESS
-    driver.tell(ApplyNamespace(NamespaceRecord(SPACE, SHAPED, Policy(1), 2)))
+    driver.apply(ApplyNamespace(NamespaceRecord(SPACE, SHAPED, Policy(1), 2)))
     # Without compaction, only a client can have stored these frames, and it gets them back.
     assert (await read(is_compacted=False))[0].codec == Codec.LOSSLESS
     header, data = await read()

@@ -29,7 +29,7 @@ from kvorum.node.engine.eviction.reuse_model import (
     FINE_AFTER,
     NO_PACE,
     GittinsTable,
-    ReuseSampler,
+    HazardSampler,
     StateRegistry,
     fine_ages,
     update_pace,
@@ -321,7 +321,7 @@ class LearnedPolicy:
     def __init__(self) -> None:
         self._usage = UsageTree()
         self._conversations = Conversations()
-        self._sampler = ReuseSampler(0, _SAMPLE_MAX)
+        self._sampler = HazardSampler(0, _SAMPLE_MAX)
         self._indices = GittinsTable(self._sampler)
         self._states = StateRegistry(self._indices.add)
         self._key = array("Q")

@@ -1,6 +1,6 @@
 """The reuse model of the learned policy: a Gittins index per row state and age.
 
-1. `ReuseSampler` counts rows *at risk* and rows reused per state and age bin. Evicted rows stay in
+1. `HazardSampler` counts rows *at risk* and rows reused per state and age bin. Evicted rows stay in
 the sample, so eviction does not hide reuse. Late entry and censoring are handled as in Kaplan and
 Meier (JASA 53/282, 1958).
 2. `estimate` fits proportional hazards (Cox, J. Roy. Stat. Soc. B 34, 1972): a base rate per age
@@ -210,9 +210,9 @@ def _effects(
     for _ in range(_ROUNDS):
         yield expected.size
         for feature in features:
-            got = np.bincount(feature.level, seen)
-            due = np.bincount(feature.level, np.einsum("sa,sa->s", expected, effects))
-            effects *= feature.spread((got + _FACTOR_WEIGHT) / (due + _FACTOR_WEIGHT))
+            observed = np.bincount(feature.level, seen)
+            predicted = np.bincount(feature.level, np.einsum("sa,sa->s", expected, effects))
+            effects *= feature.spread((observed + _FACTOR_WEIGHT) / (predicted + _FACTOR_WEIGHT))
     return effects
 
 
@@ -220,11 +220,11 @@ def _by_age(exposed: Floats, used: Floats, model: Floats, level: Ints) -> Floats
     """Correct the model per level and age bin with smoothed observations."""
     cells = level[:, None] * BINS + np.arange(BINS)
     count = (int(level.max()) + 1) * BINS
-    got, due = (
+    observed, predicted = (
         np.bincount(cells.ravel(), returns.ravel(), count).reshape(-1, BINS) @ _NEAR + _LEVEL_WEIGHT
         for returns in (used, exposed * model)
     )
-    corrected: Floats = np.minimum(model * (got / due)[level], _HAZARD_MAX)
+    corrected: Floats = np.minimum(model * (observed / predicted)[level], _HAZARD_MAX)
     return corrected
 
 
@@ -274,9 +274,9 @@ def _falling(hazard: Floats) -> Floats:
 def gittins(hazard: Floats) -> Floats:
     """Return the Gittins index in reuses per millisecond; both arrays are [states, BINS]."""
     index = np.empty_like(hazard)
-    ahead = plans(hazard)
+    remaining = plans(hazard)
     for start in range(BINS):
-        index[:, start] = gittins_of(ahead, start)
+        index[:, start] = gittins_of(remaining, start)
     return index
 
 
@@ -288,18 +288,18 @@ def plans(hazard: Floats) -> Floats:
     rates = hazard.T
     alive = np.ones_like(rates)
     np.cumprod(1.0 - rates[:-1], axis=0, out=alive[1:])
-    ahead = np.zeros((2, BINS + 1, len(hazard)))
-    ahead[0, :-1] = alive * rates
+    remaining = np.zeros((2, BINS + 1, len(hazard)))
+    remaining[0, :-1] = alive * rates
     # On average a reuse happens in the middle of its bin.
-    ahead[1, :-1] = alive * (1.0 - rates / 2.0) * WIDTHS_MS[:, None]
+    remaining[1, :-1] = alive * (1.0 - rates / 2.0) * WIDTHS_MS[:, None]
     # Sum from the end to preserve the precision of the small tail values.
-    summed: Floats = ahead[:, ::-1].cumsum(axis=1)[:, ::-1]
+    summed: Floats = remaining[:, ::-1].cumsum(axis=1)[:, ::-1]
     return summed
 
 
-def gittins_of(ahead: Floats, start: int) -> Floats:
+def gittins_of(remaining: Floats, start: int) -> Floats:
     """Return the index of each state at age bin `start`, given the result of `plans`."""
-    gains, costs = ahead[:, start, None] - ahead[:, start + 1 :]
+    gains, costs = remaining[:, start, None] - remaining[:, start + 1 :]
     best: Floats = (gains / costs).max(axis=0)
     return best
 
@@ -357,7 +357,7 @@ class StateRegistry:
             return self._numbers.setdefault(levels, self._add(StateLevels(*levels)))
 
 
-class ReuseSampler:
+class HazardSampler:
     """Counts rows at risk and rows reused, by state and age bin.
 
     Rows are sampled by the low bits of their key; the rate halves whenever the sample is full.
@@ -434,9 +434,9 @@ class ReuseSampler:
         """Return the exposure of observations per age bin, float64 [states, BINS]."""
         states, since_ms = np.asarray(self._state)[slots], np.asarray(self._since_ms)[slots]
         entered_ms = np.asarray(self._entered_ms)[slots]
-        return self._ahead(states, entered_ms - since_ms) - self._ahead(states, until_ms - since_ms)
+        return self._remaining(states, entered_ms - since_ms) - self._remaining(states, until_ms - since_ms)
 
-    def _ahead(self, states: Ints, ages_ms: Ints) -> Floats:
+    def _remaining(self, states: Ints, ages_ms: Ints) -> Floats:
         """Sum the fraction of each age bin that rows have left, float64 [states, BINS]."""
         ages = age_bins(ages_ms)
         here = self._tally(states, ages)
@@ -488,18 +488,18 @@ _TURN_MS: Final = 60_000
 # A training step costs at most `_CELLS` cells (0.2 to 0.4 ms). The other constants give the cost of
 # starting a piece of work, of counting, of one sample and of refining one state.
 _CELLS: Final = 8_000
-_PIECE: Final = 500
+_STARTING: Final = 500
 _COUNTING: Final = 4_000
 _SAMPLES_SHIFT: Final = 1
 _REFINING: Final = 64
-_ROWS: Final = 64
+_STATES_PER_PIECE: Final = 64
 
 
 class GittinsTable:
     """The Gittins index in reuses per millisecond, at `values[state * AGES + fine_age]`."""
 
-    def __init__(self, returns: ReuseSampler) -> None:
-        self._sampler = returns
+    def __init__(self, sampler: HazardSampler) -> None:
+        self._sampler = sampler
         self._levels = array("q")
         self._learned = np.empty((0, len(_DISTANCE)), np.int64)
         blank = np.zeros((1, BINS))
@@ -525,7 +525,7 @@ class GittinsTable:
             if done and done + cells > _CELLS:
                 yield True
                 done = 0
-            done += cells + _PIECE
+            done += cells + _STARTING
 
     def _work(self, now_ms: int) -> Iterator[int]:
         """Retrain, yielding the cost of each piece in cells before running it."""
@@ -543,9 +543,9 @@ class GittinsTable:
         share = yield from estimate(exposed, used, passed, features)
         index = yield from _indices(share)
         values = np.empty((len(levels), AGES))
-        for start in range(0, len(levels), _ROWS):
-            yield _ROWS * _REFINING
-            values[start : start + _ROWS] = refine(index[start : start + _ROWS])
+        for start in range(0, len(levels), _STATES_PER_PIECE):
+            yield _STATES_PER_PIECE * _REFINING
+            values[start : start + _STATES_PER_PIECE] = refine(index[start : start + _STATES_PER_PIECE])
         np.frombuffer(self.values)[: values.size] = values.ravel()
         self._learned = levels
 
@@ -554,11 +554,11 @@ def _indices(share: NDArray[np.float64]) -> Generator[int, None, NDArray[np.floa
     """Incremental `gittins`; yields costs as `GittinsTable._work` does."""
     index = np.empty_like(share)
     yield share.size
-    ahead = plans(share)
+    remaining = plans(share)
     for start in range(BINS):
         rows = _CELLS // (BINS - start)
         for row in range(0, len(share), rows):
-            some = ahead[:, :, row : row + rows]
+            some = remaining[:, :, row : row + rows]
             yield some[0, start + 1 :].size
             index[row : row + rows, start] = gittins_of(some, start)
     return index

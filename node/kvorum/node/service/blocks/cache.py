@@ -97,7 +97,7 @@ class CacheReads:
         owned = tuple(shard == self._shard for shard in shards)
         digest = request.namespace.fingerprint_digest
         mode, successors = LookupMode(request.mode), tuple(request.successor_keys)
-        reply = await self._driver.tell(
+        reply = await self._driver.apply(
             Lookup(
                 record.id, digest, keys, owned, request.lease_ms, mode=mode, successors=successors
             )
@@ -292,7 +292,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
             tuple(block.slot for block in request.blocks),
         )
         return cache_pb2.DeleteResponse(
-            answerer=self._node.lifecycle.answerer(), deleted_blocks=await self._driver.tell(event)
+            answerer=self._node.lifecycle.answerer(), deleted_blocks=await self._driver.apply(event)
         )
 
     async def ResolveWrite(
@@ -326,7 +326,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
             nonlocal leased_until_ms
             digest = request.namespace.fingerprint_digest
             event = Touch(namespace, digest, keys, request.lease_ms)
-            misses, leased_until_ms = await self._driver.tell(event)
+            misses, leased_until_ms = await self._driver.apply(event)
             return misses
 
         misses = await self._query_owned(request.blocks, touch, _ABSENT)
@@ -361,7 +361,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
             return cache_pb2.StatResponse(answerer=self._strong.answerer(staleness_ms), stats=stats)
 
         async def stat(keys: tuple[bytes, ...]) -> Sequence[BlockInfo]:
-            return await self._driver.tell(Stat(namespace, digest, keys))
+            return await self._driver.apply(Stat(namespace, digest, keys))
 
         infos = await self._query_owned(request.blocks, stat, BlockInfo(Miss.STALE_EPOCH))
         return cache_pb2.StatResponse(
@@ -385,7 +385,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
 
         async def pin(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:
             slots = tuple(slot_of[key] for key in keys)
-            misses = await self._driver.tell(Pin(namespace, digest, keys, pinned, slots))
+            misses = await self._driver.apply(Pin(namespace, digest, keys, pinned, slots))
             if isinstance(misses, KvorumError):
                 raise misses
             return misses

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from kvorum.core.checksum import verify
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, NamespaceNotFoundError, OverloadedError
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     BeginReadBatch,
     Cold,
@@ -69,7 +69,7 @@ class GetStream:
 
     def __init__(
         self,
-        driver: AsyncDriver,
+        driver: EngineClient,
         namespace: NamespaceId,
         fingerprint_digest: bytes,
         send: Send,
@@ -137,7 +137,7 @@ class GetStream:
     async def _promote(self, keys: tuple[bytes, ...]) -> None:
         """Promote cold blocks. Lack of room results in a miss, not an error."""
         try:
-            await self._driver.tell(PromoteCold(self._namespace, keys))
+            await self._driver.apply(PromoteCold(self._namespace, keys))
         except OverloadedError as error:
             _LOG.debug("cold block promotion skipped: %s", error)
 
@@ -145,7 +145,7 @@ class GetStream:
         self, items: Sequence[cache_pb2.GetItem], indices: Sequence[int]
     ) -> dict[int, PartSpan | Miss | Cold]:
         wanted = [items[index] for index in indices]
-        reply = await self._driver.tell(
+        reply = await self._driver.apply(
             BeginReadBatch(
                 self._namespace,
                 self._fingerprint_digest,

@@ -22,7 +22,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.core.validation import check_count
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     BeginWriteBatch,
@@ -108,7 +108,7 @@ class PutStream:
 
     def __init__(
         self,
-        driver: AsyncDriver,
+        driver: EngineClient,
         namespace: NamespaceId,
         opening: cache_pb2.PutOpen,
         owned: Sequence[bool],
@@ -167,7 +167,7 @@ class PutStream:
         new = [index for index in mentioned if index not in known]
         if not new:
             return
-        batch = await self._driver.tell(
+        batch = await self._driver.apply(
             BeginWriteBatch(
                 self._namespace,
                 self._opening.namespace.fingerprint_digest,
@@ -206,7 +206,7 @@ class PutStream:
             batches.setdefault(one.grant_id, {})[one.position] = index
         events = [CommitWriteBatch(grant, tuple(batch)) for grant, batch in batches.items()]
         try:
-            answers = await self._driver.tell_all(events)
+            answers = await self._driver.apply_all(events)
         except OverloadedError:
             self._incoming |= taken  # the commit was not sent
             raise

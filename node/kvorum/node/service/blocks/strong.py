@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 from kvorum.consensus.machines import NamespaceEntry
 from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
@@ -204,7 +204,7 @@ class ForwardedPuts:
     """
 
     def __init__(
-        self, driver: AsyncDriver, find: Callable[[int], memoryview], store: Store
+        self, driver: EngineClient, find: Callable[[int], memoryview], store: Store
     ) -> None:
         self._driver = driver
         self._find = find

@@ -60,7 +60,7 @@ class Demoter:
         """
         if not is_forced and not self._is_full():
             return 0
-        batch = self._driver.tell(first or BeginDemote(self._settings.demote_bytes_max))
+        batch = self._driver.apply(first or BeginDemote(self._settings.demote_bytes_max))
         if not batch.grant_id:
             return 0
         copied, failure = 0, None
@@ -80,7 +80,7 @@ class Demoter:
                     self.counters.failed += 1
                     failure = answer
         finally:
-            self._driver.tell(EndRead(batch.grant_id))
+            self._driver.apply(EndRead(batch.grant_id))
         if failure is not None and not copied:
             raise failure
         return copied
@@ -94,7 +94,7 @@ class Demoter:
 
     def _register(self, one: Demotion, handle: int) -> int:
         block = one.block
-        if not self._driver.tell(SetCold(block.namespace, block.key, block.group, handle)):
+        if not self._driver.apply(SetCold(block.namespace, block.key, block.group, handle)):
             self.counters.outdated += 1
             self._store.drop(handle)
             return 0
@@ -110,7 +110,7 @@ class Demoter:
         block = one.block
         for part, extent in enumerate(one.extents):
             if await asyncio.to_thread(_is_corrupt, self._driver.view(extent), extent):
-                self._driver.tell(
+                self._driver.apply(
                     CorruptPart(block.namespace, block.key, part, block.group, extent.offset)
                 )
                 return

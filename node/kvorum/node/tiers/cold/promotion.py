@@ -95,7 +95,7 @@ class Promoter:
             self.counters.refused += 1
             return None
         try:
-            return self._driver.tell(BeginPromote(namespace, key))
+            return self._driver.apply(BeginPromote(namespace, key))
         except KvorumError:  # no memory, or the namespace was deleted: a miss
             self.counters.refused += 1
             return None
@@ -123,13 +123,13 @@ class Promoter:
 
     def _finish(self, grant: PromoteGrant, answer: KvorumError | None) -> None:
         if answer is None:
-            if self._driver.tell(CommitPromote(grant.id)):
+            if self._driver.apply(CommitPromote(grant.id)):
                 self.counters.promoted_blocks += 1
                 self.counters.promoted_bytes += sum(one.size for one in grant.extents)
             return
-        self._driver.tell(AbortPromote(grant.id))
+        self._driver.apply(AbortPromote(grant.id))
         self._store.drop(grant.handle)
         is_corrupt = isinstance(answer, ChecksumError)
         self.counters.corrupt += is_corrupt
         self.counters.failed += not is_corrupt
-        self._driver.tell(ForgetCold([grant.handle], is_corrupt=is_corrupt))
+        self._driver.apply(ForgetCold([grant.handle], is_corrupt=is_corrupt))

@@ -42,8 +42,8 @@ class Warmer:
         """Promote the most popular cold blocks, up to a quarter of the arena."""
         limiter, loop = RateLimiter(WARMING_BYTES_PER_S_MAX), asyncio.get_running_loop()
         left_bytes = self._driver.engine.settings.capacity_bytes * _PASS_ARENA_SHARE
-        for namespace, key in self._driver.tell(ListPopular(PASS_BLOCKS_MAX)):
-            if size_bytes := self._driver.tell(MakeRoom(namespace, key)):
+        for namespace, key in self._driver.apply(ListPopular(PASS_BLOCKS_MAX)):
+            if size_bytes := self._driver.apply(MakeRoom(namespace, key)):
                 await self._promoter.promote(namespace, (key,))
                 self.warmed_blocks += 1
             if (left_bytes := left_bytes - size_bytes) <= 0:

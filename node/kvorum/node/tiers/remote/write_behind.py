@@ -342,7 +342,7 @@ class RemoteTier:
             self.counters.recall_refused += 1
             return
         try:
-            grant = self._driver.tell(BeginReplica(value.block))
+            grant = self._driver.apply(BeginReplica(value.block))
         except KvorumError as error:
             grant = error
         if not isinstance(grant, ReplicaGrant):
@@ -352,12 +352,12 @@ class RemoteTier:
             for extent, part in zip(grant.extents, value.parts, strict=True):
                 await asyncio.to_thread(copy, self._driver.view(extent), part)
         except BaseException:
-            self._driver.tell(AbortReplica(grant.id))
+            self._driver.apply(AbortReplica(grant.id))
             raise
         if self._has_pending_delete(name):
-            self._driver.tell(AbortReplica(grant.id))
+            self._driver.apply(AbortReplica(grant.id))
             return
-        self.counters.recalled += self._driver.tell(CommitReplica(grant.id)) is Outcome.STORED
+        self.counters.recalled += self._driver.apply(CommitReplica(grant.id)) is Outcome.STORED
 
     async def _wait(self) -> None:
         if not self._closing.is_set():

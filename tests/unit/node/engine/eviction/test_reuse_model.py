@@ -13,7 +13,7 @@ from kvorum.node.engine.eviction.reuse_model import (
     BINS,
     Floats,
     GittinsTable,
-    ReuseSampler,
+    HazardSampler,
     StateLevels,
     gittins_of,
 )
@@ -33,7 +33,7 @@ def test_each_learning_step_computes_a_bounded_number_of_cells(
         cells[-1] += ahead[0, start + 1 :].size
         return gittins_of(ahead, start)
 
-    returns = ReuseSampler(0, 64)
+    returns = HazardSampler(0, 64)
     made = GittinsTable(returns)
     monkeypatch.setattr(reuse_model, "gittins_of", counted)
     for levels in STATES:
@@ -53,7 +53,7 @@ def test_each_learning_step_computes_a_bounded_number_of_cells(
 
 def test_new_state_starts_with_the_values_of_the_nearest_state_of_its_kind() -> None:
     """Goal: a passed-over state is not valued like an ordinary one before the next update."""
-    made = GittinsTable(ReuseSampler(0, 64))
+    made = GittinsTable(HazardSampler(0, 64))
     common, passed = made.add(StateLevels(0, 5, 8, 9)), made.add(StateLevels(1, 0, 0, 0))
     list(made.learn(0))
     new = made.add(StateLevels(1, 5, 8, 9))

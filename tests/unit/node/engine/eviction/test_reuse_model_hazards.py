@@ -15,7 +15,7 @@ from kvorum.node.engine.eviction.reuse_model import (
     STARTS_MS,
     WIDTHS_MS,
     Feature,
-    ReuseSampler,
+    HazardSampler,
     age_bin,
     age_bins,
     fine_ages,
@@ -89,7 +89,7 @@ def test_vectorised_fine_ages_match_the_scalar_result() -> None:
 
 
 def test_sampler_counts_a_reuse_fully_and_a_pending_wait_in_part() -> None:
-    returns = ReuseSampler(2, 64)
+    returns = HazardSampler(2, 64)
     returns.enter(7, 1, since_ms=0, now_ms=0)
     returns.enter(8, 1, since_ms=0, now_ms=0)
     returns.use(7, 3_000)
@@ -102,7 +102,7 @@ def test_sampler_counts_a_reuse_fully_and_a_pending_wait_in_part() -> None:
 
 
 def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
-    returns = ReuseSampler(2, 64)
+    returns = HazardSampler(2, 64)
     returns.enter(7, 0, since_ms=0, now_ms=1_024)
     returns.enter(7, 1, since_ms=0, now_ms=6_144)
     returns.use(7, 9_000)
@@ -112,7 +112,7 @@ def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
 
 
 def test_every_wait_counts_once_although_sampler_slots_are_reused() -> None:
-    returns = ReuseSampler(1, 64)
+    returns = HazardSampler(1, 64)
     for key in range(1_000):
         returns.enter(key, 0, 0, 0)
         returns.use(key, 1)
@@ -134,7 +134,7 @@ def test_feature_effect_at_one_age_carries_over_to_the_next() -> None:
 
 
 def test_a_full_sample_is_halved_and_stays_bounded() -> None:
-    returns = ReuseSampler(1, 64)
+    returns = HazardSampler(1, 64)
     for key in range(5_000):
         returns.enter(key, 0, 0, 0)
     assert 0 < len(returns) <= 64

@@ -221,8 +221,8 @@ async def cold(made: FakeNode) -> cache_pb2.PutItem:
     """Store a block of 200,000 bytes and evict it from a 1 MiB arena, leaving its cold copy."""
     one = item(DATA[:200_000])
     await stored(made, one, payload=DATA)
-    [info] = made.driver.tell(Stat(SPACE, OPAQUE.digest(), (one.block.key,)))
-    assert made.driver.tell(SetCold(SPACE, one.block.key, info.group, handle=1))
+    [info] = made.driver.apply(Stat(SPACE, OPAQUE.digest(), (one.block.key,)))
+    assert made.driver.apply(SetCold(SPACE, one.block.key, info.group, handle=1))
     for start in range(200_000, 1_400_000, 200_000):
         data = DATA[start : start + 200_000]
         await stored(made, item(data), payload=data)
@@ -235,10 +235,10 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
 
     def fetch(requested: PromoteCold) -> None:
         assert (requested.namespace, requested.keys) == (SPACE, (one.block.key,))
-        grant = made.driver.tell(BeginPromote(SPACE, one.block.key))
+        grant = made.driver.apply(BeginPromote(SPACE, one.block.key))
         assert grant is not None
         made.driver.view(grant.extents[0])[:] = DATA[:200_000]
-        assert made.driver.tell(CommitPromote(grant.id))
+        assert made.driver.apply(CommitPromote(grant.id))
 
     made.async_driver.on_fetch = fetch
     assert await read(made, Reader(), [whole(one)]) == {0: (0, DATA[:200_000])}

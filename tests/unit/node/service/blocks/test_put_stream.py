@@ -56,7 +56,7 @@ async def test_overloaded_engine_leaks_no_grant_or_memory(
     made = fake_node()
     stream = begun(made, item(DATA))
     monkeypatch.setattr(
-        made.async_driver, "tell_all", AsyncMock(side_effect=OverloadedError("busy"))
+        made.async_driver, "apply_all", AsyncMock(side_effect=OverloadedError("busy"))
     )
     with pytest.raises(OverloadedError):
         await take(stream, put_frame((0, 0, len(DATA)), payload=DATA))

@@ -17,7 +17,7 @@ from kvorum.core.errors import (
     QuotaError,
     UnavailableError,
 )
-from kvorum.node.driver import AsyncDriver
+from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.service.blocks.strong import ForwardedPuts
@@ -80,7 +80,7 @@ async def test_forwarded_put_stores_a_snapshot_of_the_staging_area() -> None:
         )
         return cache_pb2.PutResponse(results=[result, result])
 
-    stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: memoryview(area), store)
+    stores = ForwardedPuts(cast("EngineClient", posted), lambda _: memoryview(area), store)
     stores.start(forwarded_put(1_001, limits.FRAME_BYTES + 7))
     reported = await posted.reported.get()
     assert reported == ForwardedPutResult(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
@@ -107,7 +107,7 @@ async def test_failure_or_timeout_of_a_forwarded_put_is_reported_per_item(
         raise cast("Exception", end)
 
     area = memoryview(bytes(10))
-    stores = ForwardedPuts(cast("AsyncDriver", posted), lambda _: area, store)
+    stores = ForwardedPuts(cast("EngineClient", posted), lambda _: area, store)
     stores.start(forwarded_put(4, 6, left_ms=60_000 if end else 1))
     reported = await posted.reported.get()
     assert [result.outcome for result in reported.results] == [bulk.REFUSED] * 2
@@ -124,6 +124,6 @@ async def test_unmappable_staging_area_refuses_the_put_without_raising(
         raise end
 
     posted = FakeDataProcess()
-    ForwardedPuts(cast("AsyncDriver", posted), find, cast("Any", None)).start(forwarded_put(4, 6))
+    ForwardedPuts(cast("EngineClient", posted), find, cast("Any", None)).start(forwarded_put(4, 6))
     reported = await posted.reported.get()
     assert [type(result.error) for result in reported.results] == [UnavailableError] * 2

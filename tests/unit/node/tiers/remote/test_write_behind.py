@@ -31,7 +31,7 @@ async def open_persistent(tmp_path: Path, node: str) -> Shelves:
 
 def delete(shelves: Shelves, *numbers: int) -> None:
     keys = tuple(key(number) for number in numbers)
-    shelves.driver.tell(Delete(SPACE, OPAQUE.digest(), keys, tuple(map(slot_of, keys))))
+    shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), keys, tuple(map(slot_of, keys))))
 
 
 async def stored(shelves: Shelves, count: int) -> None:
@@ -98,7 +98,7 @@ async def test_deleting_a_namespace_deletes_its_remote_objects(tmp_path: Path) -
     for number in range(4):
         first.put(number)
     await stored(first, 4)
-    first.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
+    first.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
     await eventually_async(lambda: first.tiers.status()["remote_deleted"] == 4)
     assert await objects(tmp_path) == set()
     await first.tiers.close()
@@ -243,7 +243,7 @@ async def test_uploads_carry_the_rest_of_the_ttl(tmp_path: Path, monkeypatch) ->
     monkeypatch.setattr(first.tiers._remote._store._backend, "put", put)
     first.put(0)
     await stored(first, 1)
-    first.driver.tell(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2, ttl_ms=90_000), 2)))
+    first.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2, ttl_ms=90_000), 2)))
     first.put(1)
     await stored(first, 2)
     assert lifetimes[0] == 0 < lifetimes[1] <= 90_000
