@@ -26,10 +26,8 @@ from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import Driver
-from kvorum.node.service.edge import EdgeService
-from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.data.invalidations import InvalidationLog
+from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -48,13 +46,15 @@ from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.ipc.messages import TakeSnapshot
+from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.rpc.context import Authorizer, ServiceContext
+from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service.blocks.cache import CacheService
 from kvorum.node.service.blocks.strong import StrongBlocks
 from kvorum.node.service.cluster import ClusterService
-from kvorum.node.rpc.context import Authorizer, ServiceContext
-from kvorum.node.rpc.interceptor import Admission
+from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.replication import ReplicationService
 from kvorum.placement import ClusterFile, Member, SlotMap

@@ -21,8 +21,8 @@ import trustme
 
 from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
-from kvorum.v1.bulk.stream import PythonStream, open_stream, wait_ready
 from kvorum.system.tls_files import TlsMaterial
+from kvorum.v1.bulk.stream import PythonStream, open_stream, wait_ready
 
 DATA = memoryview(random.Random(3).randbytes(3 << 20))
 needs_native = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)

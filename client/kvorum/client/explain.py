@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.client.client import AsyncClient
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.errors import miss_reason_of, parse_miss_reason
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.blocks import BlockId, block_ids
 from kvorum.client.ops.prefix import REASON_PRIORITY

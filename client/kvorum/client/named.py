@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from kvorum.client.client import AsyncClient
 from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.ops.recording import NamedValueRecorder
 from kvorum.client.ops.named import NamedValueOps, check_value_name, prepare_put
+from kvorum.client.ops.recording import NamedValueRecorder
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.client.sync import Client

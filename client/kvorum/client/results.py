@@ -11,8 +11,8 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.buffers.tensors import Array
 from kvorum.client.buffers.shm import SharedMemory, ShmLocations
+from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import KvorumError, LeaseExpiredError
 from kvorum.core.miss_reason import MissReason, WireEnum
 from kvorum.v1.bulk import ViewLease

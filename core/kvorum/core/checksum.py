@@ -96,10 +96,6 @@ class FrameSums(_Base):
         """The checksums of the frames completed so far."""
         return _unpack(self.packed)
 
-    def mismatches(self, expected: Sequence[int]) -> list[int]:
-        """Return the indices of the completed frames whose checksum differs from `expected`."""
-        return [index for index, crc in enumerate(self.values) if crc != expected[index]]
-
     def verify(self, expected: Sequence[int]) -> None:
         """Check the frames completed since the last call; check `complete` at the end.
 

@@ -24,6 +24,15 @@ def check_range(value: int, low: int, high: int, field: str) -> None:
         raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"{low} to {high}")
 
 
+def check_integer(value: int, low: int, high: int, field: str) -> int:
+    """Like `check_range`, for a caller's argument that may not be an integer; returns it."""
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidArgumentError(
+            f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
+        )
+    return value
+
+
 def check_count(items: Collection[object], high: int, field: str, low: int = 1) -> None:
     """Check the length of a collection.
 

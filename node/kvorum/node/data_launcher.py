@@ -18,9 +18,9 @@ from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
-from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.driver import start_offloader
 from kvorum.node.ipc.client import ENDED, RemoteDriver
+from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.messages import Boot
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.placement import ClusterMap, SlotMap, split_address

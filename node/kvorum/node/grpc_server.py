@@ -17,21 +17,22 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import (
     DataProcessHandle,
 )
-from kvorum.node.service.edge import EdgeService
 from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.connections import connections_max
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.http import Route
-from kvorum.node.reporting.endpoint import MetricsEndpoint
-from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration import MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.zone_copies import ZoneCopies
+from kvorum.node.reporting.endpoint import MetricsEndpoint
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import CallInterceptor
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
 from kvorum.node.service.blocks.cache import CacheService
@@ -39,9 +40,8 @@ from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.groups import GroupService
-from kvorum.node.rpc.interceptor import CallInterceptor
 from kvorum.node.service.load import LoadService
 from kvorum.node.service.membership import MembershipService
 from kvorum.node.service.migration import MoveService, PassageService, ShardService

@@ -21,8 +21,6 @@ import grpc.aio
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.driver import EngineClient
-from kvorum.node.service.edge import block_messages
-from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.engine.events import (
     DropSlots,
     Effect,
@@ -30,6 +28,8 @@ from kvorum.node.engine.events import (
     Refetch,
 )
 from kvorum.node.engine.events.cluster import Block, Invalidate
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
+from kvorum.node.service.edge import block_messages
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import edge_pb2, edge_pb2_grpc

@@ -24,8 +24,8 @@ from collections.abc import Coroutine, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.v1.bulk.stream import use_batch_scheduling
 from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
+from kvorum.v1.bulk.stream import use_batch_scheduling
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8

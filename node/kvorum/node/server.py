@@ -29,7 +29,6 @@ from kvorum.node.data_launcher import (
     data_settings,
     launch,
 )
-from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Effect,
@@ -41,32 +40,33 @@ from kvorum.node.engine.events import (
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import engine_policy
+from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.groups.tuning import apply_tuning
 from kvorum.node.groups.usage import UsageRecorder
+from kvorum.node.grpc_server import SERVICES, ServerDependencies, make_server
 from kvorum.node.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.health.resources import Resources
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.http import AccessPolicy, HttpServer, Route
-from kvorum.node.reporting.status_page import StatusPage
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.zone_copies import ZoneCopies
+from kvorum.node.reporting.monitor import Monitor
+from kvorum.node.reporting.status_page import StatusPage
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.server import RespServer
 from kvorum.node.resp.store import KeyStore
-from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.rpc.context import Authorizer, ServiceContext
 from kvorum.node.rpc.interceptor import Admission
-from kvorum.node.grpc_server import SERVICES, ServerDependencies, make_server
+from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.strong.quotas import ArenaQuotas
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates

@@ -14,8 +14,8 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
 from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
-from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
 from kvorum.system.tls_files import TlsMaterial
+from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
 from tests.integration.support.values import OPAQUE
 
 SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)

@@ -17,8 +17,8 @@ from kvorum.client import Client, ClientSettings
 from kvorum.client.engines.connector import keyed
 from kvorum.client.engines.connector import settings as connector_settings
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes

@@ -11,8 +11,8 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, Hit, MissReason, NamespacePolicy
-from kvorum.client.ops import codec
 from kvorum.client.buffers.tensors import Array
+from kvorum.client.ops import codec
 from tests.integration.client.conftest import Connect, draw_tensor
 from tests.integration.client.lying_cluster import LyingCluster
 from tests.integration.client.lying_node import Message

@@ -113,7 +113,7 @@ def test_streaming_verification_is_independent_of_chunking(chunk_bytes):
         assert not sums.complete
         sums.update(data[start : start + chunk_bytes])
     assert sums.complete
-    assert sums.mismatches(expected) == [1]
+    assert [at for at, crc in enumerate(sums.values) if crc != expected[at]] == [1]
     with pytest.raises(ChecksumError, match=f"frame 1 of 3: expected {expected[1]:#010x}"):
         sums.verify(expected)
 

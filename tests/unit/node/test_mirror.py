@@ -12,15 +12,13 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import UnavailableError
+from kvorum.node import mirror
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
-from kvorum.node.driver import Driver
 from kvorum.node.data import invalidations
-from kvorum.node import mirror
-from kvorum.node.service.edge import EdgeService
-from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.data.edge_engine import EdgeEngine
-from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
+from kvorum.node.driver import Driver
+from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -33,6 +31,8 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     Snapshot,
 )
+from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
+from kvorum.node.service.edge import EdgeService
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
@@ -112,7 +112,9 @@ class Edge(DirectDriver):
 
     def has(self, item: cache_pb2.PutItem) -> bool:
         """Look a block up, which requests it if it is absent."""
-        return bool(self._driver.apply(Lookup(SPACE, DIGEST, (item.block.key,), (True,), 0)).present)
+        return bool(
+            self._driver.apply(Lookup(SPACE, DIGEST, (item.block.key,), (True,), 0)).present
+        )
 
 
 @pytest.fixture

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import logging
 import secrets
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 
 from kvorum.autoscaler.kubernetes.api import Kubernetes
 from kvorum.autoscaler.kubernetes.objects import Cluster, Versioned
-from kvorum.cli.authority import Authority
 from kvorum.client import AsyncAdmin, Tls
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import SECRET_BYTES

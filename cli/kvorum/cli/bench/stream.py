@@ -13,8 +13,8 @@ from typing import Any, Final
 from kvorum.cli.bench.clients.base import Blocks, WrongBytesError
 from kvorum.core.checksum import FrameSums
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT
-from kvorum.v1.bulk import stream as bulk
 from kvorum.system.tls_files import TlsFiles
+from kvorum.v1.bulk import stream as bulk
 
 HOST: Final = "127.0.0.1"
 HEADER_BYTES: Final = 128

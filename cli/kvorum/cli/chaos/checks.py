@@ -22,8 +22,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.auth import credentials
 from kvorum.node.engine.events import BUCKETS
 from kvorum.placement import ClusterFile, ClusterMap, Member
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.system.channels import open_channel
+from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 
 _CALL_S: Final = 5.0
 _OPTIONS: Final = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))

@@ -17,9 +17,9 @@ from kvorum.cli.options import Connection, common_options, connection_options, r
 from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.health import HealthTracker
-from kvorum.client.stats import ClientStats
 from kvorum.client.options import call_metadata
+from kvorum.client.stats import ClientStats
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterMap, Member

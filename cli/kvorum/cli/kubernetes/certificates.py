@@ -33,5 +33,3 @@ def issue(ca: bytes, ca_key: bytes, hosts: Sequence[str]) -> dict[str, bytes]:
         path = Path(issued.path)
         key = path.with_suffix(".key").read_bytes()
         return {"ca.crt": ca, "tls.crt": path.read_bytes(), "tls.key": key}
-
-

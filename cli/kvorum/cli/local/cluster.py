@@ -27,6 +27,7 @@ from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.validation import check_range
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
 from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member, SlotMap, Tenant
 
@@ -92,17 +93,12 @@ class LocalSettings:
     resp_port: int = 0
 
     def __post_init__(self) -> None:
-        _check_range("zones", self.zones, 1, limits.ZONES_MAX)
-        _check_range("shards", self.shards, 1, PROCESSES_MAX // self.zones)
-        _check_range("spare_shards", self.spare_shards, 0, self.shards - 1)
+        check_range(self.zones, 1, limits.ZONES_MAX, "zones")
+        check_range(self.shards, 1, PROCESSES_MAX // self.zones, "shards")
+        check_range(self.spare_shards, 0, self.shards - 1, "spare_shards")
         for name in ("port", "resp_port"):
             if port := getattr(self, name):
-                _check_range(name, port, 1024, 65_536 - self.zones * self.shards)
-
-
-def _check_range(name: str, value: int, low: int, high: int) -> None:
-    if not low <= value <= high:
-        raise InvalidArgumentError(f"{name} is {value}", field=name, limit=f"{low} to {high}")
+                check_range(port, 1024, 65_536 - self.zones * self.shards, name)
 
 
 def write_private(path: Path, text: str) -> None:
@@ -378,7 +374,7 @@ class LocalCluster:
         """
         directory, cluster_map = self._running()
         zones = cluster_map.zones
-        _check_range("shards", len(cluster_map.shards) + 1, 1, PROCESSES_MAX // len(zones))
+        check_range(len(cluster_map.shards) + 1, 1, PROCESSES_MAX // len(zones), "shards")
         added = [
             Member(f"kvorum-{zone}-{shard}", zone, shard, f"{LOOPBACK}:{port}")
             for zone, port in zip(zones, free_ports(len(zones)), strict=True)
@@ -407,7 +403,7 @@ class LocalCluster:
             DeadlineError: it was not ready in time.
         """
         zones = self._running()[1].zones
-        _check_range("edges", len(self._edges) + 1, 1, PROCESSES_MAX - len(self.members))
+        check_range(len(self._edges) + 1, 1, PROCESSES_MAX - len(self.members), "edges")
         number = next(n for n in itertools.count() if f"kvorum-edge-{n}" not in self._edges)
         name, address = f"kvorum-edge-{number}", f"{LOOPBACK}:{free_ports(1)[0]}"
         self._edges.append(name)

@@ -3,51 +3,46 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar
+from typing import Final, Self, TypeAlias
 
 import grpc.aio
-from google.protobuf.message import Message
 
 from kvorum.client import environment
 from kvorum.client.admin.backups import Backups
 from kvorum.client.admin.billing import Billing
-from kvorum.client.cluster.checks import NodeHealth, node_health
-from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.health import HealthTracker
-from kvorum.client.cluster.load import LoadReports
-from kvorum.client.cluster.status import node_statuses
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
-from kvorum.client.errors import grpc_write_error
-from kvorum.client.ops import calls
+from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
 from kvorum.client.admin.policies import Policies
+from kvorum.client.admin.shards import Shards
+from kvorum.client.admin.tuning import ClusterTuning
+from kvorum.client.cluster.checks import NodeHealth, node_health
+from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.cluster.load import LoadReports
+from kvorum.client.cluster.status import node_statuses
+from kvorum.client.ops import calls
 from kvorum.client.policy import NamespacePolicy
 from kvorum.client.settings import ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus
-from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller, RequestT, ResponseT
-from kvorum.client.admin.shards import Shards
-from kvorum.client.admin.tuning import ClusterTuning
-from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.transport.rpc import ChannelPool, RpcClient, request_context
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
-from kvorum.core.validation import check_name
+from kvorum.core.validation import check_integer, check_name
 from kvorum.placement import ClusterMap, Member
-from kvorum.placement.slots import check_shard
-from kvorum.v1 import cluster_pb2, membership_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
+from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc
 
 _Method: TypeAlias = (
     "Callable[[namespace_pb2_grpc.NamespaceServiceAsyncStub], "
     "grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT]]"
 )
-_INCARNATION_MAX: Final = 2**64 - 1
+_UINT64_MAX: Final = 2**64 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +187,7 @@ class AsyncAdmin:
             KvorumError: it had no effect.
         """
         check_name(name, "name")
-        _check_count(if_revision, "if_revision")
+        check_integer(if_revision, 0, _UINT64_MAX, "if_revision")
         request = namespace_pb2.UpdateNamespaceRequest(
             name=name, policy=policy.to_message(), if_revision=if_revision, tenant=tenant
         )
@@ -225,7 +220,7 @@ class AsyncAdmin:
             KvorumError: it had no effect.
         """
         check_name(name, "name")
-        _check_count(if_generation, "if_generation")
+        check_integer(if_generation, 0, _UINT64_MAX, "if_generation")
         request = namespace_pb2.InvalidateNamespaceRequest(name=name, if_generation=if_generation)
         response = await self._call(lambda stub: stub.InvalidateNamespace, request, writes=True)
         return Invalidation(response.generation, tuple(response.behind))
@@ -251,7 +246,7 @@ class AsyncAdmin:
             OutcomeUnknownError: the change may have taken effect, or may still do so.
             KvorumError: it had no effect.
         """
-        _check_count(quota_bytes, "quota_bytes")
+        check_integer(quota_bytes, 0, _UINT64_MAX, "quota_bytes")
         quota = namespace_pb2.Quota(tenant=tenant, quota_bytes=quota_bytes)
         request = namespace_pb2.SetQuotaRequest(quota=quota)
         response = await self._call(lambda stub: stub.SetQuota, request, writes=True)
@@ -321,7 +316,7 @@ class AsyncAdmin:
             UnavailableError: the group has no leader.
             PermissionDeniedError: the token is not the operator's.
         """
-        _check_count(incarnation, "incarnation")
+        check_integer(incarnation, 0, _UINT64_MAX, "incarnation")
         cluster_map, digest = await self._discovery.current(None)
         _member(cluster_map, node)
         nodes = await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
@@ -357,13 +352,6 @@ def _member(cluster_map: ClusterMap, name: str) -> Member:
             return member
     names = ", ".join(member.name for member in cluster_map.members)
     raise InvalidArgumentError(f"unknown node {name!r}", field="node", limit=names)
-
-
-def _check_count(value: int, field: str) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= _INCARNATION_MAX:
-        raise InvalidArgumentError(
-            f"{field} is {value!r}", field=field, limit=f"0 to {_INCARNATION_MAX}"
-        )
 
 
 def _info(message: namespace_pb2.Namespace) -> NamespaceInfo:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import grpc.aio
 
+from kvorum.client.admin.failover import FailoverCaller
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import UnavailableError
@@ -14,7 +14,6 @@ from kvorum.core.limits import CALL_S_MAX
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import backup_pb2, namespace_pb2
 from kvorum.v1.status import from_rpc_error
-from kvorum.client.admin.failover import FailoverCaller
 
 
 class Backups:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import datetime as dt
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
 
+from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.pricing import PriceList
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.v1 import cache_pb2, usage_pb2
 from kvorum.v1.prices import from_message, to_message
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
-
 
 
 @dataclass(frozen=True, slots=True)

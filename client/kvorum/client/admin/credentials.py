@@ -5,8 +5,9 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
 from kvorum.client.ops.calls import check_seconds
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
@@ -14,7 +15,6 @@ from kvorum.core.parsing.values import parse_token
 from kvorum.core.validation import check_name
 from kvorum.placement.credentials import Credential, Token, token_digest
 from kvorum.v1 import membership_pb2
-from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
 
 OVERLAP_S_DEFAULT: Final = 3_600.0
 OVERLAP_S_MAX: Final = 366 * 86_400.0

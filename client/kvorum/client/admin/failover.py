@@ -2,44 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, TypeVar
 
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client import environment
-from kvorum.client.admin.backups import Backups
-from kvorum.client.admin.billing import Billing
-from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.health import HealthTracker
-from kvorum.client.cluster.load import LoadReports
-from kvorum.client.cluster.status import node_statuses
-from kvorum.client.admin.credentials import Credentials
-from kvorum.client.admin.edges import Edges
 from kvorum.client.errors import grpc_write_error
-from kvorum.client.ops import calls
-from kvorum.client.admin.policies import Policies
-from kvorum.client.policy import NamespacePolicy
-from kvorum.client.settings import ClientSettings, Tls, call_metadata
-from kvorum.client.stats import ClientStats
-from kvorum.client.topology import NodeStatus
-from kvorum.client.transport.rpc import ChannelPool, NodeStubs, RpcClient, request_context
-from kvorum.client.tuning import ClusterTuning
-from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.limits import CALL_S_MAX
-from kvorum.core.validation import check_name
-from kvorum.placement import ClusterMap, Member
-from kvorum.placement.slots import check_shard
-from kvorum.v1 import cluster_pb2, membership_pb2, namespace_pb2, namespace_pb2_grpc, shard_pb2
+from kvorum.client.transport.rpc import NodeStubs, RpcClient, request_context
+from kvorum.core.errors import KvorumError, UnavailableError
 
 CONTROL_SHARD: Final = 0
 RequestT = TypeVar("RequestT", bound=Any)
@@ -90,5 +64,3 @@ class FailoverCaller:
                         raise
                     raise last from error
         raise last
-
-

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import NamedTuple
 
-from kvorum.v1 import autoscaler_pb2
 from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
-
+from kvorum.v1 import autoscaler_pb2
 
 
 class ControllerLease(NamedTuple):

@@ -21,9 +21,9 @@ from typing import Final, NoReturn, TypeVar
 
 import grpc.aio
 
-from kvorum.client.cluster.usage_meter import UsageMeter
 from kvorum.client.cluster.bloom import BloomFilterCache
 from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
+from kvorum.client.cluster.usage_meter import UsageMeter
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats

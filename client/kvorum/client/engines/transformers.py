@@ -31,8 +31,8 @@ from kvorum.client.engines.huggingface.identity import Tokenizer, fingerprint_of
 from kvorum.client.engines.huggingface.kv_cache import Model, cache_argument, new_cache
 from kvorum.client.engines.huggingface.model_connector import ModelConnector
 from kvorum.client.engines.huggingface.prefix import Prefix
-from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.client.engines.huggingface.transformers_cache import KvorumCache
+from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tokens import token_array
 

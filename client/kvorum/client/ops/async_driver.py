@@ -15,23 +15,22 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.buffers.destinations import part_layout
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.transport.health import HealthTracker
-from kvorum.client.metadata import ClusterMetadata, Prompt, to_topology
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.errors import miss_reason_of
-from kvorum.client.ops.recording import BlockRecorder
+from kvorum.client.metadata import ClusterMetadata, Prompt, to_topology
 from kvorum.client.metrics import ClientMetrics
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
+from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
 from kvorum.client.ops.lookup import LookupRunner, TimeoutWarning
 from kvorum.client.ops.planner import RequestPlanner, default_budget_s
+from kvorum.client.ops.recording import BlockRecorder
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.policy import Consistency
 from kvorum.client.results import (
@@ -48,6 +47,7 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
 from kvorum.client.transport.bulk.exchange import is_large_store
 from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.messages import LookupQuery, PutContext
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.core import limits

@@ -19,8 +19,8 @@ from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
-from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
+from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner import share_deadline
 from kvorum.client.policy import Consistency

@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvorum.client.ops.codec import decoding_destination
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.buffers.tensors import Into, Kv
-from kvorum.client.metadata import Prompt
 from kvorum.client.history.operation import Operation
+from kvorum.client.metadata import Prompt
+from kvorum.client.ops.codec import decoding_destination
 from kvorum.client.ops.planner import LookupBudget, LookupPlan
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
@@ -40,7 +40,7 @@ from kvorum.core.keys import Chain
 from kvorum.core.layout import BlockLayout
 from kvorum.core.parsing.values import is_loopback_host, split_list
 from kvorum.core.tokens import Tokens, token_array
-from kvorum.core.validation import check_name
+from kvorum.core.validation import check_integer, check_name
 from kvorum.placement import split_address
 
 _ENDPOINTS_MAX: Final = 64
@@ -221,7 +221,7 @@ def check_fingerprint(fingerprint: Fingerprint) -> Fingerprint:
 
 def check_part(part: int, fingerprint: Fingerprint) -> int:
     """Validate a part index against the fingerprint."""
-    return _check_range(part, 0, fingerprint.parts - 1, "part")
+    return check_integer(part, 0, fingerprint.parts - 1, "part")
 
 
 def check_writer(writer: str | None) -> str | None:
@@ -312,15 +312,7 @@ def check_layers(
 
 def check_first_block(first_block: int, blocks: int) -> int:
     """Validate the first block of a store against the number of full blocks."""
-    return _check_range(first_block, 0, blocks, "first_block")
-
-
-def _check_range(value: int, low: int, high: int, field: str) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidArgumentError(
-            f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
-        )
-    return value
+    return check_integer(first_block, 0, blocks, "first_block")
 
 
 class CallValidator:

@@ -17,11 +17,11 @@ from typing import Any, Final, NamedTuple
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum.client.ops.codec import BlockCodec, with_decoding
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.errors import miss_reason_of
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall
+from kvorum.client.ops.codec import BlockCodec, with_decoding
 from kvorum.client.ops.planner import FetchPlan, RequestPlanner, is_overloaded
 from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock

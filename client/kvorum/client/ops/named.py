@@ -15,8 +15,8 @@ import grpc
 import grpc.aio
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.errors import had_no_effect
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite

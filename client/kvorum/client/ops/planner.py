@@ -20,14 +20,14 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Final, NamedTuple, TypeAlias
 
-from kvorum.client.transport.health import HealthTracker, NodeHealth
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.errors import miss_reason_of
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge, make_hit
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
-from kvorum.client.buffers.shm import ShmLocations
+from kvorum.client.transport.health import HealthTracker, NodeHealth
 from kvorum.client.transport.messages import LookupQuery, LookupResponse, Span
 from kvorum.core import limits
 from kvorum.core.errors import (

@@ -10,12 +10,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 
-from kvorum.client.ops.codec import with_decoding
+from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.buffers.sources import Source
-from kvorum.client.transport.health import NodeHealth
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall
+from kvorum.client.ops.codec import with_decoding
 from kvorum.client.ops.fetch import BlockSink, should_spread
 from kvorum.client.ops.planner import (
     QUIET_S,
@@ -32,9 +32,9 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import RawLookupResponse
 from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.strong_put import open_put
+from kvorum.client.transport.health import NodeHealth
 from kvorum.client.transport.messages import LookupQuery, LookupResponse
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits

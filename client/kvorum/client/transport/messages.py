@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, NamedTuple, Self
 
+from kvorum.client.buffers.shm import ShmLocations, StagingArea
 from kvorum.client.buffers.sources import Source, checksums
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NodeLease
-from kvorum.client.buffers.shm import ShmLocations, StagingArea
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits

@@ -15,12 +15,13 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
-from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.options import Tls, call_metadata
+from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
 from kvorum.placement import Member
+from kvorum.system.channels import open_channel
 from kvorum.v1 import (
     autoscaler_pb2_grpc,
     backup_pb2_grpc,
@@ -36,7 +37,6 @@ from kvorum.v1 import (
     shard_pb2_grpc,
     usage_pb2_grpc,
 )
-from kvorum.system.channels import open_channel
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
 from kvorum.v1.zone_traffic import ZONE_HEADER

@@ -31,9 +31,9 @@ from kvorum.node.bulk.shm import pack_locations, read_only
 from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
 from kvorum.node.bulk.view import ViewLeases, view, view_one
-from kvorum.placement.block_routing import block_shards
 from kvorum.node.engine.events import Lookup, LookupReply, NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
+from kvorum.placement.block_routing import block_shards
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull

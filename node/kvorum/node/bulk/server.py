@@ -32,13 +32,13 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.bulk.strong_put import StrongPutForwarder
-from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.driver import Driver
+from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files
+from kvorum.system.tls_files import TlsFiles
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
-from kvorum.system.tls_files import TlsFiles
 
 if TYPE_CHECKING:
     from kvorum.node.bulk.one_sided import ArenaRegistration

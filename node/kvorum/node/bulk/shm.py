@@ -16,8 +16,8 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import PartSpan
 from kvorum.node.engine.memory.allocator import generation_index
-from kvorum.v1 import bulk
 from kvorum.system import memfd
+from kvorum.v1 import bulk
 from kvorum.v1.bulk.frame_sizes import equal_size
 
 _WORD: Final = 4

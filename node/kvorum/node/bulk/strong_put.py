@@ -214,5 +214,6 @@ def _overloaded(limit: str) -> OverloadedError:
         "too many strong-tier writes in progress",
         field="bulk.handed",
         limit=limit,
+        hint="retry, or send fewer at once; no setting raises this limit",
         retry_after_s=RETRY_AFTER_S,
     )

@@ -14,14 +14,14 @@ from kvorum.client.options import Tls
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
+from kvorum.node.cluster.compression import Compressor
 from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerBulk
 from kvorum.node.config import NodeConfig
-from kvorum.node.cluster.compression import Compressor
 from kvorum.placement import Member
-from kvorum.v1 import common_pb2, status
 from kvorum.system.channels import ReopeningChannel, channel_credentials, open_channel
 from kvorum.system.proxy import proxy_option
 from kvorum.system.tls_files import TlsFiles
+from kvorum.v1 import common_pb2, status
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
 _HEAD_BYTES_MAX: Final = 64 << 10

@@ -31,8 +31,8 @@ from kvorum.node.storage.files import sync_path
 from kvorum.node.tls import checks
 from kvorum.node.tls.certificates import setting_file_errors
 from kvorum.placement import ClusterFile, Member, split_address
-from kvorum.v1 import cluster_pb2, membership_pb2, membership_pb2_grpc
 from kvorum.system.tls_files import TlsFiles
+from kvorum.v1 import cluster_pb2, membership_pb2, membership_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
 

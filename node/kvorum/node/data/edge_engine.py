@@ -10,7 +10,6 @@ import numpy as np
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
-from kvorum.node.ipc.mirror_messages import ListUsed, UsedBlocks
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -24,6 +23,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
 from kvorum.node.engine.index.table import LIVE
+from kvorum.node.ipc.mirror_messages import ListUsed, UsedBlocks
 
 ReplyT = TypeVar("ReplyT")
 

@@ -9,7 +9,6 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.driver import Driver
-from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
@@ -24,6 +23,7 @@ from kvorum.node.engine.events import (
     Stat,
 )
 from kvorum.node.engine.events.cluster import Block
+from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime import wait_for_event
 

@@ -24,8 +24,8 @@ from kvorum.node import runtime
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
-from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.codec import ERROR, frame, receive_frame
+from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import NUMBERS, Boot, MessageKind, request_codec
 from kvorum.node.metrics.logs import use_json_logs
 

@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Final
 
+from kvorum.client.options import Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
 from kvorum.client.transport.bulk.pool import IDLE_S_MAX, ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import Move, StripedTransfer, is_large
-from kvorum.client.options import Tls, Transport
 from kvorum.core.errors import UnavailableError
 from kvorum.node.ipc.messages import PullSource
-from kvorum.v1.bulk.stream import use_batch_scheduling
 from kvorum.system.proxy import peer_proxy
 from kvorum.system.tls_files import TlsFiles
+from kvorum.v1.bulk.stream import use_batch_scheduling
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""

@@ -23,17 +23,15 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.clock import Clock
+from kvorum.node.data.edge_engine import EdgeEngine
+from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
-from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.driver import Driver, start_offloader, with_offload_counts
-from kvorum.node.data.edge_engine import EdgeEngine
-from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
-from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -56,6 +54,7 @@ from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
+from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.messages import (
     EndWrites,
     GetOneSided,
@@ -75,6 +74,7 @@ from kvorum.node.ipc.messages import (
     TakeSnapshot,
     WritePayloads,
 )
+from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
 from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.metrics.requests import DataTimings
 from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY

@@ -15,11 +15,11 @@ from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_erro
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
-from kvorum.node.groups.edge_registry import edge_message
 from kvorum.node.groups.control_view import ControlUpdate, ControlView
+from kvorum.node.groups.edge_registry import edge_message
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.ipc.messages import SetTenants
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Admission

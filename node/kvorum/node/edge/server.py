@@ -26,6 +26,7 @@ from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.edge.control import ControlLink, EdgeContext
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.status import EdgeStatus
+from kvorum.node.grpc_server import listening_server
 from kvorum.node.health.connections import connections_max
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.health.resources import Resources
@@ -33,12 +34,11 @@ from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.rpc.context import Authorizer
+from kvorum.node.rpc.interceptor import Admission, CallInterceptor
 from kvorum.node.runtime import wait_for_event
 from kvorum.node.service.blocks.cache import CacheReads
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.rpc.context import Authorizer
-from kvorum.node.rpc.interceptor import Admission, CallInterceptor
-from kvorum.node.grpc_server import listening_server
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterMap, Member, SlotMap, split_address
 from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, load_pb2

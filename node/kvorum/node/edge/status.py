@@ -17,10 +17,10 @@ from kvorum.node.http import Request, Response
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.reporting.endpoint import scrape
 from kvorum.node.reporting.load import LoadMeter
-from kvorum.node.service.cluster import resident_bytes
 from kvorum.node.rpc.interceptor import Context
-from kvorum.v1 import cluster_pb2, load_pb2
+from kvorum.node.service.cluster import resident_bytes
 from kvorum.system.exposition import Metric, families
+from kvorum.v1 import cluster_pb2, load_pb2
 from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 
 _VERSION: Final = version("kvorum")

@@ -10,11 +10,11 @@ from typing import Final, NoReturn
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
-from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import ControlView
 from kvorum.node.groups.group import require_control
+from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.placement.edges import (
     EDGES_MAX,
     EDGES_POLICY,

@@ -15,8 +15,8 @@ from typing import Final, NoReturn
 from kvorum.core.conditions import CONDITIONS
 from kvorum.node.config import NodeConfig
 from kvorum.node.health import connections
-from kvorum.node.runtime import descriptor_limit
 from kvorum.node.rpc.interceptor import Admission
+from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import split_address
 

@@ -9,10 +9,10 @@ from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
-from kvorum.node.ipc.mirror_messages import LEASE_S, SetLease
-from kvorum.node.mirror import Mirror
 from kvorum.node.engine.events.cluster import Block
+from kvorum.node.ipc.mirror_messages import LEASE_S, SetLease
 from kvorum.node.lifecycle import NodeIdentity
+from kvorum.node.mirror import Mirror
 from kvorum.placement import Member
 
 

@@ -9,8 +9,6 @@ from typing import Any, Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.tuning import Tuning
-from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAccess
-from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Event,
@@ -27,8 +25,10 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
+from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
+from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAccess
 from kvorum.node.metrics.requests import DataTimings
 from kvorum.v1.bulk.pulls import FileRange
 

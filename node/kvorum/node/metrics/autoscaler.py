@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Literal
 
-from kvorum.v1.autoscaler_pb2 import AutoscalerState
 from kvorum.system.exposition import Metric, Series
+from kvorum.v1.autoscaler_pb2 import AutoscalerState
 
 
 def _metric(

@@ -16,8 +16,8 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.tuning import EVICTIONS
 from kvorum.node.engine.events import Miss
 from kvorum.node.metrics.requests import CallStats, DataTimings
-from kvorum.v1 import cluster_pb2
 from kvorum.system.exposition import Metric, Series
+from kvorum.v1 import cluster_pb2
 from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 
 _Kind: TypeAlias = Literal["counter", "gauge"]

@@ -58,7 +58,9 @@ _BARRIER_S: Final = 5.0
 _POLL_S: Final = 1.0
 
 
-EVENTUAL: Final = frozenset({Action.AWAIT_MEMBERS, Action.COPY_BLOCKS, Action.COMPARE, Action.AWAIT_REQUESTS, Action.DROP})
+EVENTUAL: Final = frozenset(
+    {Action.AWAIT_MEMBERS, Action.COPY_BLOCKS, Action.COMPARE, Action.AWAIT_REQUESTS, Action.DROP}
+)
 """Actions that apply to the eventual tier."""
 STRONG: Final = frozenset(Action) - {Action.AWAIT_MEMBERS, Action.COPY_BLOCKS, Action.DROP}
 """Actions that apply to the strong tier."""

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, Rebalancer
 from kvorum.node.migration.eventual import EventualMigrator, MoveClient
 from kvorum.node.migration.executor import (
-    ShardCopier,
     MigrationExecutor,
     MigrationStreams,
     OrphanCleanup,
+    ShardCopier,
 )
 from kvorum.node.migration.strong import RemoteShards, StrongMigrator
 from kvorum.node.migration.throttle import MigrationThrottle
+from kvorum.node.reporting.monitor import Monitor
 
 
 class MigrationHost:
@@ -32,7 +32,9 @@ class MigrationHost:
         self.rebalancer = Rebalancer(context)
         eventual = EventualMigrator(context, MoveClient(context))
         strong = StrongMigrator(RemoteShards(context), context.groups)
-        self._coordinator = MigrationCoordinator(context.groups, context.lifecycle, eventual, strong)
+        self._coordinator = MigrationCoordinator(
+            context.groups, context.lifecycle, eventual, strong
+        )
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""

@@ -10,8 +10,8 @@ from typing import Final, NoReturn
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.pacing.adaptive_rate import SHARE_MIN, AdaptiveRate, reduced_rate
 from kvorum.node.cluster.channels import request_context, rpc_errors
-from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.migration.context import MigrationContext
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.placement import Member
 from kvorum.v1 import shard_pb2, shard_pb2_grpc
 

@@ -146,7 +146,9 @@ class ReplicaComparer:
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
             return
-        pending = deque(plan_sketches(await self._driver.apply(GetDigest(namespace)), theirs, slots))
+        pending = deque(
+            plan_sketches(await self._driver.apply(GetDigest(namespace)), theirs, slots)
+        )
         while pending:
             planned = pending.popleft()
             try:

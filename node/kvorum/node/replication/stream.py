@@ -30,6 +30,7 @@ from kvorum.core.errors import (
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.config import NodeConfig
@@ -47,7 +48,6 @@ from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
-from kvorum.node.cluster.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, replication_pb2

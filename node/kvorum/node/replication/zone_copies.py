@@ -30,7 +30,11 @@ class ZoneCopies:
     """Makes this node's copies, and keeps its budget."""
 
     def __init__(
-        self, config: NodeConfig, driver: EngineClient, replicator: Replicator, prices: ClusterPrices
+        self,
+        config: NodeConfig,
+        driver: EngineClient,
+        replicator: Replicator,
+        prices: ClusterPrices,
     ) -> None:
         self._driver = driver
         self._replicator = replicator

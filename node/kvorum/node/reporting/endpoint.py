@@ -23,9 +23,9 @@ from kvorum.node.metrics import autoscaler
 from kvorum.node.metrics.catalog import METRICS, Snapshot
 from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.rpc.context import ServiceContext
+from kvorum.system.exposition import families
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
-from kvorum.system.exposition import families
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
-from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.engine.events import GetFilter, NamespaceId
+from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Admission, Context

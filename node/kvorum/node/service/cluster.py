@@ -13,10 +13,10 @@ from typing import Final, TypeAlias
 
 from kvorum.consensus import Status
 from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.engine.status import NamespaceUsage
-from kvorum.node.reporting.monitor import Monitor
+from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.replication.replicator import PeerReport, Replicator
+from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.node.strong.quotas import strong_usage
@@ -231,7 +231,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             incarnation=incarnation,
         )
 
-    def _refusal_and_queue_counters(self, peers: Iterable[PeerReport], unsent: int) -> dict[str, int]:
+    def _refusal_and_queue_counters(
+        self, peers: Iterable[PeerReport], unsent: int
+    ) -> dict[str, int]:
         admission = self._node.admission
         queued = sum(peer.lag_entries for peer in peers)
         lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)

@@ -7,11 +7,11 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.validation import check_count
-from kvorum.node.ipc.mirror_messages import ReadInvalidations, ServedAtEdge
-from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Replicate, Stat, Touch
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.engine.replication_queue import QueueEntry
+from kvorum.node.groups.edge_registry import EdgeRegistry
+from kvorum.node.ipc.mirror_messages import ReadInvalidations, ServedAtEdge
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats, read_batches
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s

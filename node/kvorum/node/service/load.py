@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvorum.node.health.monitor import HealthMonitor
-from kvorum.node.reporting.load import LoadMeter
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.reporting.load import LoadMeter
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context
 from kvorum.v1 import load_pb2, load_pb2_grpc

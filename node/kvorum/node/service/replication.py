@@ -34,6 +34,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.compression import WIRE_CODECS
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.peer_calls import PeerBulk
 from kvorum.node.cluster.prefix_pruner import handle_prune
@@ -62,12 +63,11 @@ from kvorum.node.engine.events import (
     slots_of,
 )
 from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
-from kvorum.node.cluster.compression import WIRE_CODECS
 from kvorum.node.replication.stream import LOST
-from kvorum.node.service.blocks.put_stream import PartWriter, check_next
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.rpc.proto_conversion import check_payload, check_replica
+from kvorum.node.service.blocks.put_stream import PartWriter, check_next
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame

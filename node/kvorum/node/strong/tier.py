@@ -25,6 +25,7 @@ from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.groups import Groups
 from kvorum.node.groups.group import members_of
 from kvorum.node.memory_budget import limits_of
+from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
 from kvorum.node.strong.garbage_collection import ExpirySweeper, PayloadCollector
@@ -35,7 +36,6 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.put import PartGroups, Stored, StrongPut
 from kvorum.node.strong.quotas import StrongQuotas, state_bytes
 from kvorum.node.strong.repair import MigrationFetcher, PayloadRepair, Scrubber, ZoneConfirmer
-from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import ClusterFile, Member
 from kvorum.v1 import cache_pb2, common_pb2, status

@@ -4,7 +4,6 @@ import contextlib
 
 import pytest
 
-from kvorum.autoscaler.kubernetes import credentials
 from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials
 from kvorum.cli.kubernetes import certificates
 from kvorum.cli.kubernetes.certificates import issue, new_ca

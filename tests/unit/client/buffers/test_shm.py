@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from kvorum.client.buffers.destinations import PackedDestination
+from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.results import Hit
 from kvorum.client.transport.bulk.connection import UNUSED_LOCATIONS_MAX
-from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk

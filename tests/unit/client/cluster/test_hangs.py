@@ -9,9 +9,9 @@ from typing import Any, cast
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.transport.health import HealthTracker
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.health import HealthTracker
 from kvorum.core.errors import DeadlineError
 from kvorum.placement import Member
 from tests.unit.client import virtual

@@ -11,8 +11,8 @@ import pytest
 
 from kvorum.client import AsyncClient, ClientSettings, MissReason
 from kvorum.client.cluster.discovery import Bootstrap
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.cluster.refresher import needs_refresh
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
 from kvorum.core.errors import InternalError, NotOwnerError

@@ -15,10 +15,10 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster import refresher
-from kvorum.client.transport.health import HealthTracker
 from kvorum.client.cluster.refresher import TopologyWatcher
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.health import HealthTracker
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2
 from tests.unit.client.samples import build_map

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvorum.client.buffers.destinations import Destination, open_destination
+from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.ops.codec import (
     BlockCodec,
     DecodingDestination,
     decoding_destination,
     with_decoding,
 )
-from kvorum.client.buffers.destinations import Destination, open_destination
-from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.stats import ClientStats
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError

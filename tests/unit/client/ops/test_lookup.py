@@ -12,13 +12,13 @@ from typing import Any, cast
 
 import numpy as np
 
-from kvorum.client.transport.health import HealthTracker
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.lookup import LookupRunner
 from kvorum.client.ops.planner import LookupBudget, RequestPlanner
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.messages import LookupQuery
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain

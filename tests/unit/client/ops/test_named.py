@@ -15,12 +15,12 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.transport.health import HealthTracker
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.named import NamedValueOps
 from kvorum.client.policy import Consistency
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (

@@ -8,10 +8,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.client.transport.health import HealthTracker
 from kvorum.client.ops.planner import FetchPlan, LookupBudget, LookupPlan, RequestPlanner, StorePlan
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.messages import LookupQuery
 from kvorum.core.errors import (
     DeadlineError,

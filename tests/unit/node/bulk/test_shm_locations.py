@@ -70,7 +70,9 @@ async def test_location_holds_its_bytes_while_its_board_entry_is_unchanged() -> 
             known.append(Known(data, places.slots[0], places.generations[0], places.offsets[0]))
             if turn % 5 == 0:
                 gone = stored.pop(draw.randrange(len(stored)))
-                rig.fake_node.driver.apply(Delete(SPACE, OPAQUE.digest(), (gone.key,), (gone.slot,)))
+                rig.fake_node.driver.apply(
+                    Delete(SPACE, OPAQUE.digest(), (gone.key,), (gone.slot,))
+                )
             if turn % 10 == 0:
                 still = [each for each in known if board.holds(each)]
                 assert all(map(board.is_right, still))

@@ -15,9 +15,9 @@ import pytest
 from kvorum.core.codecs import Codec, FrameShape
 from kvorum.core.codecs.lossless import encode
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.node.cluster.compression import Compressor
 from kvorum.node.engine.events import Miss, Replicate, Stat
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
-from kvorum.node.cluster.compression import Compressor
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
 from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream

@@ -19,7 +19,6 @@ from kvorum.core.keys import slot_of
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
-from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
     ApplyTombstone,
@@ -32,6 +31,7 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
 )
+from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetBehind, SetSynced
 from kvorum.node.ipc.server import IpcServer
 from kvorum.node.tiers.errors import ColdDiskError

@@ -59,7 +59,9 @@ class Control:
             callback(AppliedThrough(index))
 
     def create(self, name: str) -> None:
-        self.apply(Kind.CREATE_NAMESPACE, create_namespace("t", name, CANONICAL, NamespacePolicy(2)))
+        self.apply(
+            Kind.CREATE_NAMESPACE, create_namespace("t", name, CANONICAL, NamespacePolicy(2))
+        )
 
 
 class Follower:

@@ -8,22 +8,22 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.keys import slot_of
+from kvorum.node import mirror
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.driver import Driver
 from kvorum.node.data import invalidations
-from kvorum.node import mirror
-from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
+from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import ApplyNamespace, Lookup, Miss
 from kvorum.node.hot.mirror import HotMirror
+from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.test_mirror import DIGEST, Core
 from tests.unit.node.service.test_replication_stream import stored
 from tests.unit.node.stand import MIB, SPACE, DirectDriver
+from tests.unit.node.test_mirror import DIGEST, Core
 
 MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))
 

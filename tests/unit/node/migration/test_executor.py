@@ -14,11 +14,11 @@ from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.migration import executor
 from kvorum.node.migration.executor import (
-    ShardCopier,
     BackfillRequest,
     BackfillResult,
     MigrationExecutor,
     MigrationStreams,
+    ShardCopier,
 )
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from kvorum.v1 import shard_pb2

@@ -13,9 +13,9 @@ from kvorum.node import NodeConfig
 from kvorum.node.clock import Clock
 from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.ipc.messages import OpenSession
+from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service import bulk_sessions
 from kvorum.node.service.bulk_sessions import SESSION_MS, BulkService
-from kvorum.node.rpc.interceptor import Admission
 from kvorum.v1 import bulk_pb2, common_pb2
 from tests.unit.node.stand import Time
 

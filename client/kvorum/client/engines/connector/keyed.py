@@ -20,8 +20,8 @@ from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.tensors import slice_runs
-from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint

@@ -19,8 +19,7 @@ from typing import Any, Final
 
 import torch
 
-from kvorum.client.engines.huggingface import identity
-from kvorum.client.engines.huggingface import rope
+from kvorum.client.engines.huggingface import identity, rope
 from kvorum.client.engines.huggingface.kv_cache import Model, base_model, text_config
 from kvorum.client.engines.huggingface.snapshot import WRAPPED, Snapshot
 from kvorum.client.weights import checksums, tensors_checksum, versions

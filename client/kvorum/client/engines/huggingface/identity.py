@@ -8,14 +8,11 @@ anything else that affects the KV belongs in `guard`, which adds it to the keys.
 from __future__ import annotations
 
 import copy
-import hashlib
 import json
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
-
-import torch
 
 from kvorum.client.engines.huggingface import rope
 from kvorum.client.engines.huggingface.kv_cache import (
@@ -28,7 +25,6 @@ from kvorum.client.engines.huggingface.rope import canonical_json, text_checksum
 from kvorum.client.engines.huggingface.snapshot import Snapshot
 from kvorum.client.weights import checksums, tensors_checksum, weights_checksum
 from kvorum.core import limits
-from kvorum.core.errors import FingerprintError
 from kvorum.core.fingerprint import AdapterName, Fingerprint
 
 Tokenizer: TypeAlias = Any
@@ -186,5 +182,3 @@ def _stable_repr(config: object) -> str:
         if isinstance(value, set) and value:
             setattr(config, name, _SortedSet(value))
     return repr(config)
-
-

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping
 from typing import Any, Final
 
 import torch
 
 from kvorum.client.engines.huggingface import rope
 from kvorum.client.engines.huggingface.kv_cache import Model, base_model
-from kvorum.core.checksum import crc32c
 
 WRAPPED: Final = ("base_layer", "original_module", "token_adapter")
 """Names under which a PEFT layer holds the module that it replaces."""
@@ -69,5 +67,3 @@ class Snapshot:
                     self.tensors[path + name] = value
             elif name == "forward" and path:  # the root's is replaced to compile the model
                 self.attributes[path + name] = value
-
-

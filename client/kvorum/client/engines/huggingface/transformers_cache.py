@@ -21,8 +21,8 @@ import torch
 from transformers.cache_utils import DynamicCache
 
 from kvorum.client import Client, KeyExtras
-from kvorum.client.engines.huggingface import rope
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.huggingface import rope
 from kvorum.client.engines.huggingface.identity import fingerprint_of
 from kvorum.client.engines.huggingface.kv_cache import Model, base_model, new_cache
 from kvorum.client.engines.huggingface.model_connector import ModelConnector

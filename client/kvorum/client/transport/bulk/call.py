@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
+from kvorum.client.options import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
-from kvorum.client.options import Transport
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.v1.bulk import LAST, QUIET, Opcode
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, WINDOW, Method, pack_call

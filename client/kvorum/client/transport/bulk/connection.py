@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
+from kvorum.client.options import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
-from kvorum.client.options import Transport
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
@@ -56,8 +56,8 @@ from kvorum.v1.bulk import (
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
-    from kvorum.client.transport.bulk.one_sided import RemoteArena
     from kvorum.client.buffers.shm import SharedMemory, StagingArea
+    from kvorum.client.transport.bulk.one_sided import RemoteArena
     from kvorum.client.transport.messages import LookupQuery
 
 T = TypeVar("T")

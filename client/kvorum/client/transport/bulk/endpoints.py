@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 from kvorum.client.options import Tls, Transport
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.placement import Member, split_address
-from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
 from kvorum.system.proxy import open_tunnel
+from kvorum.v1.bulk.stream import Stream, open_stream, wait_ready
 
 if TYPE_CHECKING:
     from kvorum.v1 import bulk_pb2

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.buffers.sources import Source
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import NodeLease, StoreOutcome
@@ -20,7 +21,6 @@ from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.put import put, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.client.transport.exceptions import clear_tracebacks

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.client.buffers.destinations import Destination
+from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums

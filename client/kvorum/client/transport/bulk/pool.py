@@ -19,8 +19,8 @@ from kvorum.core.pacing.stripe_width import StripeWidth
 from kvorum.v1.bulk import ViewLease
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
-    from kvorum.client.transport.bulk.one_sided import RemoteArena
     from kvorum.client.buffers.shm import SharedMemory
+    from kvorum.client.transport.bulk.one_sided import RemoteArena
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.messages import PutBatch, with_checksums_at
 from kvorum.core.checksum import FrameSums

@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
+from kvorum.client.options import Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import choose_endpoints, resolved
 from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.client.transport.bulk.pool import HELLO_RETRY_S, ConnectionPool
-from kvorum.client.options import Tls, Transport
 from kvorum.client.transport.rpc import (
     RpcClient,
     request_context,
@@ -29,9 +29,9 @@ from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
+    from kvorum.client.buffers.shm import SharedMemory
     from kvorum.client.metadata import ClusterMetadata
     from kvorum.client.settings import ClientSettings
-    from kvorum.client.buffers.shm import SharedMemory
 
 _FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5

@@ -37,8 +37,8 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from kvorum.v1 import raft_pb2, raft_pb2_grpc
 from kvorum.system.proxy import proxy_option
+from kvorum.v1 import raft_pb2, raft_pb2_grpc
 from kvorum.v1.status import abort
 
 log = logging.getLogger(__name__)

@@ -7,30 +7,16 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.miss_reason import MissReason
 
 ReplyT_co = TypeVar("ReplyT_co", covariant=True)
+Miss: TypeAlias = MissReason
 
 
 class Event(Generic[ReplyT_co]):
     """An input to the engine; `ReplyT_co` is the type of its reply."""
 
     __slots__ = ()
-
-
-class Miss(enum.IntEnum):
-    """Why a block is absent; numbers equal `kvorum.v1.MissReason`."""
-
-    NEVER_STORED = 1
-    EVICTED = 2
-    EXPIRED = 3
-    INVALIDATED = 4
-    NODE_DOWN = 5
-    CHECKSUM = 6
-    FINGERPRINT = 7
-    STALE_EPOCH = 8
-    TIMEOUT = 9
-    DENIED = 10
-    OFFLOADED = 11
 
 
 class NamespaceId(NamedTuple):

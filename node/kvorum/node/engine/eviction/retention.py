@@ -111,6 +111,10 @@ class Leases:
 class Retention:
     """Keeps the eviction policy in step with accesses, holds, leases and pins.
 
+    Invariant: a candidate is a block in the arena that has no child there, no pin and no hold.
+    Every such block is a candidate, unless it is leased or being read. A block's pins are its own
+    and those of its descendants, and `pinned_bytes <= pinned_bytes_max`.
+
     Attributes:
         pinned_bytes: arena bytes of pinned blocks and their ancestors.
         pin_index_bytes: index memory of the pins.
@@ -494,6 +498,7 @@ class Retention:
                 f"cannot pin {more_bytes} more bytes: {self.pinned_bytes} bytes are pinned",
                 field="engine.pinned_bytes_max",
                 limit=f"{self._pinned_bytes_max} bytes",
+                hint="unpin blocks, or raise the node setting `pinned_max`",
             )
 
     def _add_pins(self, row: int, pins: int) -> None:

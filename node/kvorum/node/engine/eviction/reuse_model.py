@@ -434,7 +434,9 @@ class HazardSampler:
         """Return the exposure of observations per age bin, float64 [states, BINS]."""
         states, since_ms = np.asarray(self._state)[slots], np.asarray(self._since_ms)[slots]
         entered_ms = np.asarray(self._entered_ms)[slots]
-        return self._remaining(states, entered_ms - since_ms) - self._remaining(states, until_ms - since_ms)
+        return self._remaining(states, entered_ms - since_ms) - self._remaining(
+            states, until_ms - since_ms
+        )
 
     def _remaining(self, states: Ints, ages_ms: Ints) -> Floats:
         """Sum the fraction of each age bin that rows have left, float64 [states, BINS]."""
@@ -545,7 +547,9 @@ class GittinsTable:
         values = np.empty((len(levels), AGES))
         for start in range(0, len(levels), _STATES_PER_PIECE):
             yield _STATES_PER_PIECE * _REFINING
-            values[start : start + _STATES_PER_PIECE] = refine(index[start : start + _STATES_PER_PIECE])
+            values[start : start + _STATES_PER_PIECE] = refine(
+                index[start : start + _STATES_PER_PIECE]
+            )
         np.frombuffer(self.values)[: values.size] = values.ravel()
         self._learned = levels
 

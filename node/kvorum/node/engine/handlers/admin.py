@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.validation import check_range
 from kvorum.node.engine.events import (
     ApplyTombstone,
     BlockInfo,
@@ -14,7 +15,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Stat,
 )
-from kvorum.node.engine.handlers.validation import check_keys, check_range
+from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.index.tombstones import RestoreTombstones
@@ -44,7 +45,7 @@ class AdminHandler:
             namespace = self._namespaces.for_writing(event.namespace, event.fingerprint_digest)
             check_keys(event.keys, limits.BATCH_ITEMS_MAX)
             for slot in event.slots:
-                check_range("blocks.slot", slot, limits.SLOTS)
+                check_range(slot, 0, limits.SLOTS - 1, "blocks.slot")
             found = [self._reachable(namespace, key) for key in event.keys]
             rows = [one for one in found if not isinstance(one, Miss)]
             if event.pinned:
@@ -69,7 +70,7 @@ class AdminHandler:
                 field="blocks.slot",
             )
         for slot in event.slots:
-            check_range("blocks.slot", slot, limits.SLOTS)
+            check_range(slot, 0, limits.SLOTS - 1, "blocks.slot")
         return tuple(
             self._delete(namespace, key, slot)
             for key, slot in zip(event.keys, event.slots, strict=True)
@@ -98,7 +99,7 @@ class AdminHandler:
         """Apply a peer's delete, unless the block was stored again later."""
         namespace = self._namespaces.get(event.namespace)
         check_keys((event.key,), 1)
-        check_range("block.slot", event.slot, limits.SLOTS)
+        check_range(event.slot, 0, limits.SLOTS - 1, "block.slot")
         self._clock.observe(event.clock)
         self._tombstones.record_remote(namespace, event.key, event.slot, event.clock)
         self._pins.delete(namespace, ((event.key, event.slot),), event.clock)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.set_sketch import Sketch
+from kvorum.core.validation import check_range
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import (
     CLAIMS_MAX,
@@ -35,7 +36,6 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
 )
 from kvorum.node.engine.events.cluster import USES_MIN, Invalidate, ListMostUsed
-from kvorum.node.engine.handlers.validation import check_range
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.table import LIVE, NO_ROW, OVERWRITE
@@ -223,7 +223,7 @@ class AntiEntropyHandler:
         """Compare a peer's claims with local blocks and tombstones."""
         namespace, found = self._namespaces.get(event.namespace), ClaimResults({}, [], [])
         for at, claim in enumerate(event.claims):
-            check_range("claims.slot", claim.slot, limits.SLOTS)
+            check_range(claim.slot, 0, limits.SLOTS - 1, "claims.slot")
             row = namespace.rows.get(claim.key)
             if row is not None and self._rows.group[row] == claim.group:
                 continue

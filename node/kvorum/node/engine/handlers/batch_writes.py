@@ -100,9 +100,8 @@ class BatchWriteHandler:
             return self._begin_one(namespace, event) or self._begin_general(event)
         if len(items) < _VECTORIZE_MIN:
             return self._begin_few(namespace, event) or self._begin_general(event)
-        columns = tuple(zip(*items, strict=True))
-        checksums = tuple(map(packed, columns[7]))
-        columns = (*columns[:7], checksums, *columns[8:])
+        *leading, checksums, if_groups, codecs = zip(*items, strict=True)
+        columns = (*leading, tuple(map(packed, checksums)), if_groups, codecs)
         if are_valid_single_parts(namespace, columns):
             return self._begin_direct(namespace, event, columns)
         return self._begin_general(event)
@@ -236,7 +235,7 @@ class BatchWriteHandler:
     def _begin_direct(
         self, namespace: Namespace, event: BeginWriteBatch, columns: Items
     ) -> WriteBatch:
-        keys = columns[0]
+        keys, parents, *_, frame_sizes, checksums, _, codecs = columns
         rows = list(map(namespace.rows.get, keys))
         here = [position for position, row in enumerate(rows) if row is not None]
         if here and (namespace.has_ttl or event.condition is Condition.OVERWRITE):
@@ -247,8 +246,8 @@ class BatchWriteHandler:
         wanted = [position for position, row in enumerate(rows) if row is None]
         if not wanted:
             return WriteBatch(0, [one for one in answers if one is not None])
-        held = self._hold(namespace, keys[-1], columns[1])
-        fields: Sequence[Sequence[Any]] = (columns[6], columns[7], columns[9])
+        held = self._hold(namespace, keys[-1], parents)
+        fields: Sequence[Sequence[Any]] = (frame_sizes, checksums, codecs)
         if here:
             fields = [[column[position] for position in wanted] for column in fields]
         staged = self._reservations.stage_many(namespace, *fields)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from kvorum.core import limits
+from kvorum.core.validation import check_range
 from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinPage, PinResults
-from kvorum.node.engine.handlers.validation import check_keys, check_range
+from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.state import State
 
 
@@ -26,7 +27,7 @@ class PinHandler:
         namespace, found = self._namespaces.get(event.namespace), PinResults([], {})
         check_keys([mark.key for mark in event.marks], PINS_MAX)
         for mark in event.marks:
-            check_range("marks.slot", mark.slot, limits.SLOTS)
+            check_range(mark.slot, 0, limits.SLOTS - 1, "marks.slot")
         if event.created != namespace.record.created:
             return found
         for at, mark in enumerate(event.marks):

@@ -10,6 +10,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
 from kvorum.core.keys import slot_of
+from kvorum.core.validation import check_range
 from kvorum.node.engine.events import ReplicaBlock, WriteItem
 from kvorum.node.engine.index.namespaces import Namespace
 
@@ -39,7 +40,7 @@ def check_item(namespace: Namespace, item: WriteItem) -> None:
             field="items.parts",
             limit=str(namespace.parts),
         )
-    check_range("items.part", item.part, item.parts)
+    check_range(item.part, 0, item.parts - 1, "items.part")
     _check_frames(namespace, item.frame_sizes, item.frame_crc32c, item.codec)
 
 
@@ -131,19 +132,11 @@ def check_keys(keys: Sequence[bytes], count_max: int) -> None:
         _check_key("keys", key)
 
 
-def check_range(field: str, value: int, end: int) -> None:
-    """Raise `InvalidArgumentError` unless 0 <= value < end."""
-    if not 0 <= value < end:
-        raise InvalidArgumentError(
-            f"{field} is out of range: {value}", field=field, limit=f"0 to {end - 1}"
-        )
-
-
 def _check_place(namespace: Namespace, block: WriteItem | ReplicaBlock) -> None:
     _check_key("block.key", block.key)
     _check_key("parent", block.parent)
-    check_range("index", block.index, _INDEX_MAX)
-    check_range("block.slot", block.slot, limits.SLOTS)
+    check_range(block.index, 0, _INDEX_MAX - 1, "index")
+    check_range(block.slot, 0, limits.SLOTS - 1, "block.slot")
     if namespace.first_in_segment(block.index) and block.slot != slot_of(block.key):
         raise InvalidArgumentError(
             f"slot mismatch: expected {slot_of(block.key)}, got {block.slot}",
@@ -169,7 +162,7 @@ def _check_frames(
 ) -> None:
     field = "items.frame_sizes"
     count = len(checksums) / 4 if isinstance(checksums, bytes) else len(checksums)
-    check_range("items.codec", codec, CODECS_END)
+    check_range(codec, 0, CODECS_END - 1, "items.codec")
     if not _is_allowed(namespace, codec):
         raise FingerprintError(
             f"lossy codec {LOSSY_CLASSES[codec]} is not declared in the fingerprint",

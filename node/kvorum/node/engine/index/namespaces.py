@@ -74,6 +74,8 @@ def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[n
 class Namespace:
     """A live namespace and its blocks.
 
+    Invariant: `used_bytes` and `sums` cover exactly the blocks in `rows`.
+
     Attributes:
         record: the latest definition; set by `define`.
         has_ttl: whether blocks expire.

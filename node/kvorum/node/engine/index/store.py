@@ -189,6 +189,9 @@ class _Drain:
 class BlockStore:
     """Adds, finds, replaces and drops blocks.
 
+    Invariant: every allocated run has one owner: a visible block, a staged write, or the readers
+    of a dropped payload. A block has a run for each part, and a cold block has a cold copy.
+
     Attributes:
         expiry: when to check each block's TTL.
         draining_bytes: arena bytes of dropped or replaced payloads that are still being read.

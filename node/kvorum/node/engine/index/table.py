@@ -125,6 +125,9 @@ class ColumnTable:
 class BlockTable(ColumnTable):
     """One row per block; the blocks of a segment form a tree.
 
+    Invariant: links between parent and child are mutual and stay inside a segment, and a parent
+    was used at least as recently as its children.
+
     Attributes:
         key: the 64-byte block key.
         parent: the previous key in the chain.

@@ -150,6 +150,8 @@ def _lowest_bit(bits: int) -> int:
 class Allocator:
     """Allocates and frees runs in [0, capacity) in constant time.
 
+    Invariant: runs do not overlap, and `used_bytes + free_bytes` is the capacity.
+
     Raises:
         InvalidArgumentError: the capacity is not a positive multiple of the granule, or too large.
     """

@@ -209,6 +209,8 @@ class RunReuse:
 class Reservations:
     """Reserves and releases arena runs for parts being written.
 
+    Invariant: `staged_bytes` is the size of all staged runs, and at most `staged_bytes_max`.
+
     Attributes:
         staged_bytes: arena bytes of writes that are not visible yet.
         index_bytes: index memory of those writes.
@@ -440,6 +442,7 @@ class Reservations:
                 f"staging is full: {self.staged_bytes} bytes in use, {need} more requested",
                 field="engine.staged_bytes_max",
                 limit=f"{limit} bytes",
+                hint="retry; open writes may take half of the node setting `memory`",
             )
 
     def _evict_for_quota(self, namespace: Namespace, need: int) -> None:
@@ -471,6 +474,7 @@ class Reservations:
             f"block index is full: {self.index_bytes_total} bytes in use",
             field="engine.index_bytes_max",
             limit=f"{self._settings.index_bytes_max} bytes",
+            hint="raise the node setting `index_max`",
         )
 
     def _evict_for_run(self, need: int) -> int:
@@ -496,6 +500,7 @@ class Reservations:
             "or earlier blocks of the same prompt",
             field="engine.capacity_bytes",
             limit=f"{self._settings.capacity_bytes} bytes",
+            hint="retry, or raise the node setting `memory`",
             retry_after_s=1.0,
         )
 

@@ -20,7 +20,6 @@ from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.tuning import COMPACTED_POLICY
-from kvorum.placement.block_routing import block_shards
 from kvorum.node.engine.events import (
     BlockInfo,
     Delete,
@@ -34,12 +33,13 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.rpc import proto_conversion
-from kvorum.node.service.blocks.get_stream import GetStream
-from kvorum.node.service.blocks.put_stream import PutStream, messages
-from kvorum.node.service.blocks.strong import Frames, StrongBlocks
 from kvorum.node.rpc.context import ReadContext, ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import block_stat, block_state, miss_value, put_result
+from kvorum.node.service.blocks.get_stream import GetStream
+from kvorum.node.service.blocks.put_stream import PutStream, messages
+from kvorum.node.service.blocks.strong import Frames, StrongBlocks
+from kvorum.placement.block_routing import block_shards
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 

@@ -21,9 +21,9 @@ from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.metrics.requests import CallStats
-from kvorum.node.service.blocks.put_stream import check_frame
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.rpc.proto_conversion import miss_value
+from kvorum.node.service.blocks.put_stream import check_frame
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.manifest_ops import fingerprint_digest
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost

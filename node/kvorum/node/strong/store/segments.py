@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 from kvorum.core.checksum import FrameSums, crc32c
 from kvorum.core.errors import ArenaFullError, ChecksumError, OverloadedError, UnavailableError
 from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
+from kvorum.node.storage.payload_paths import SUFFIX, segment_path
 from kvorum.node.strong.payload import (
     GRANULE_BYTES,
     Payload,
@@ -36,7 +37,6 @@ from kvorum.node.strong.payload import (
     header_length,
 )
 from kvorum.node.strong.store.index import Extent
-from kvorum.node.storage.payload_paths import SUFFIX, segment_path
 
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2

@@ -12,12 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.put import put
-from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
@@ -30,8 +30,8 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.v1 import bulk
 from kvorum.system import memfd
+from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, send_lookup, timeouts
 
 KEYS = (bytes(64), bytes([1]) * 64)

@@ -12,8 +12,8 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.buffers.shm import SharedMemory
+from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.strong_put import StrongPut
 from kvorum.client.transport.messages import PutContext
 from kvorum.core.errors import (

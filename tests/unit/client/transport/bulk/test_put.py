@@ -10,13 +10,13 @@ import struct
 
 import pytest
 
-from kvorum.client.transport.bulk.put import put
 from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
-from kvorum.v1 import bulk
 from kvorum.system import memfd
+from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import Peer, playing, timeouts
 
 STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)

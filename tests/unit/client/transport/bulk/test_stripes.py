@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from kvorum.client.options import Transport
 from kvorum.client.transport.bulk import pool as pool_module
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large, split
-from kvorum.client.options import Transport
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from tests.unit.client.transport.bulk.peer import TIMEOUT_S, timeouts

@@ -22,8 +22,8 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.engine.events import Outcome, WriteReply
-from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.node.rpc.interceptor import Context
+from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 from tests.unit.node.stand import MIB, SPACE, FakeNode, fake_node, item, opening, put_frame, take
