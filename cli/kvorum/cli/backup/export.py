@@ -130,16 +130,18 @@ class BackupRun:
             raise UnavailableError(f"{before.bit_count()} slots are between two shards")
 
     async def _export_survivors(self, cluster_map: ClusterMap, survivors: list[Member]) -> None:
-        best = {member.shard: member for member in reversed(survivors)}
-        owned, found = _slots_by_shard(cluster_map), dict[int, Survivor]()
+        first_survivor = {member.shard: member for member in reversed(survivors)}
+        owned_slots, exported = _slots_by_shard(cluster_map), dict[int, Survivor]()
+        all_slots = -1  # as a bit mask
         # The second pass finds the slots that were migrating when the other zones were lost.
         for is_by_map in (True, False):
-            for shard, member in sorted(best.items()):
-                end = await self._export((member,), owned.get(shard, 0) if is_by_map else -1)
+            for shard, member in sorted(first_survivor.items()):
+                slots = owned_slots.get(shard, 0) if is_by_map else all_slots
+                end = await self._export((member,), slots)
                 if end is not None and any(end.slots):
                     current_at = _iso(end.current_unix_ms / 1000) if end.current_unix_ms else None
-                    found[shard] = Survivor(shard, member.name, current_at)
-        self._summary.survivors = list(found.values())
+                    exported[shard] = Survivor(shard, member.name, current_at)
+        self._summary.survivors = list(exported.values())
         self._summary.lost_slots = self._remaining.bit_count()
 
     async def _export(self, members: tuple[Member, ...], slots: int) -> backup_pb2.ExportEnd | None:

@@ -88,7 +88,7 @@ class RunPlan:
         return self.duration_s * _DURING if self.fault_s is None else self.fault_s
 
     @property
-    def whole_s(self) -> float:
+    def total_s(self) -> float:
         """How long clients run, unless the fault overruns."""
         return self.duration_s * (_BEFORE + _AFTER) + self.span_s
 
@@ -121,8 +121,8 @@ class ScenarioRun:
         self._strong = StrongWorkload(
             factory, plan.directory, plan.seed, per_zone=1, rest_s=_STRONG_REST_S
         )
-        self._strong.tally.on_done = self._answered
-        self._strong.tally.on_attempt = self._attempted
+        self._strong.tally.on_done = self._record_response
+        self._strong.tally.on_attempt = self._record_attempt
         self._prompts = EventualWorkload(
             factory, plan.directory, self._timeline, self._now_s, plan.seed
         )
@@ -165,10 +165,10 @@ class ScenarioRun:
                 await self._strong.close()
                 await self._watcher.close()
 
-    def _answered(self, zone: str) -> None:
+    def _record_response(self, zone: str) -> None:
         self._timeline.responses.append(StrongResponse(self._now_s(), zone))
 
-    def _attempted(self, stream: str, is_refused: bool) -> None:
+    def _record_attempt(self, stream: str, is_refused: bool) -> None:
         self._timeline.attempts.append(Attempt(self._now_s(), stream, is_refused))
 
     @contextmanager
@@ -187,24 +187,24 @@ class ScenarioRun:
         return time.monotonic() - self._begun
 
     async def _work(self) -> ChaosReport:
-        over, timeline = asyncio.Event(), self._timeline
+        stop, timeline = asyncio.Event(), self._timeline
         timeline.errors.clear()
         timeline.attempts.clear()
         self._begun = time.monotonic()
         async with asyncio.TaskGroup() as group:
-            strong = group.create_task(self._strong.run(over))
+            strong = group.create_task(self._strong.run(stop))
             others = [
-                group.create_task(self._prompts.run(over, self._plan.whole_s)),
-                group.create_task(self._conflicts.run(over, self._plan.whole_s)),
-                group.create_task(self._monitor.watch(over)),
+                group.create_task(self._prompts.run(stop, self._plan.total_s)),
+                group.create_task(self._conflicts.run(stop, self._plan.total_s)),
+                group.create_task(self._monitor.watch(stop)),
             ]
             try:
                 restored_s = await self._inject()
                 least_s = timeline.healed_s + self._plan.duration_s * _AFTER
-                await asyncio.sleep(max(self._plan.whole_s, least_s) - self._now_s())
+                await asyncio.sleep(max(self._plan.total_s, least_s) - self._now_s())
             finally:
                 timeline.end_s = self._now_s()
-                over.set()
+                stop.set()
             self._plan.progress("stopping clients and auditing all data")
             await asyncio.gather(*others)
             equal_s = await self._wait(self._replicas.is_converged)
@@ -244,7 +244,7 @@ class ScenarioRun:
         plan.progress("running the workload")
         await asyncio.sleep(plan.duration_s * _BEFORE)
         plan.progress(f"injecting the fault: {self._scenario.summary}")
-        harm = FaultInjector(
+        injector = FaultInjector(
             target=self._target,
             watcher=self._watcher,
             marker=self._prompts.marker,
@@ -257,7 +257,7 @@ class ScenarioRun:
         timeline.fault_s = self._now_s()
         burst = asyncio.create_task(self._burst.run(plan.span_s))
         try:
-            await self._scenario.act(harm)
+            await self._scenario.act(injector)
             timeline.healed_s = self._now_s()
             plan.progress("fault removed; waiting for recovery")
             restored_s = await self._restored()
@@ -276,11 +276,11 @@ class ScenarioRun:
         """
         missing = set(self._replicas.places)
 
-        async def whole() -> bool:
+        async def is_restored() -> bool:
             missing.difference_update(await self._replicas.converged())
             return not missing and not await self._under_replicated()
 
-        return await self._wait(whole)
+        return await self._wait(is_restored)
 
     async def _under_replicated(self) -> int:
         nodes = await self._watcher.status()
@@ -386,7 +386,7 @@ def run_on_release(
     file, tls = read_cluster_file(path), environment.tls_files()
     seeds = [member.address for member in file.map.shard_members(0)]
 
-    async def whole() -> ChaosReport:
+    async def connect_and_run() -> ChaosReport:
         async with api.connect(release.namespace) as kubernetes:
             async with AsyncAdmin(seeds, token=file.admin_token, tls=tls) as admin:
                 cluster_map, known = await admin.cluster_map(), await admin.credentials.all()
@@ -394,7 +394,7 @@ def run_on_release(
             target = await ReleaseTarget.find(kubernetes, release.name, file, cluster_map)
             return await _run(scenario, target, plan, access)
 
-    return asyncio.run(whole())
+    return asyncio.run(connect_and_run())
 
 
 def _check_abilities(scenario: Scenario, kind: type[TargetCluster], flag: str) -> None:

@@ -87,7 +87,7 @@ class Role:
                 limit=str(self.incarnation),
             )
 
-    def told(self, error: KvorumError) -> KvorumError:
+    def client_error(self, error: KvorumError) -> KvorumError:
         """Return the error to send; "namespace not found" is not final before the first sync."""
         if self.informed or not isinstance(error, NamespaceNotFoundError):
             return error
@@ -151,5 +151,5 @@ def error_frame(
     """Return an error frame; `is_fatal` ends the connection instead of one request."""
     flags = bulk.FATAL if is_fatal else 0
     return reply(
-        role, bulk.Opcode.ERROR, request_id, bulk.pack_error(role.told(error)), flags=flags
+        role, bulk.Opcode.ERROR, request_id, bulk.pack_error(role.client_error(error)), flags=flags
     )

@@ -109,7 +109,7 @@ class EventualMigrator:
                 await self._compare(order)
             case Action.AWAIT_REQUESTS:
                 await self._wait_applied(
-                    [one for one in self._served_slots.map.members if self._is_up(one)]
+                    [member for member in self._served_slots.map.members if self._is_up(member)]
                 )
                 await asyncio.sleep(GRACE_S)
             case Action.DROP:
@@ -143,7 +143,7 @@ class EventualMigrator:
                 task.cancel()
 
     async def _compare(self, order: Order) -> None:
-        """ShardCopier what is still missing, one member at a time so that no block is sent twice.
+        """Backfill what is still missing, one member at a time so that no block is sent twice.
 
         Each round verifies the previous one. Rounds stop when only a few blocks are missing, or
         when their number stops falling because the target rejects them.
@@ -168,10 +168,10 @@ class EventualMigrator:
 
     def _live_members(self, shard: int) -> list[Member]:
         """Return the members of a shard that are not known to be down."""
-        found = [one for one in self._served_slots.map.shard_members(shard) if self._is_up(one)]
-        if not found:
+        live = [member for member in self._served_slots.map.shard_members(shard) if self._is_up(member)]
+        if not live:
             raise UnavailableError(f"all members of shard {shard} are down", field="shard")
-        return found
+        return live
 
     def _is_up(self, member: Member) -> bool:
         if member == self._own:

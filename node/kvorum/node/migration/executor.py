@@ -1,7 +1,7 @@
 """The member's side of eventual-tier migration: forwarding, backfill and cleanup.
 
 While a slot migrates, `MigrationStreams` forwards new writes to the target shard and `ShardCopier`
-sends the existing blocks that it lacks. ShardCopier is based on comparison, so it can be interrupted
+sends the existing blocks that it lacks. Copying is based on comparison, so it can be interrupted
 and restarted at any point. `MigrationExecutor` runs the coordinator's orders and rejects stale
 ones.
 
@@ -363,17 +363,17 @@ class Fences:
 class MigrationExecutor:
     """Executes the coordinator's orders on this node."""
 
-    def __init__(self, context: MigrationContext, backfill: ShardCopier) -> None:
+    def __init__(self, context: MigrationContext, copier: ShardCopier) -> None:
         self._served_slots = context.standing
         self._driver = context.driver
         self._shard = context.lifecycle.identity.member.shard
-        self._backfill = backfill
+        self._copier = copier
         self._fences = Fences()
 
     async def backfill(
         self, order: shard_pb2.MoveOrder, scope: shard_pb2.BringScope.ValueType
     ) -> BackfillResult:
-        """ShardCopier the other shard; see `BringScope`.
+        """Backfill the other shard; see `BringScope`.
 
         Raises:
             InvalidArgumentError: the order is stale.
@@ -381,9 +381,9 @@ class MigrationExecutor:
         """
         request = self._request(order, self._batch(order))._replace(releasing=True)
         if scope == _SCOPES.BRING_SCOPE_DELETES:
-            return BackfillResult(await self._backfill.send_tombstones(request), more=False)
+            return BackfillResult(await self._copier.send_tombstones(request), more=False)
         zone_only = scope == _SCOPES.BRING_SCOPE_ZONE
-        return await self._backfill.send_blocks(request, zone_only=zone_only)
+        return await self._copier.send_blocks(request, zone_only=zone_only)
 
     async def drop_slots(self, order: shard_pb2.MoveOrder) -> bool:
         """Drop slots that another shard owns; return whether blocks remain.
@@ -404,7 +404,7 @@ class MigrationExecutor:
             )
         await self._served_slots.release(order.batch)
         request = self._request(order, batch)
-        if (await self._backfill.send_blocks(request)).more:
+        if (await self._copier.send_blocks(request)).more:
             return True
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + DROP_S
@@ -444,14 +444,14 @@ class MigrationExecutor:
 class OrphanCleanup:
     """Moves blocks in other shards' slots to their owners, every `repair_s`."""
 
-    def __init__(self, context: MigrationContext, backfill: ShardCopier) -> None:
+    def __init__(self, context: MigrationContext, copier: ShardCopier) -> None:
         self._interval_s = context.config.repair_s
         self._bytes_per_s = context.config.repair_max
         self._served_slots = context.standing
         self._view = context.groups.view
         self._driver = context.driver
         self._lifecycle = context.lifecycle
-        self._backfill = backfill
+        self._copier = copier
         self._tombstones_sent: set[int] = (
             set()
         )  # foreign slots whose tombstones were sent to the owner
@@ -478,7 +478,7 @@ class OrphanCleanup:
         for request in self._requests(
             await self._driver.apply(ListOccupiedSlots(self._foreign_slots()))
         ):
-            while (await self._backfill.send_blocks(request)).more:
+            while (await self._copier.send_blocks(request)).more:
                 pass
             count = await self._drop(request.slots)
             _LOG.info("orphaned blocks returned: shard=%d blocks=%d", request.shard, count)
@@ -489,7 +489,7 @@ class OrphanCleanup:
         if fresh := foreign - self._tombstones_sent:
             deletes = await self._driver.apply(ListTombstones(tuple(fresh)))
             for request in self._requests({one.slot for one in deletes}):
-                await self._backfill.send_tombstones(request)
+                await self._copier.send_tombstones(request)
         self._tombstones_sent = foreign
 
     def _requests(self, slots: Iterable[int]) -> list[BackfillRequest]:

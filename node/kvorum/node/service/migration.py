@@ -127,7 +127,7 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     async def Bring(
         self, request: shard_pb2.BringRequest, context: Context
     ) -> shard_pb2.BringResponse:
-        """ShardCopier the other shard of a batch."""
+        """Backfill the other shard of a batch."""
         self._authorizer.peer(request.context, context)
         result = await self._executor.backfill(request.order, request.scope)
         return shard_pb2.BringResponse(entries=result.entries, more=result.more)

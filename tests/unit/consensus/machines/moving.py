@@ -181,8 +181,8 @@ class World:
         old = set(other.blocks)
         half = {block for block in source.blocks if block % 2}
         return {
-            Action.SETTLE: [source.change(heard=step), target.change(heard=step)],
-            Action.CARRY: [target.add(half)],
+            Action.AWAIT_MEMBERS: [source.change(heard=step), target.change(heard=step)],
+            Action.COPY_BLOCKS: [target.add(half)],
             Action.IMPORT: [target.change(value=value)],
             Action.RESUME: [source.change(takes=True)],
             Action.COMPARE: [target.add(half), target.add(set(source.blocks))],
@@ -190,7 +190,7 @@ class World:
             Action.COMPLETE: [target.change(value=value), target.change(answers=True)],
             Action.LEAVE: [source.change(takes=False, answers=False)],
             Action.OPEN: [target.change(takes=True)],
-            Action.REST: [Message(source, lambda: self.maps.discard(0))],
+            Action.AWAIT_REQUESTS: [Message(source, lambda: self.maps.discard(0))],
             Action.DROP: [owner.add(old), other.drop(old)],
             Action.FORGET: [source.change(value=None)],
             Action.WITHDRAW: [target.change(answers=False, value=None)],

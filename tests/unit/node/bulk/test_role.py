@@ -45,11 +45,11 @@ def test_epoch_and_incarnation_must_match_or_be_zero() -> None:
 
 def test_unsynced_node_reports_a_missing_namespace_as_unavailable() -> None:
     missing, full = NamespaceNotFoundError("no namespace 'n'", field="name"), ArenaFullError("full")
-    assert role().told(missing) is missing
+    assert role().client_error(missing) is missing
     unsynced = role(informed=False)
-    told = unsynced.told(missing)
+    told = unsynced.client_error(missing)
     assert (told.code, told.field, told.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
-    assert unsynced.told(full) is full
+    assert unsynced.client_error(full) is full
     frame = bytes(error_frame(unsynced, 5, missing))
     assert bulk.parse_error(frame[bulk.HEADER_BYTES :]).code == ErrorCode.UNAVAILABLE
 

@@ -319,13 +319,14 @@ class Reservations:
         return runs
 
     def _runs_for_all(self, sizes: list[int]) -> list[int] | None:
+        """Allocate a run of each size in granules, evicting as needed; None unless all fit."""
         runs = self._allocator.allocate_many(sizes)
         victims = self._victims(None) if len(runs) < len(sizes) else iter(())
         try:
             while len(runs) < len(sizes):
-                short = sum(sizes[len(runs) :]) * GRANULE_BYTES
+                lacking = sum(sizes[len(runs) :]) * GRANULE_BYTES
                 before = self._allocator.free_bytes
-                while self._allocator.free_bytes - before < short:
+                while self._allocator.free_bytes - before < lacking:
                     if self._sweeper.reclaim(_RECLAIM_STEP):
                         continue
                     victim, size = next(victims), sizes[len(runs)]
@@ -334,7 +335,7 @@ class Reservations:
                         self._evict(victim)
                     else:
                         runs.append(run)
-                        short -= size * GRANULE_BYTES
+                        lacking -= size * GRANULE_BYTES
                 if len(runs) == len(sizes):
                     break
                 more = self._allocator.allocate_many(sizes[len(runs) :])
@@ -355,14 +356,14 @@ class Reservations:
         A single part needs contiguous memory. Once more than its size was freed without a fit,
         adjacent blocks are evicted in one step.
         """
-        need, is_one = sum(map(granule_bytes, sizes)), len(sizes) == 1
+        need, is_single = sum(map(granule_bytes, sizes)), len(sizes) == 1
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
         average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
-        short = need if is_one else need - allocator.free_bytes
+        lacking = need if is_single else need - allocator.free_bytes
         # Give up if other writes keep taking the freed memory; the write then evicts for itself.
-        is_hopeless = freed > _EVICT_AHEAD_FACTOR * need or not self._may_fit(need)
-        if is_hopeless or short <= _STEP_BLOCKS * average:
+        is_futile = freed > _EVICT_AHEAD_FACTOR * need or not self._may_fit(need)
+        if is_futile or lacking <= _STEP_BLOCKS * average:
             return None
         if self._sweeper.reclaim(_RECLAIM_STEP):
             return freed
@@ -370,11 +371,11 @@ class Reservations:
         try:
             for victim in islice(self._victims(None), _STEP_BLOCKS):
                 freed += self._store.arena_bytes(victim)
-                run = self._evict_for(victim, need, contiguous=is_one and freed > need)
+                run = self._evict_for(victim, need, contiguous=is_single and freed > need)
                 if run is not None:
                     allocator.free(run)
                     return None
-                if not is_one and need - allocator.free_bytes <= _STEP_BLOCKS * average:
+                if not is_single and need - allocator.free_bytes <= _STEP_BLOCKS * average:
                     return None
         except OverloadedError:
             return None  # the write itself reports the error
