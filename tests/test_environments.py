@@ -30,11 +30,11 @@ SELECTION = (
     "tests/unit/cli/test_main_flags.py",
     "tests/unit/core/codecs/test_exponent_pairs.py",
     "tests/unit/offload/test_software.py",
-    "tests/integration/cli/test_files.py::test_a_file_comes_back_as_it_was",
+    "tests/integration/cli/test_files.py::test_get_returns_the_bytes_of_a_stored_file",
     "tests/integration/cli/test_up.py::test_bad_flags_are_refused",
     "tests/integration/client/test_codecs.py",
     "tests/integration/node/test_tls.py",
-    "tests/integration/test_cold_stores.py::test_a_store_keeps_its_promises",
+    "tests/integration/test_cold_stores.py::test_store_satisfies_the_cold_store_contract",
 )
 
 

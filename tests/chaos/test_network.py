@@ -102,24 +102,24 @@ for line in sys.stdin:
         assert process.stdin is not None
         assert process.stdout is not None
 
-        def told() -> tuple[list[str], float, float]:
+        def observed() -> tuple[list[str], float, float]:
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write("\n")
             *errors, wall, monotonic = process.stdout.readline().split()
             return errors, float(wall) - time.time(), float(monotonic) - time.monotonic()
 
-        errors, skew_s, _ = told()
+        errors, skew_s, _ = observed()
         assert (errors, abs(skew_s) < 10) == ([], True)
         shim.fail_syncs(5)
         shim.skew(-3_600.25)
-        errors, skew_s, drift_s = told()
+        errors, skew_s, drift_s = observed()
         assert errors == ["5", "5"]
         assert shim.refused == 2
         assert abs(skew_s + 3_600.25) < 10
         assert abs(drift_s) < 10
         shim.fail_syncs(0)
         shim.skew(0.0)
-        errors, skew_s, _ = told()
+        errors, skew_s, _ = observed()
         assert (errors, abs(skew_s) < 10) == ([], True)
         process.stdin.close()

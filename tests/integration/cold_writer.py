@@ -2,7 +2,7 @@
 
 Run it as a script with a directory. For each input line `SEED CALLS` it forks a child (so that
 Python starts only once), which kills itself at its CALLS-th call that changes the disk: before,
-after or partway through it. Then it prints a line. The child logs complete lines to the file `said`
+after or partway through it. Then it prints a line. The child logs complete lines to `progress`
 beside the directory: `W number handle` once a block is durable, `T handle` before it is dropped and
 `D handle` after, and `L handle` if one had to be discarded.
 """
@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.unit.node.tiers.blocks import MIB, block, open_shop
+from tests.unit.node.tiers.blocks import MIB, block, open_cold_store
 
 SIZES = [100, 3_000, 4_096, 30_000, 65_536, 200_000]
 CALLS = ("pwritev", "write", "fdatasync", "fsync", "ftruncate", "unlink", "open")
@@ -73,23 +73,23 @@ def size_of(number: int) -> int:
 async def run(folder: Path, seed: int, calls: int) -> None:
     """Work until the end of the process."""
     rng = random.Random(seed)
-    said = os.open(folder.with_name("said"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    progress = os.open(folder.with_name("progress"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def say(*words: object) -> None:
         """Write one line with one call, so that a kill leaves whole lines."""
-        write_line(said, (" ".join(map(str, words)) + "\n").encode())
+        write_line(progress, (" ".join(map(str, words)) + "\n").encode())
 
     KillSwitch(rng, calls)
-    shop = await open_shop(
+    opened = await open_cold_store(
         folder, bytes_max=256 * MIB, segment_bytes=2 * MIB, compact_bytes_s=1 << 30
     )
-    alive = list(shop.offered)
+    alive = list(opened.offered)
     number = seed * NUMBERS
-    told = 0
+    reported = 0
     while True:
         numbers = range(number, number + rng.randint(1, 24))
         number = numbers.stop
-        answers = await shop.store.write([block(one, ((size_of(one),),)) for one in numbers])
+        answers = await opened.store.write([block(one, ((size_of(one),),)) for one in numbers])
         for one, handle in zip(numbers, answers, strict=True):
             if isinstance(handle, int):
                 alive.append(handle)
@@ -97,11 +97,11 @@ async def run(folder: Path, seed: int, calls: int) -> None:
         for handle in rng.sample(alive, len(alive) // 5):
             alive.remove(handle)
             say("T", handle)
-            shop.store.drop(handle)
+            opened.store.drop(handle)
             say("D", handle)
-        for handle in shop.lost[told:]:
+        for handle in opened.lost[reported:]:
             say("L", handle)
-        told = len(shop.lost)
+        reported = len(opened.lost)
 
 
 def main() -> None:

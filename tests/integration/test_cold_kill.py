@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.node.engine.events import ReplicaBlock
 from tests.integration.cold_writer import size_of
-from tests.unit.node.tiers.blocks import MIB, block, empty_like, open_shop, read_one
+from tests.unit.node.tiers.blocks import MIB, block, empty_like, open_cold_store, read_one
 
 pytestmark = pytest.mark.slow
 
@@ -38,14 +38,14 @@ def writers(folder: Path) -> Iterator[subprocess.Popen[str]]:
 
 def run_and_kill(maker: subprocess.Popen[str], folder: Path, seed: int) -> list[list[str]]:
     """Run a writer until it dies, and return its log."""
-    said = folder.with_name("said")
-    said.unlink(missing_ok=True)
+    progress = folder.with_name("progress")
+    progress.unlink(missing_ok=True)
     assert maker.stdin is not None
     assert maker.stdout is not None
     maker.stdin.write(f"{seed} {random.Random(seed).randint(1, CALLS_MAX)}\n")
     maker.stdin.flush()
     assert int(maker.stdout.readline()) == signal.SIGKILL, seed
-    return [line.split() for line in said.read_text().splitlines()]
+    return [line.split() for line in progress.read_text().splitlines()]
 
 
 @cache
@@ -59,19 +59,19 @@ async def check(folder: Path, expected: dict[int, int], dead: set[int]) -> None:
 
     Handles may be reused once their segment is gone, so `dead` has the numbers of blocks.
     """
-    shop = await open_shop(folder, bytes_max=256 * MIB, segment_bytes=2 * MIB)
-    assert dead.isdisjoint(made.group - 1 for made in shop.offered.values())
-    assert set(expected) <= set(shop.offered)
-    for handle, made in shop.offered.items():
+    opened = await open_cold_store(folder, bytes_max=256 * MIB, segment_bytes=2 * MIB)
+    assert dead.isdisjoint(made.group - 1 for made in opened.offered.values())
+    assert set(expected) <= set(opened.offered)
+    for handle, made in opened.offered.items():
         number = made.group - 1
         whole, parts = made_of(number)
         assert made == whole
         target = empty_like(parts)
-        await read_one(shop.store, handle, made, target)
+        await read_one(opened.store, handle, made, target)
         assert target == parts
         assert expected.get(handle, number) == number
         expected[handle] = number  # it was durable although not yet acknowledged
-    await shop.store.close()
+    await opened.store.close()
 
 
 async def test_after_fifty_kills_only_whole_blocks_are_served(tmp_path: Path) -> None:

@@ -26,9 +26,9 @@ from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
 from kvorum.node.tiers.stores import open_store
 from tests.integration.cold_servers import running_redis, running_s3
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, Time
+from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.shelves import EAGER, SIZE, Shelves
+from tests.unit.node.tiers.tiered_driver import EAGER, SIZE, TieredDriver
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +61,7 @@ def server(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any
 
 
 @asynccontextmanager
-async def node(folder: Path, url: str) -> AsyncIterator[Shelves]:
+async def node(folder: Path, url: str) -> AsyncIterator[TieredDriver]:
     """A node's engine and tiers with that store behind them."""
     time_, arena = Time(), Arena(8 * MIB)
     driver = ReadThroughDriver(Engine(EngineSettings(capacity_bytes=8 * MIB)), arena, Clock(time_))
@@ -75,14 +75,14 @@ async def node(folder: Path, url: str) -> AsyncIterator[Shelves]:
     await tiers.start()
     driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))
     try:
-        yield Shelves(driver, tiers, time_)
+        yield TieredDriver(driver, tiers, time_)
     finally:
         async with asyncio.timeout(30):
             await tiers.close()
 
 
-def here(shelves: Shelves, number: int) -> bool:
-    answer = shelves.ask(number)
+def here(tiered: TieredDriver, number: int) -> bool:
+    answer = tiered.ask(number)
     assert not isinstance(answer, Cold)
     if isinstance(answer, bytes):
         assert answer == payload(number, SIZE)
@@ -118,7 +118,7 @@ async def test_remote_store_outage_causes_only_misses_and_uploads_resume(
             assert second.tiers.status()["remote_corrupt"] == 0
 
 
-def _waits(shelves: Shelves) -> bool:
+def _waits(tiered: TieredDriver) -> bool:
     """Advance the time during which a remote miss is not retried."""
-    shelves.time.pass_ms(1_000)
+    tiered.time.pass_ms(1_000)
     return False

@@ -64,7 +64,7 @@ async def get(store: ColdStore, *names: ColdName) -> list[tuple[object, object] 
     return [(one.block, list(one.parts)) if isinstance(one, ColdValue) else None for one in found]
 
 
-async def test_a_store_keeps_its_promises(store: ColdStore) -> None:
+async def test_store_satisfies_the_cold_store_contract(store: ColdStore) -> None:
     values = [value(number) for number in range(20)]
     assert await store.put(values, 20.0) == [None] * 20
     names = [one.name for one in values]

@@ -24,7 +24,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="0:100", metavar="A:B", help="from A up to B, or one")
     parser.add_argument("--voters", type=int, default=3, choices=(3, 5))
     engine = parser.add_mutually_exclusive_group()
-    engine.add_argument("--ablate", default="", choices=("", *ABLATIONS), help="leave a cure out")
+    engine.add_argument("--ablate", default="", choices=("", *ABLATIONS), help="leave a fix out")
     engine.add_argument("--stock", action="store_true", help="the library as it comes")
     parser.add_argument("--machine", default="model", choices=("model", "shard"))
     parser.add_argument("--json", action="store_true")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from tests.sim.requests import Answer, Op, Request, Said
+from tests.sim.requests import Answer, Op, Request, Verdict
 from tests.sim.world import Event, World
 
 ATTEMPT_S = 2.0
@@ -102,16 +102,16 @@ class Client:
 
         # Timeouts vary between clients: some retry while the first attempt is still in flight.
         wait_s = 0.3 + ATTEMPT_S * self.random.random() ** 2
-        self._timer = self.world.after(wait_s, lambda: once(Answer(Said.UNKNOWN)))
+        self._timer = self.world.after(wait_s, lambda: once(Answer(Verdict.UNKNOWN)))
         self.ask(self._target, operation.request, once)
 
     def _answered(self, operation: Operation, answer: Answer) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if answer.said is Said.DONE:
+        if answer.verdict is Verdict.DONE:
             self._done(operation, answer)
             return
-        operation.maybe |= answer.said is Said.UNKNOWN
+        operation.maybe |= answer.verdict is Verdict.UNKNOWN
         self._target = answer.hint or self.random.choice(self.nodes)
         late = self.world.now_s - operation.invoke_s > GIVE_UP_S * self.random.random()
         if late or self.stopped or not self.may_retry:

@@ -22,7 +22,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.model import POISON
 from tests.sim.ports import SimClock, SimDiskPort, SimLinks
 from tests.sim.process import Process
-from tests.sim.requests import Answer, Op, Request, Said, Seen
+from tests.sim.requests import Answer, Op, Request, Seen, Verdict
 from tests.sim.subjects import Subject, Watched
 
 DEADLINE_S = 2.0
@@ -62,9 +62,9 @@ class EmbeddedNode:
     def handle(self, request: Request, reply: Callable[[Answer], None]) -> None:
         replica = self._replica
         if replica is None:
-            reply(Answer(Said.REFUSED))
+            reply(Answer(Verdict.REFUSED))
         elif request.raw == POISON and not self._subject.bears_poison:
-            reply(Answer(Said.REFUSED))  # as a service does that checks what it proposes
+            reply(Answer(Verdict.REFUSED))  # as a service does that checks what it proposes
         elif request.op is Op.READ:
             replica.read_barrier(DEADLINE_S, lambda found: self._read(request, found, reply))
         else:
@@ -93,11 +93,11 @@ class EmbeddedNode:
         self.process.point("proposal callback")
         if isinstance(outcome, Applied):
             if request.raw:
-                reply(Answer(Said.DONE))
+                reply(Answer(Verdict.DONE))
             else:
                 reply(self._subject.answer(request, outcome.index, outcome.result))
         elif request.raw == POISON and isinstance(outcome, InternalError):
-            reply(Answer(Said.DONE))
+            reply(Answer(Verdict.DONE))
         else:
             reply(refusal(outcome))
 
@@ -145,11 +145,11 @@ def refusal(error: KvorumError) -> Answer:
         KvorumError: the error is not expected for a simulated request.
     """
     if isinstance(error, NotLeaderError):
-        return Answer(Said.REFUSED, hint=error.leader)
+        return Answer(Verdict.REFUSED, hint=error.leader)
     if isinstance(error, OverloadedError | ReplicaStoppedError | DeadlineError):
-        return Answer(Said.REFUSED)
+        return Answer(Verdict.REFUSED)
     if isinstance(error, OutcomeUnknownError):
-        return Answer(Said.UNKNOWN)
+        return Answer(Verdict.UNKNOWN)
     raise error
 
 

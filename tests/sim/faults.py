@@ -11,9 +11,9 @@ from typing import Protocol
 
 from tests.sim.disk import SimDisk
 from tests.sim.fault_profiles import Kinds
+from tests.sim.fault_scripts import SCRIPT_S, SCRIPTS, Play, perform
 from tests.sim.model import POISON
 from tests.sim.network import Network
-from tests.sim.plots import PLOT_S, PLOTS, Play, perform
 from tests.sim.process import HostClock, Process
 from tests.sim.requests import Answer, Op, Request, Seen
 from tests.sim.world import World
@@ -87,10 +87,12 @@ class Faults:
     def __post_init__(self) -> None:
         self.random: random.Random = self.site.world.stream("faults")
         self._calls: dict[str, Callable[[], None]] = {
-            name: partial(self._play, PLOTS[name]) if name in PLOTS else getattr(self, f"_{name}")
+            name: partial(self._play, SCRIPTS[name])
+            if name in SCRIPTS
+            else getattr(self, f"_{name}")
             for name, _ in self.kinds.weights
         }
-        self._is_playing = False
+        self._is_running = False
 
     def begin(self, at_s: float) -> None:
         """Let the first fault come at `at_s`."""
@@ -100,11 +102,11 @@ class Faults:
         world = self.site.world
         if world.now_s >= self.end_s:
             return
-        if self._is_playing:  # a scripted sequence is not interrupted
+        if self._is_running:  # a scripted sequence is not interrupted
             world.after(FAULT_GAP_S, self._next)
             return
-        has_time = world.now_s + PLOT_S < self.end_s
-        fitting = [kind for kind in self.kinds.weights if has_time or kind[0] not in PLOTS]
+        has_time = world.now_s + SCRIPT_S < self.end_s
+        fitting = [kind for kind in self.kinds.weights if has_time or kind[0] not in SCRIPTS]
         names, weights = zip(*fitting, strict=True)
         kind = self.random.choices(names, weights)[0]
         self.counts[kind] += 1
@@ -112,12 +114,12 @@ class Faults:
         self._calls[kind]()
         world.after(self.random.expovariate(1 / FAULT_GAP_S), self._next)
 
-    def _play(self, plot: Play) -> None:
-        self._is_playing = True
-        perform(self.site, plot(self.site, self.random), self._played)
+    def _play(self, script: Play) -> None:
+        self._is_running = True
+        perform(self.site, script(self.site, self.random), self._played)
 
     def _played(self) -> None:
-        self._is_playing = False
+        self._is_running = False
 
     # The victim is often the leader, where a fault matters most.
 

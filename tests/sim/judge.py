@@ -69,7 +69,7 @@ def _replay(
             if operation.answer != truth:
                 oracle.broken("not-linearizable", f"{operation}, the log says {truth}")
     for operation in (operation for left in reads.values() for operation in left):
-        oracle.broken("not-linearizable", f"read at an index that nobody applied: {operation}")
+        oracle.broken("not-linearizable", f"read at an index that no replica applied: {operation}")
     for name, effect in effects.items():
         if len(effect.successes) > 1:
             oracle.broken("applied-twice", f"{name}: {effect.successes}")

@@ -95,7 +95,7 @@ class Node:
 
     def on_removed(self, error):
         assert error is None
-        assert self not in self.world.nodes.values(), "a member was told that it is retired"
+        assert self not in self.world.nodes.values(), "a current member was reported as retired"
         self.is_retired = True
         self._task.cancel()
 

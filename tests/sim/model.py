@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from kvorum.consensus.errors import CorruptSnapshotError
 from kvorum.consensus.interface import Restoration
-from tests.sim.requests import Answer, Op, Request, Said
+from tests.sim.requests import Answer, Op, Request, Verdict
 
 ENTRY = struct.Struct("<BQQ")
 SESSION = struct.Struct("<HI25s")
@@ -45,7 +45,9 @@ class Model:
         known = self.sessions.get(request.client)
         if known is not None and request.sequence <= known[0]:
             # Older than the newest: no client waits for it, and it must not take effect.
-            return known[1] if request.sequence == known[0] else Answer(Said.DONE, index).encode()
+            return (
+                known[1] if request.sequence == known[0] else Answer(Verdict.DONE, index).encode()
+            )
         result = self._change(index, request).encode()
         self.sessions[request.client] = (request.sequence, result)
         return result
@@ -53,17 +55,17 @@ class Model:
     def _change(self, index: int, request: Request) -> Answer:
         version, value = self.entries.get(request.key, (0, 0))
         if request.op is Op.CAS and request.expected != version:
-            return Answer(Said.DONE, index, False, version, value)
+            return Answer(Verdict.DONE, index, False, version, value)
         if request.op is Op.DELETE:
             self.entries.pop(request.key, None)
-            return Answer(Said.DONE, index, True)
+            return Answer(Verdict.DONE, index, True)
         self.entries[request.key] = (index, request.value)
-        return Answer(Said.DONE, index, True, index, request.value)
+        return Answer(Verdict.DONE, index, True, index, request.value)
 
     def read(self, key: int) -> Answer:
         """What the key has now."""
         version, value = self.entries.get(key, (0, 0))
-        return Answer(Said.DONE, self.index, True, version, value)
+        return Answer(Verdict.DONE, self.index, True, version, value)
 
     def encode(self) -> bytes:
         """All of it; equal states have equal bytes."""

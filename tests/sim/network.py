@@ -57,7 +57,7 @@ class Connection:
     ways: dict[str, Direction]
     """By the name of the receiver."""
     broken: bool = False
-    told: set[str] = field(default_factory=set)
+    notified: set[str] = field(default_factory=set)
     """The ends that were notified of the connection, but not yet of its loss."""
 
 
@@ -110,7 +110,7 @@ class Network:
         """Send over the connection of `epoch` (None: the current one); False if it is gone."""
         name = end.process.name
         connection = self._held.get((name, peer))
-        if connection is None or name not in connection.told:
+        if connection is None or name not in connection.notified:
             return False
         if epoch not in (None, connection.epoch):
             return False
@@ -188,7 +188,7 @@ class Network:
     def _arrive(self, connection: Connection, receiver: str) -> None:
         direction = connection.ways[receiver]
         sender = next(name for name in connection.ends if name != receiver)
-        if receiver not in connection.told or not direction.frames or not direction.still:
+        if receiver not in connection.notified or not direction.frames or not direction.still:
             return
         opens_s = self.paths[sender, receiver].closed_until_s
         if opens_s > self._world.now_s:
@@ -217,8 +217,8 @@ class Network:
         peer = next(other for other in connection.ends if other != name)
         if self._held.get((name, peer)) is connection:
             del self._held[name, peer]
-        if name in connection.told:
-            connection.told.discard(name)
+        if name in connection.notified:
+            connection.notified.discard(name)
             self._world.note(name, f"disconnected from {peer}")
             connection.ends[name].down(peer, connection.epoch)
         self._dial(name, peer)
@@ -255,10 +255,10 @@ class Network:
         for name, peer in (pair, pair[::-1]):
             old = self._held.get((name, peer))
             self._held[name, peer] = connection
-            stand = lambda name=name, old=old: self._stand(connection, name, old)  # noqa: E731
-            self._world.at(self._world.now_s, stand, both[name].process)
+            establish = lambda name=name, old=old: self._establish(connection, name, old)  # noqa: E731
+            self._world.at(self._world.now_s, establish, both[name].process)
 
-    def _stand(self, connection: Connection, name: str, old: Connection | None) -> None:
+    def _establish(self, connection: Connection, name: str, old: Connection | None) -> None:
         """Notify one end of a new connection, which ends its previous one."""
         if old is not None:
             self._break(old, {})
@@ -266,7 +266,7 @@ class Network:
         if connection.broken:
             self._learn(connection, name)
             return
-        connection.told.add(name)
+        connection.notified.add(name)
         peer = next(other for other in connection.ends if other != name)
         self._world.note(name, f"connected to {peer}")
         connection.ends[name].up(peer, connection.epoch)

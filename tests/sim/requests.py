@@ -53,7 +53,7 @@ class Request:
         return cls(client, sequence, Op(op), key, value, expected)
 
 
-class Said(enum.Enum):
+class Verdict(enum.Enum):
     """The status of a response."""
 
     DONE = "done"
@@ -75,7 +75,7 @@ class Answer:
         hint: the leader, if the request went to another node.
     """
 
-    said: Said
+    verdict: Verdict
     at: int = 0
     ok: bool = False
     version: int = NO_VERSION
@@ -90,7 +90,7 @@ class Answer:
 
     @classmethod
     def decode(cls, result: bytes) -> Answer:
-        return cls(Said.DONE, *cls.FORM.unpack(result))
+        return cls(Verdict.DONE, *cls.FORM.unpack(result))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from tests.sim.fault_profiles import ALL, Kinds
 from tests.sim.faults import Faults
 from tests.sim.judge import acknowledged, judge
 from tests.sim.oracle import Violation
-from tests.sim.requests import Answer, Op, Request, Said
+from tests.sim.requests import Answer, Op, Request, Verdict
 from tests.sim.subjects import ModelSubject, Subject
 from tests.sim.world import StandstillError, World
 
@@ -192,7 +192,7 @@ class RetriedRequest:
         self._cluster.world.after(0.3, self.ask)
 
     def _answered(self, answer: Answer) -> None:
-        self.done = self.done or answer.said is Said.DONE
+        self.done = self.done or answer.verdict is Verdict.DONE
 
 
 def _converged(cluster: Cluster) -> bool:

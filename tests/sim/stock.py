@@ -22,7 +22,7 @@ from tests.sim.disk import Inode
 from tests.sim.network import Network
 from tests.sim.oracle import Oracle
 from tests.sim.process import Process, running
-from tests.sim.requests import Answer, Request, Said, Seen
+from tests.sim.requests import Answer, Request, Seen, Verdict
 
 # The library has no types: all of it is Any here.
 stock_engine: Any = importlib.import_module("pysyncobj.syncobj")
@@ -292,9 +292,9 @@ class StockNode:
         def done(index: int | None, error: int) -> None:
             self.process.point("callback")
             if error == stock_engine.FAIL_REASON.SUCCESS:
-                reply(Answer(Said.DONE, index or 0, True, index or 0, request.value))
+                reply(Answer(Verdict.DONE, index or 0, True, index or 0, request.value))
             else:
-                reply(Answer(Said.UNKNOWN))
+                reply(Answer(Verdict.UNKNOWN))
 
         self._guarded(
             partial(self.machine.put, f"{request.client}/{request.sequence}", callback=done)

@@ -32,7 +32,7 @@ from kvorum.core import limits
 from tests.sim.model import Model
 from tests.sim.oracle import Oracle
 from tests.sim.process import Process
-from tests.sim.requests import Answer, Op, Request, Said
+from tests.sim.requests import Answer, Op, Request, Verdict
 
 NAMESPACE = 1
 SESSION_DEADLINE_MS = 60_000
@@ -169,23 +169,27 @@ class ShardSubject:
         if decoded.outcome is Outcome.OK:
             deleted = request.op is Op.DELETE
             return Answer(
-                Said.DONE, index, True, 0 if deleted else version, 0 if deleted else request.value
+                Verdict.DONE,
+                index,
+                True,
+                0 if deleted else version,
+                0 if deleted else request.value,
             )
         if decoded.outcome is Outcome.NOT_FOUND:
-            return Answer(Said.DONE, index, True)
+            return Answer(Verdict.DONE, index, True)
         if decoded.outcome is Outcome.CONDITION:
-            return Answer(Said.DONE, index, False, version)
+            return Answer(Verdict.DONE, index, False, version)
         if decoded.outcome is Outcome.SEQUENCE_OLD:  # a late attempt at what the client gave up
-            return Answer(Said.UNKNOWN)
+            return Answer(Verdict.UNKNOWN)
         raise AssertionError(f"{request} was answered {decoded.outcome.name}")
 
     def read(self, machine: StateMachine, key: int) -> Answer:
         assert isinstance(machine, ShardMachine)
         found = machine.named.find(named_key(NAMESPACE, f"key-{key}"), machine.clock_ms)
         if found is None:
-            return Answer(Said.DONE, machine.applied, True)
+            return Answer(Verdict.DONE, machine.applied, True)
         value = int.from_bytes(found.data, "little")
-        return Answer(Said.DONE, machine.applied, True, found.version, value)
+        return Answer(Verdict.DONE, machine.applied, True, found.version, value)
 
     def digest(self, machine: StateMachine) -> bytes:
         assert isinstance(machine, ShardMachine)

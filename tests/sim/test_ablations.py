@@ -56,10 +56,10 @@ def test_every_ablation_has_a_failing_seed_entry() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("cure", "first"), FAILING.items(), ids=FAILING)
-def test_some_seed_fails_without_the_fix(cure: str, first: int) -> None:
+@pytest.mark.parametrize(("fix", "first"), FAILING.items(), ids=FAILING)
+def test_some_seed_fails_without_the_fix(fix: str, first: int) -> None:
     step = len(FAULT_PROFILES) + 1
     for seed in dict.fromkeys([first, *range(first % step, TRIED * step, step)]):
-        if simulate(seed, Choice(voters=VOTERS.get(cure, 3), ablate=cure)).violations:
+        if simulate(seed, Choice(voters=VOTERS.get(fix, 3), ablate=fix)).violations:
             return
-    pytest.fail(f"{TRIED} seeds hold without {cure}")
+    pytest.fail(f"{TRIED} seeds hold without {fix}")

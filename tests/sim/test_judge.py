@@ -7,7 +7,7 @@ from tests.sim.clients import Operation, Outcome
 from tests.sim.judge import judge
 from tests.sim.model import Model
 from tests.sim.oracle import Oracle
-from tests.sim.requests import Answer, Op, Request, Said
+from tests.sim.requests import Answer, Op, Request, Verdict
 from tests.sim.subjects import ModelSubject
 from tests.sim.world import World
 
@@ -29,7 +29,7 @@ class History:
         return operation
 
     def read(self, key: int, at: int, found: tuple[int, int], begin_s: float, end_s: float) -> None:
-        answer = Answer(Said.DONE, at, True, *found)
+        answer = Answer(Verdict.DONE, at, True, *found)
         request = Request(99, len(self.history) + 1, Op.READ, key)
         self.history.append(Operation(request, begin_s, end_s, Outcome.OK, answer))
 
@@ -74,7 +74,7 @@ def test_read_older_than_an_earlier_read_is_found(story: History) -> None:
 
 
 def test_an_acknowledged_write_that_is_in_no_log_is_found(story: History) -> None:
-    answer = Answer(Said.DONE, 8, True, 8, 44)
+    answer = Answer(Verdict.DONE, 8, True, 8, 44)
     story.history.append(Operation(Request(1, 3, Op.PUT, 6, 44), 6.0, 7.0, Outcome.OK, answer))
     assert story.kinds() == ["lost-write"]
 
@@ -82,13 +82,13 @@ def test_an_acknowledged_write_that_is_in_no_log_is_found(story: History) -> Non
 def test_a_write_that_took_effect_twice_is_found(story: History) -> None:
     """A second effect of one sequence would be acknowledged at the second index."""
     operation = story.write(8, Request(2, 1, Op.PUT, 5, 22), 8.0, 9.0)
-    operation.answer = Answer(Said.DONE, 8, True, 8, 22)
+    operation.answer = Answer(Verdict.DONE, 8, True, 8, 22)
     assert "wrong-answer" in story.kinds()
 
 
 def test_a_wrong_answer_to_compare_and_set_is_found(story: History) -> None:
     operation = story.write(8, Request(3, 1, Op.CAS, 5, 55, 3), 8.0, 9.0)
-    operation.answer = Answer(Said.DONE, 8, True, 8, 55)
+    operation.answer = Answer(Verdict.DONE, 8, True, 8, 55)
     assert story.kinds() == ["wrong-answer", "history"]
 
 

@@ -15,16 +15,16 @@ class Listener:
     """Records the events that it receives from the network."""
 
     process: Process
-    heard: list[tuple[str, str, int, bytes]] = field(default_factory=list)
+    events_seen: list[tuple[str, str, int, bytes]] = field(default_factory=list)
 
     def up(self, peer: str, epoch: int) -> None:
-        self.heard.append(("up", peer, epoch, b""))
+        self.events_seen.append(("up", peer, epoch, b""))
 
     def down(self, peer: str, epoch: int) -> None:
-        self.heard.append(("down", peer, epoch, b""))
+        self.events_seen.append(("down", peer, epoch, b""))
 
     def receive(self, peer: str, epoch: int, frame: bytes) -> None:
-        self.heard.append(("frame", peer, epoch, frame))
+        self.events_seen.append(("frame", peer, epoch, frame))
 
 
 def process(world: World, name: str) -> Process:
@@ -60,7 +60,7 @@ def check_contract(listener: Listener) -> None:
     voter_state: dict[str, int] = {}
     last: dict[str, int] = {}
     newest: dict[str, int] = {}
-    for what, peer, epoch, frame in listener.heard:
+    for what, peer, epoch, frame in listener.events_seen:
         if what == "up":
             assert peer not in voter_state
             assert epoch > newest.get(peer, 0)
@@ -85,16 +85,16 @@ def test_frames_and_connection_events_stay_ordered_under_faults() -> None:
     for seed in range(8):
         for listener in chatter(seed, storm).values():
             check_contract(listener)
-            assert sum(what == "up" for what, *_ in listener.heard) > 5
+            assert sum(what == "up" for what, *_ in listener.events_seen) > 5
 
 
 def test_a_break_loses_frames_and_the_ends_learn_at_different_times() -> None:
     lost, apart = set(), set()
     for seed in range(8):
         ends = chatter(seed, lambda _world, network: network.cut("a", "b"))
-        frames = [int(entry[3]) for entry in ends["b"].heard if entry[:2] == ("frame", "a")]
+        frames = [int(entry[3]) for entry in ends["b"].events_seen if entry[:2] == ("frame", "a")]
         lost.add(any(later - earlier > 2 for earlier, later in pairwise(frames)))
-        events = [[entry[:2] for entry in ends[name].heard] for name in "ab"]
+        events = [[entry[:2] for entry in ends[name].events_seen] for name in "ab"]
         apart.add(abs(events[0].index(("down", "b")) - events[1].index(("down", "a"))) > 30)
     assert True in lost
     assert True in apart
@@ -102,8 +102,8 @@ def test_a_break_loses_frames_and_the_ends_learn_at_different_times() -> None:
 
 def test_one_way_block_delays_frames_without_losing_them() -> None:
     ends = chatter(3, lambda world, network: network.block([("a", "b")], world.now_s + 2.0))
-    forth = [e for e in ends["b"].heard if e[0] == "frame" and e[1] == "a"]
-    back = [e for e in ends["a"].heard if e[0] == "frame" and e[1] == "b"]
+    forth = [e for e in ends["b"].events_seen if e[0] == "frame" and e[1] == "a"]
+    back = [e for e in ends["a"].events_seen if e[0] == "frame" and e[1] == "b"]
     assert len(forth) > 600
     assert abs(len(forth) - len(back)) < 15, "what was blocked arrives afterwards"
 
@@ -115,5 +115,5 @@ def test_peers_are_notified_when_a_process_dies() -> None:
         network.leave("a", silently=False)
 
     ends = chatter(1, kill)
-    assert ends["b"].heard[-1][1] == "c"
-    assert ("down", "a") in [(what, peer) for what, peer, *_ in ends["b"].heard]
+    assert ends["b"].events_seen[-1][1] == "c"
+    assert ("down", "a") in [(what, peer) for what, peer, *_ in ends["b"].events_seen]

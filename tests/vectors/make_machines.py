@@ -174,9 +174,9 @@ def _control() -> Iterable[Step]:
     policy = NamespacePolicy(3, 9_000, 5_000, 1 << 40, 2, 1, 2)
     new = Member("k-a-1", "a", 1, "[::1]:7411")
     guard = control.LeaseGuard("scale", 13)
-    born = control.Bootstrap("kvorum", 4, SlotMap.even(1), members)
+    command = control.Bootstrap("kvorum", 4, SlotMap.even(1), members)
     create = control.create_namespace("t", "n", FINGERPRINT, policy)
-    yield "birth", Kind.BOOTSTRAP, born.encode(), now
+    yield "birth", Kind.BOOTSTRAP, command.encode(), now
     yield "namespace", Kind.CREATE_NAMESPACE, create, now
     yield "namespace again", Kind.CREATE_NAMESPACE, create, now
     change = control.change_namespace("t", "n", policy._replace(replicas=2), 1)

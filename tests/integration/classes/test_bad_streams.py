@@ -92,7 +92,7 @@ def gap(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
     return messages
 
 
-def length_lies(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
+def wrong_length(messages: list[cache_pb2.PutRequest]) -> list[cache_pb2.PutRequest]:
     """Declare a length that differs from the payload's."""
     messages[1].chunks[0].length = 99
     return messages
@@ -125,7 +125,7 @@ BREAKS: list[tuple[Break, str]] = [
     (another_version, "protocol_version"),
     (unknown_item, "chunks"),
     (gap, "offset"),
-    (length_lies, "chunks"),
+    (wrong_length, "chunks"),
     (length_is_huge, "chunks"),
     (payload_too_large, "payload"),
 ]

@@ -32,7 +32,7 @@ def write(path: Path, size: int, seed: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 1, 5_000, 4 * MIB - 64, 4 * MIB - 63, 9 * MIB + 7])
-def test_a_file_comes_back_as_it_was(kvorum: Kvorum, tmp_path: Path, size: int) -> None:
+def test_get_returns_the_bytes_of_a_stored_file(kvorum: Kvorum, tmp_path: Path, size: int) -> None:
     content = write(tmp_path / "in", size)
     name = f"file of {size} bytes, ä"
     stored = kvorum("put", str(tmp_path / "in"), "--name", name, "--json")

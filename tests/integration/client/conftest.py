@@ -12,7 +12,7 @@ import pytest
 from kvorum.client import AsyncClient, ClientSettings, Fetched, Fingerprint, Hit, NamespacePolicy
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.layout import BlockLayout
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
 LONG_TIMEOUTS: Final = ClientSettings(
@@ -27,14 +27,14 @@ class Connect(Protocol):
     """Makes clients that are connected, and closed when the test ends."""
 
     async def __call__(
-        self, cluster: LyingCluster, fingerprint: Fingerprint = OPAQUE, **options: Any
+        self, cluster: FaultyCluster, fingerprint: Fingerprint = OPAQUE, **options: Any
     ) -> AsyncClient: ...
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[LyingCluster]:
+async def cluster() -> AsyncIterator[FaultyCluster]:
     """Three zones of one node."""
-    async with lying_cluster() as made:
+    async with faulty_cluster() as made:
         yield made
 
 
@@ -44,7 +44,7 @@ async def connect() -> AsyncIterator[Connect]:
     async with AsyncExitStack() as stack:
 
         async def make(
-            cluster: LyingCluster, fingerprint: Fingerprint = OPAQUE, **options: Any
+            cluster: FaultyCluster, fingerprint: Fingerprint = OPAQUE, **options: Any
         ) -> AsyncClient:
             chosen: dict[str, Any] = {
                 "namespace": "n",

@@ -20,7 +20,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from tests.integration.client.conftest import EVERYWHERE, LONG_TIMEOUTS, Case, Connect
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster, stop
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
 HEDGED = ClientSettings(
@@ -28,7 +28,7 @@ HEDGED = ClientSettings(
 )
 
 
-async def test_full_hit_queries_only_the_own_zone(cluster: LyingCluster, connect: Connect) -> None:
+async def test_full_hit_queries_only_the_own_zone(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(4)
     await case.store(client)
     hit = await case.find(client)
@@ -42,7 +42,7 @@ async def test_full_hit_queries_only_the_own_zone(cluster: LyingCluster, connect
 
 
 async def test_partial_hits_from_several_zones_are_merged(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(6)
     await case.store(client)
@@ -59,7 +59,7 @@ async def test_partial_hits_from_several_zones_are_merged(
 
 
 async def test_segments_on_several_shards_are_looked_up_at_their_owners(connect: Connect) -> None:
-    async with lying_cluster(zones="ab", shards=4) as cluster:
+    async with faulty_cluster(zones="ab", shards=4) as cluster:
         client = await connect(cluster)
         case = Case(128 * 5)
         case.data = [b"x"] * len(case.data)
@@ -74,7 +74,7 @@ async def test_segments_on_several_shards_are_looked_up_at_their_owners(connect:
         assert case.is_prefix(await client.fetch(hit), len(case.data))
 
 
-async def test_a_slow_node_is_hedged(cluster: LyingCluster, connect: Connect) -> None:
+async def test_a_slow_node_is_hedged(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster, settings=HEDGED), Case(2)
     await case.store(client)
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
@@ -86,7 +86,7 @@ async def test_a_slow_node_is_hedged(cluster: LyingCluster, connect: Connect) ->
 
 
 async def test_lookup_fails_over_without_hedge_budget(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     settings = ClientSettings(
         lookup_budget_s=20, hedge_budget=0.0, hedge_burst=0, breaker_timeouts=1_000
@@ -103,7 +103,7 @@ async def test_lookup_fails_over_without_hedge_budget(
     assert client.stats.failovers >= 1
 
 
-async def test_lookup_fails_over_on_an_error(cluster: LyingCluster, connect: Connect) -> None:
+async def test_lookup_fails_over_on_an_error(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
     cluster.copy(cluster.node("a"), cluster.node("b"), cluster.node("c"))
@@ -112,7 +112,7 @@ async def test_lookup_fails_over_on_an_error(cluster: LyingCluster, connect: Con
 
 
 async def test_lookup_returns_immediately_once_all_breakers_are_open(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """Kill all; when every breaker is open a lookup with a budget of a minute returns at once."""
     client, case = await connect(cluster, settings=ClientSettings(backoff_max_s=1.0)), Case(2)
@@ -142,7 +142,7 @@ async def test_lookup_returns_immediately_after_a_failed_connect() -> None:
 
 
 async def test_prompt_shorter_than_a_block_sends_no_request(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client = await connect(cluster)
     hit = await client.lookup(range(15))
@@ -161,7 +161,7 @@ async def test_prompt_shorter_than_a_block_sends_no_request(
     ],
 )
 async def test_lookup_errors_map_to_miss_reasons(
-    cluster: LyingCluster, connect: Connect, error: KvorumError, reason: MissReason
+    cluster: FaultyCluster, connect: Connect, error: KvorumError, reason: MissReason
 ) -> None:
     client = await connect(cluster)
     cluster.every(lambda faults: faults.errors.update(Lookup=error))
@@ -179,7 +179,7 @@ async def test_lookup_errors_map_to_miss_reasons(
     ids=lambda error: type(error).__name__,
 )
 async def test_connect_raises_non_retryable_errors_immediately(
-    cluster: LyingCluster, error: KvorumError
+    cluster: FaultyCluster, error: KvorumError
 ) -> None:
     cluster.every(lambda faults: faults.errors.update(GetNamespace=error))
     async with AsyncClient(cluster.endpoints, namespace="n", fingerprint=OPAQUE) as client:
@@ -188,7 +188,7 @@ async def test_connect_raises_non_retryable_errors_immediately(
                 await client.connect(timeout_s=60)
 
 
-async def test_connect_waits_for_a_starting_cluster(cluster: LyingCluster) -> None:
+async def test_connect_waits_for_a_starting_cluster(cluster: FaultyCluster) -> None:
     cluster.every(lambda faults: faults.errors.update(GetTopology=UnavailableError("starting")))
 
     async def heal() -> None:
@@ -201,10 +201,10 @@ async def test_connect_waits_for_a_starting_cluster(cluster: LyingCluster) -> No
     ):
         group.create_task(heal())
         await client.connect(timeout_s=60)
-        assert (await client.topology()).cluster == "lies"
+        assert (await client.topology()).cluster == "faulty"
 
 
-async def test_one_good_endpoint_is_enough(cluster: LyingCluster) -> None:
+async def test_one_good_endpoint_is_enough(cluster: FaultyCluster) -> None:
     """A dead one, a hung one and a good one."""
     cluster.node("b").faults.hung.add("GetTopology")
     endpoints = ("127.0.0.1:9", cluster.node("b").member.address, cluster.node("c").member.address)
@@ -212,7 +212,7 @@ async def test_one_good_endpoint_is_enough(cluster: LyingCluster) -> None:
         await client.connect(timeout_s=20)
 
 
-async def test_missing_namespace_is_not_created_with_create_false(cluster: LyingCluster) -> None:
+async def test_missing_namespace_is_not_created_with_create_false(cluster: FaultyCluster) -> None:
     client = AsyncClient(cluster.endpoints, namespace="n", fingerprint=OPAQUE, create=False)
     async with client, asyncio.timeout(20):
         with pytest.raises(NamespaceNotFoundError):
@@ -223,7 +223,7 @@ async def test_missing_namespace_is_not_created_with_create_false(cluster: Lying
 
 
 async def test_a_namespace_of_another_model_is_a_conflict(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     await connect(cluster, OPAQUE)
     async with AsyncClient(cluster.endpoints, namespace="n", fingerprint=TENSORS) as client:
@@ -235,7 +235,7 @@ async def test_a_namespace_of_another_model_is_a_conflict(
 
 
 async def test_concurrently_created_namespace_is_used(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """Method: it appears, with another policy, between GetNamespace and CreateNamespace."""
     await connect(cluster)
@@ -255,7 +255,7 @@ async def test_concurrently_created_namespace_is_used(
 
 
 async def test_client_ignores_a_node_with_a_foreign_map(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     cluster.node("a").faults.digest = b"s" * 32
     client = await connect(cluster)
@@ -271,7 +271,7 @@ async def test_bad_tokens_are_refused_even_when_the_cluster_is_dead(tokens: obje
 
 
 async def test_client_in_another_zone_reads_from_its_own_replica(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     first = await connect(cluster)
     second = await connect(cluster, settings=LONG_TIMEOUTS, zone="b", policy=EVERYWHERE)

@@ -14,15 +14,15 @@ from kvorum.core.keys import chain
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import cache_pb2
 from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect, draw_tensor
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
-from tests.integration.client.lying_node import SALT
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster
+from tests.integration.client.faulty_node import SALT
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
 LAYOUT = BlockLayout.of(TENSORS)
 
 
 async def test_store_announces_the_key_slot_parent_and_frames_of_each_block(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 3 + 5, 1), draw_tensor(3, 1)
@@ -46,7 +46,7 @@ async def test_store_announces_the_key_slot_parent_and_frames_of_each_block(
     assert stored == [block.tobytes() for block in LAYOUT.split(kv, 3)]
 
 
-async def test_store_can_start_after_a_hit(cluster: LyingCluster, connect: Connect) -> None:
+async def test_store_can_start_after_a_hit(cluster: FaultyCluster, connect: Connect) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 4, 1), draw_tensor(4, 1)
     await client.store(tokens[:32], kv[:, :, :, :32])
@@ -58,7 +58,7 @@ async def test_store_can_start_after_a_hit(cluster: LyingCluster, connect: Conne
     assert fetched.kv.tobytes() == kv.tobytes()
 
 
-async def test_a_store_of_no_block_is_empty(cluster: LyingCluster, connect: Connect) -> None:
+async def test_a_store_of_no_block_is_empty(cluster: FaultyCluster, connect: Connect) -> None:
     client = await connect(cluster, TENSORS)
     result = await client.store(range(20), draw_tensor(0, 1), first_block=1)
     assert result.blocks == ()
@@ -66,14 +66,14 @@ async def test_a_store_of_no_block_is_empty(cluster: LyingCluster, connect: Conn
     assert cluster.calls("Put") == 0
 
 
-async def test_overwrite_sets_the_put_condition(cluster: LyingCluster, connect: Connect) -> None:
+async def test_overwrite_sets_the_put_condition(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(1)
     await client.store(case.tokens, case.data, overwrite=True)
     assert cluster.node("a").openings[0].condition == cache_pb2.PUT_CONDITION_OVERWRITE
 
 
 async def test_already_stored_blocks_count_as_success(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -83,7 +83,7 @@ async def test_already_stored_blocks_count_as_success(
     assert client.stats.stored_blocks == {"STORED": 2, "ALREADY_STORED": 2}
 
 
-async def test_large_stores_are_sent_in_batches(cluster: LyingCluster, connect: Connect) -> None:
+async def test_large_stores_are_sent_in_batches(cluster: FaultyCluster, connect: Connect) -> None:
     settings = replace(LONG_TIMEOUTS, put_batch_bytes=1 << 20)
     client, case = await connect(cluster, settings=settings), Case(7)
     case.data = [draw_bytes(400_000, at) for at in range(7)]
@@ -100,7 +100,7 @@ async def test_large_stores_are_sent_in_batches(cluster: LyingCluster, connect: 
 
 @pytest.mark.slow
 async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> None:
-    async with lying_cluster(zones="a") as cluster:
+    async with faulty_cluster(zones="a") as cluster:
         client, case = await connect(cluster), Case(2_600)
         case.data = [at.to_bytes(2, "little") for at in range(2_600)]
         await case.store(client)
@@ -114,7 +114,7 @@ async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> 
 
 @pytest.mark.parametrize("kind", ["none", "array", "window", "scattered", "flat"])
 async def test_tensor_is_fetched_into_any_kind_of_destination(
-    cluster: LyingCluster, connect: Connect, kind: str
+    cluster: FaultyCluster, connect: Connect, kind: str
 ) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 3, 1), draw_tensor(3, 1)
@@ -141,7 +141,7 @@ async def test_tensor_is_fetched_into_any_kind_of_destination(
 
 @pytest.mark.parametrize("layers", [(0, 1), (1, 2), (0, 2)])
 async def test_fetch_can_read_a_range_of_layers(
-    cluster: LyingCluster, connect: Connect, layers: tuple[int, int]
+    cluster: FaultyCluster, connect: Connect, layers: tuple[int, int]
 ) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 2, 1), draw_tensor(2, 1)
@@ -161,7 +161,7 @@ async def test_fetch_can_read_a_range_of_layers(
 
 
 async def test_a_fetch_reads_the_group_that_the_lookup_found(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """Another group of the same block, elsewhere, is no replacement: its parts must not mix."""
     client, case = await connect(cluster), Case(2)
@@ -176,7 +176,7 @@ async def test_a_fetch_reads_the_group_that_the_lookup_found(
 
 
 async def test_partial_store_requires_a_writer_and_announces_its_part(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     two = replace(TENSORS, tp_size=2)
     kv = draw_tensor(1, 1)[:, :, :2]
@@ -193,7 +193,7 @@ async def test_partial_store_requires_a_writer_and_announces_its_part(
 
 
 async def test_calls_without_payload_go_to_every_replica(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
@@ -215,7 +215,7 @@ async def test_calls_without_payload_go_to_every_replica(
 
 
 async def test_a_delete_that_reaches_one_replica_succeeds(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -231,7 +231,7 @@ async def test_a_delete_that_reaches_one_replica_succeeds(
 
 
 async def test_touch_and_stat_do_not_raise_when_all_nodes_fail(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -247,7 +247,7 @@ async def test_touch_and_stat_do_not_raise_when_all_nodes_fail(
     ["shape", "dtype", "count", "layers", "small", "first_block", "deadline", "lease", "hit"],
 )
 async def test_a_bad_argument_sends_nothing(
-    cluster: LyingCluster, connect: Connect, call: str
+    cluster: FaultyCluster, connect: Connect, call: str
 ) -> None:
     client = await connect(cluster, TENSORS, settings=LONG_TIMEOUTS)
     other = await connect(cluster, OPAQUE, namespace="other")

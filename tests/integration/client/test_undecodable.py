@@ -14,8 +14,8 @@ from kvorum.client import AsyncClient, Client, ClientSettings, Hit, MissReason, 
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.ops import codec
 from tests.integration.client.conftest import Connect, draw_tensor
-from tests.integration.client.lying_cluster import LyingCluster
-from tests.integration.client.lying_node import Message
+from tests.integration.client.faulty_cluster import FaultyCluster
+from tests.integration.client.faulty_node import Message
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.values import TENSORS, draw_tokens
@@ -34,7 +34,7 @@ def label_as_encoded(messages: list[Message], bad: int) -> list[Message]:
     return messages
 
 
-async def prepare(cluster: LyingCluster, connect: Connect) -> tuple[AsyncClient, Array, Hit]:
+async def prepare(cluster: FaultyCluster, connect: Connect) -> tuple[AsyncClient, Array, Hit]:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * BLOCKS, 1), draw_tensor(BLOCKS, 1)
     assert (await client.store(tokens, kv)).stored == BLOCKS
@@ -45,7 +45,7 @@ async def prepare(cluster: LyingCluster, connect: Connect) -> tuple[AsyncClient,
 
 
 async def test_undecodable_block_is_refetched_from_another_zone(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, kv, hit = await prepare(cluster, connect)
     cluster.node("a").faults.lie = label_as_encoded
@@ -59,7 +59,7 @@ async def test_undecodable_block_is_refetched_from_another_zone(
 
 
 async def test_prefix_ends_before_a_block_that_is_undecodable_in_every_zone(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, kv, hit = await prepare(cluster, connect)
     cluster.every(lambda faults: setattr(faults, "lie", label_as_encoded))

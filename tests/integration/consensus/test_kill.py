@@ -35,10 +35,10 @@ class Member:
             cwd=ROOT,
         )
         self.acknowledged: list[str] = []
-        self._said: queue.Queue[dict[str, Any]] = queue.Queue()
+        self._replies: queue.Queue[dict[str, Any]] = queue.Queue()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
-        assert "ready" in self._said.get(timeout=30)
+        assert "ready" in self._replies.get(timeout=30)
 
     def _read(self) -> None:
         assert self.process.stdout is not None
@@ -49,7 +49,7 @@ class Member:
             if "acknowledged" in what:
                 self.acknowledged.append(what["acknowledged"])
             elif "refused" not in what:
-                self._said.put(what)
+                self._replies.put(what)
 
     def send(self, **order: object) -> None:
         assert self.process.stdin is not None
@@ -58,7 +58,7 @@ class Member:
 
     def ask(self, **order: object) -> dict[str, Any]:
         self.send(**order)
-        return self._said.get(timeout=30)
+        return self._replies.get(timeout=30)
 
     def wait_for_keys(self, keys: list[str]) -> None:
         eventually(
@@ -68,7 +68,7 @@ class Member:
         )
 
     def wait_done(self) -> None:
-        assert "done" in self._said.get(timeout=30)
+        assert "done" in self._replies.get(timeout=30)
 
     def kill(self) -> None:
         self.process.kill()

@@ -179,7 +179,7 @@ async def test_message_above_the_transport_limit_is_too_large(caller: Caller) ->
 
 
 async def test_unknown_methods_and_services_are_unimplemented(caller: Caller) -> None:
-    for method in ("CacheService/Steal", "NobodyService/Get"):
+    for method in ("CacheService/Steal", "UnknownService/Get"):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await _raw(caller, method, streams=False)(b"", timeout=CALL_S)
         assert caught.value.code() == grpc.StatusCode.UNIMPLEMENTED

@@ -27,7 +27,7 @@ from tests.integration.node.rig import (
 from tests.integration.node.test_repair import reads
 from tests.integration.node.test_replication import NAMES, holds
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import SPACE
+from tests.unit.node.fake_node import SPACE
 
 pytestmark = pytest.mark.slow
 

@@ -86,7 +86,7 @@ def park(
         calls.append(wire.cache.Put.future(sent, timeout=_PARKED_S))
     for store in stores:
         if not standing.acquire(timeout=_PARKED_S):
-            raise AssertionError(f"{store} does not stand")
+            raise AssertionError(f"{store} is not open")
     return calls
 
 
@@ -120,7 +120,7 @@ def _main(task: Mapping[str, Any]) -> None:
     )
     print("parked", flush=True)  # noqa: T201  # read by the test
     sys.stdin.read()
-    raise AssertionError(f"{len(calls)} stores stood, and nobody killed their writer")
+    raise AssertionError(f"{len(calls)} stores are open, and the writer was not killed")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.node.clock import Clock
-from tests.unit.node.stand import Time
+from tests.unit.node.fake_node import Time
 
 
 def test_time_is_in_whole_milliseconds() -> None:

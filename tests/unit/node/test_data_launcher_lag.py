@@ -13,7 +13,7 @@ from kvorum.node.clock import Clock
 from kvorum.node.data_launcher import LagReporter
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.placement import ClusterFile
-from tests.unit.node.stand import Time
+from tests.unit.node.fake_node import Time
 
 FILE = ClusterFile.local(1, 1, [7000], bytes(32), "p" * 16, "a" * 16)
 

@@ -36,8 +36,8 @@ from kvorum.node.service.edge import EdgeService
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
+from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, DirectDriver, fake_node
 from tests.unit.node.service.test_replication_stream import stored
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, DirectDriver, fake_node
 
 DIGEST = OPAQUE.digest()
 MAP = ClusterMap("test", 1, (Member("core", "a", 0, "127.0.0.1:1"),), SlotMap.even(1))

@@ -105,7 +105,7 @@ class HangingInSubmit(Stub):
         return super().submit_compress(algorithm, views)
 
 
-class Lying(Stub):
+class WrongResults(Stub):
     """Returns well-formed but wrong results."""
 
     def crc32c_one(self, data: memoryview) -> int:

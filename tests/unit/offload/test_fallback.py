@@ -108,7 +108,7 @@ def test_plugin_that_hangs_in_submit_does_not_block_the_caller(with_plugin: Make
 def test_wrong_result_marks_the_plugin_distrusted(
     with_plugin: Make, crcs: list[int] | None
 ) -> None:
-    engine = with_plugin(engines.Lying(), OffloadSettings(deadline_s=30.0, verify_every=1))
+    engine = with_plugin(engines.WrongResults(), OffloadSettings(deadline_s=30.0, verify_every=1))
     assert unpack(engine, crcs) == DATA
     assert engine.state is BreakerState.DISTRUSTED
     assert engine.stats.plugin.wrong == 1
@@ -120,12 +120,14 @@ def test_wrong_result_marks_the_plugin_distrusted(
 
 def test_wrong_checksums_and_compression_results_are_replaced(with_plugin: Make) -> None:
     settings = OffloadSettings(deadline_s=30.0, verify_every=1)
-    assert with_plugin(engines.Lying(), settings).crc32c(DATA) == CRCS
-    assert with_plugin(engines.Lying(), settings).compress(ZSTD, DATA) == PACKED
+    assert with_plugin(engines.WrongResults(), settings).crc32c(DATA) == CRCS
+    assert with_plugin(engines.WrongResults(), settings).compress(ZSTD, DATA) == PACKED
 
 
 def test_first_results_are_always_verified(with_plugin: Make) -> None:
-    engine = with_plugin(engines.Lying(), OffloadSettings(deadline_s=30.0, verify_every=1_000))
+    engine = with_plugin(
+        engines.WrongResults(), OffloadSettings(deadline_s=30.0, verify_every=1_000)
+    )
     assert engine.compress(ZSTD, DATA) == PACKED
 
 
@@ -148,7 +150,7 @@ def test_only_consecutive_failures_open_the_breaker(with_plugin: Make) -> None:
 
 
 def test_checksums_detect_wrong_results_without_sampling(with_plugin: Make) -> None:
-    engine = with_plugin(engines.Lying(), OffloadSettings(deadline_s=30.0, verify_every=0))
+    engine = with_plugin(engines.WrongResults(), OffloadSettings(deadline_s=30.0, verify_every=0))
     assert unpack(engine, CRCS) == DATA
     assert engine.state is BreakerState.DISTRUSTED
 

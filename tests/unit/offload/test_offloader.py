@@ -36,7 +36,7 @@ def encode(offloader: Offloader | None) -> bytes:
     return encode_frame(Codec.LOSSLESS, RAW, SHAPE, compressor=offloader)
 
 
-@pytest.mark.parametrize("engine", [engines.Stub, Broken, engines.Lying])
+@pytest.mark.parametrize("engine", [engines.Stub, Broken, engines.WrongResults])
 def test_a_verified_frame_decodes_whatever_the_engine_does(engine: type[engines.Stub]) -> None:
     with engines.offloading(engine()) as offloader:
         frame = offloader.encode_verified(RAW, SHAPE)
@@ -44,11 +44,11 @@ def test_a_verified_frame_decodes_whatever_the_engine_does(engine: type[engines.
     assert decoded(frame) == RAW
     assert len(frame) < len(RAW)
     assert (counts["compress"] > 0, counts["moved"] > 0) == (engine is not Broken, engine is Broken)
-    assert counts["wrong"] == (engine is engines.Lying)
+    assert counts["wrong"] == (engine is engines.WrongResults)
 
 
 @pytest.mark.parametrize("codec", [Codec.LOSSLESS, Codec.INT8])
-@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying, engines.RejectingValidData])
+@pytest.mark.parametrize("engine", [engines.Stub, engines.WrongResults, engines.RejectingValidData])
 def test_decoding_matches_software_whatever_the_engine_does(
     engine: type[engines.Stub], codec: Codec
 ) -> None:
@@ -58,10 +58,10 @@ def test_decoding_matches_software_whatever_the_engine_does(
         counts = offloader.counts()
     assert into == decoded(frame, codec)
     assert (counts["decompress"] > 0) == (engine is not engines.RejectingValidData)
-    assert counts["wrong"] == (engine is engines.Lying)
+    assert counts["wrong"] == (engine is engines.WrongResults)
 
 
-@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
+@pytest.mark.parametrize("engine", [engines.Stub, engines.WrongResults])
 def test_a_plain_frame_is_checked_against_its_checksum(engine: type[engines.Stub]) -> None:
     frame, into = memoryview(zstd.compress(RAW)), memoryview(bytearray(RAW.nbytes))
     with engines.offloading(engine()) as offloader:
@@ -87,7 +87,7 @@ def test_corrupt_input_is_an_error_and_not_the_engines_fault() -> None:
 
 
 def test_a_wrong_checksum_disables_the_engine() -> None:
-    engine = engines.Lying()
+    engine = engines.WrongResults()
     with engines.offloading(engine) as offloader:
         assert not offloader.is_intact(RAW, SIZES, SUMS)
         item_calls = engine.item_calls

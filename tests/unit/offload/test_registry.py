@@ -107,13 +107,18 @@ def test_engine_without_a_required_algorithm_is_rejected(install: Install) -> No
 
 
 @pytest.mark.parametrize(
-    "liar",
-    [engines.Lying, engines.Failing, engines.RejectingValidData, engines.AcceptingMalformedData],
+    "faulty",
+    [
+        engines.WrongResults,
+        engines.Failing,
+        engines.RejectingValidData,
+        engines.AcceptingMalformedData,
+    ],
 )
 def test_faulty_engine_fails_its_self_test(
-    install: Install, liar: type[engines.Stub], caplog: pytest.LogCaptureFixture
+    install: Install, faulty: type[engines.Stub], caplog: pytest.LogCaptureFixture
 ) -> None:
-    install("vendor", liar)
+    install("vendor", faulty)
     with caplog.at_level(logging.WARNING):
         refusal = refused("vendor")
     assert refusal.reason is RefusalReason.SELF_TEST_FAILED

@@ -29,7 +29,7 @@ def test_monitor_keeps_the_peak_fill_and_sums_overflows_across_restarts(
     async def status() -> list[Any]:
         if len(samples) == 2 and not gone:
             gone.append(True)
-            raise UnavailableError("nobody answers")
+            raise UnavailableError("no response")
         incarnation, peer = samples.pop(0)
         if not samples:
             stop.set()

@@ -90,7 +90,7 @@ def test_add_and_remove_request_a_rebalance_and_print_its_plan(called: Any) -> N
 
 def test_wait_reports_the_result_of_the_migration(called: Any) -> None:
     """Goal: a brief outage does not end the wait."""
-    cluster = FakeAdmin(HALF_WAY, UnavailableError("nobody leads"), finished_moves())
+    cluster = FakeAdmin(HALF_WAY, UnavailableError("no leader"), finished_moves())
     assert "4097 of 4097 slots moved" in called(cluster, "rebalance", "--wait", *TOKEN)
     assert cluster.states == []
     cancelled_run = FakeAdmin(finished_moves(cancelled=97))
@@ -120,6 +120,6 @@ def test_wait_gives_up_when_the_cluster_stays_unavailable(
     called: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shards, "SILENCE_S", 0.05)
-    silent = FakeAdmin(HALF_WAY, *[UnavailableError("nobody answers")] * 100_000)
+    silent = FakeAdmin(HALF_WAY, *[UnavailableError("no response")] * 100_000)
     called(silent, "status", "--wait", *TOKEN, code=ExitCode.UNAVAILABLE)
     assert silent.states, "it gave up by itself"

@@ -94,8 +94,8 @@ def test_a_stopped_shard_matters_only_if_it_has_slots_or_the_control_group() -> 
 
 
 def test_token_rejection_is_raised_if_no_node_responds_successfully() -> None:
-    refusing = replace(dead("b", 0), error=UnauthenticatedError("nobody has this token"))
-    with pytest.raises(UnauthenticatedError, match="nobody has this token"):
+    refusing = replace(dead("b", 0), error=UnauthenticatedError("invalid bearer token"))
+    with pytest.raises(UnauthenticatedError, match="invalid bearer token"):
         check_admitted([dead("a", 0), refusing])
     check_admitted([node("a", 0), refusing])
     check_admitted([dead("a", 0), dead("b", 0)])

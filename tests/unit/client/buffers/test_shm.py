@@ -19,7 +19,7 @@ from kvorum.client.transport.bulk.connection import UNUSED_LOCATIONS_MAX
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import Peer, playing, send_lookup, timeouts
+from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, send_lookup, timeouts
 
 SIZE = 300_000
 OFFSETS = (4_096, 512_000, 812_000)
@@ -140,7 +140,7 @@ def test_lookups_request_locations_only_while_they_are_used() -> None:
             flags.append(request[0].flags)
             peer.answer(request, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
 
-    with memory() as made, playing(script) as conn:
+    with memory() as made, scripted_connection(script) as conn:
         conn.shared = made.shared
 
         def lookup_flags() -> int:

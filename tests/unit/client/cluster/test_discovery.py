@@ -41,7 +41,7 @@ class ScriptedAttempts:
         except asyncio.CancelledError:
             self.cancelled.append("hung")
             raise
-        raise AssertionError("nobody waits that long")
+        raise AssertionError("waited past the deadline")
 
 
 async def test_first_success_skips_later_attempts() -> None:

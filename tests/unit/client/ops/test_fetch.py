@@ -1,6 +1,6 @@
 """A fetch continues until its deadline while a live node has the blocks.
 
-Method: real clients and nodes in virtual time; see `crowd`.
+Method: real clients and nodes in virtual time; see `loaded`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from kvorum.client import ClientSettings, Fetched, Hit, MissReason
-from tests.unit.client.crowd import Crowd, Life
+from tests.unit.client.loaded_cluster import Life, LoadedCluster
 from tests.unit.client.virtual import run
 
 SETTINGS = ClientSettings(transport="grpc", lookup_budget_s=1.0, fetch_deadline_s=10.0)
@@ -23,19 +23,19 @@ async def fetch_from_one(life: Life, back_after_s: float) -> tuple[Fetched, floa
         life: the initial state of the other replica.
         back_after_s: seconds after which it recovers.
     """
-    crowd = Crowd(seed=1, settings=SETTINGS)
-    client, tokens = crowd.clients[0], crowd.prompts[0]
+    loaded = LoadedCluster(seed=1, settings=SETTINGS)
+    client, tokens = loaded.clients[0], loaded.prompts[0]
     await client.connect()
     hit: Hit = await client.lookup(tokens)
     assert hit.tokens == len(tokens)
     key, loop = hit.blocks[0].key, asyncio.get_running_loop()
-    dead, other = (node for node in crowd.nodes.values() if key in node.blocks)
+    dead, other = (node for node in loaded.nodes.values() if key in node.blocks)
     dead.life, other.life = Life.DEAD, life
     loop.call_later(back_after_s, setattr, other, "life", Life.UP)
     begin = loop.time()
     fetched = await client.fetch(hit)
     took_s = loop.time() - begin
-    await crowd.close()
+    await loaded.close()
     return fetched, took_s
 
 

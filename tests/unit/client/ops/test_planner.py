@@ -1,6 +1,6 @@
 """`RequestBudget`: retries stay within the budget, and which errors are charged to it.
 
-The last test runs real clients against nodes of limited speed in virtual time; see `crowd`.
+The last test runs real clients against nodes of limited speed in virtual time; see `loaded`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     UnavailableError,
 )
-from tests.unit.client.crowd import Crowd, Life
+from tests.unit.client.loaded_cluster import Life, LoadedCluster
 from tests.unit.client.virtual import run
 
 SETTINGS = ClientSettings(transport="grpc", lookup_budget_s=0.05, hedge_burst=4, retry_burst=4)
@@ -85,16 +85,16 @@ def test_zone_loss_adds_little_more_than_its_share_to_surviving_nodes(
     """The lost zone's share adds 50 %. Rejected requests are not retried without limit."""
 
     async def lose_a_zone() -> None:
-        crowd = Crowd(seed=1, settings=SETTINGS)
-        for client in crowd.clients:
+        loaded = LoadedCluster(seed=1, settings=SETTINGS)
+        for client in loaded.clients:
             await client.connect()
-        await crowd.load(prompts_s, 0.5)  # spends the bursts
-        before = await crowd.load(prompts_s, 1.0)
-        crowd.nodes["a"].life = life
-        crowd.requested = crowd.found = 0
-        after = await crowd.load(prompts_s, 1.0)
-        await crowd.close()
+        await loaded.load(prompts_s, 0.5)  # spends the bursts
+        before = await loaded.load(prompts_s, 1.0)
+        loaded.nodes["a"].life = life
+        loaded.requested = loaded.found = 0
+        after = await loaded.load(prompts_s, 1.0)
+        await loaded.close()
         assert after["b"] + after["c"] <= 1.6 * (before["b"] + before["c"])
-        assert crowd.found >= found_min * crowd.requested
+        assert loaded.found >= found_min * loaded.requested
 
     run(lose_a_zone())

@@ -165,7 +165,7 @@ def test_silent_node_is_retried_after_the_other_replicas() -> None:
     fetch_plan.mark_silent("a", [0], until=0.0)
     down.add("a")
     assert start_requests(fetch_plan) == {"b": [0]}
-    assert fetch_plan.hedge([0]) == {}, "nobody leaves another node for it"
+    assert fetch_plan.hedge([0]) == {}, "no read is hedged to it"
     finish(fetch_plan, [0], MissReason.NODE_DOWN)
     for now in range(1, 9):
         assert start_requests(fetch_plan, now) == {"a": [0]}

@@ -60,12 +60,12 @@ class Stock(pysyncobj.SyncObj):  # type: ignore[misc]
     def receive(self, peer: str, **message: Any) -> None:
         self._SyncObj__onMessageReceived(self.nodes[peer], message)
 
-    def stand(self) -> None:
+    def campaign(self) -> None:
         self._SyncObj__raftElectionDeadline = 0.0
         self.doTick()
 
     def lead(self) -> None:
-        self.stand()
+        self.campaign()
         for peer in list(self.nodes)[: len(self.nodes) // 2 + 1]:
             self.receive(peer, type="response_vote", term=self.raftCurrentTerm)
         assert self._isLeader()

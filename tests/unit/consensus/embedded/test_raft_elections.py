@@ -25,7 +25,7 @@ from tests.unit.consensus.embedded.world import World
 
 def test_h6_stock_counts_one_voter_twice() -> None:
     stock = Stock(peers=4)
-    stock.stand()
+    stock.campaign()
     for _ in range(2):
         stock.receive("p1", type="response_vote", term=stock.raftCurrentTerm)
     assert stock._isLeader()
@@ -49,7 +49,7 @@ def test_h6_one_voter_counts_once() -> None:
 
 def test_h6_stock_starts_a_term_without_pre_vote() -> None:
     stock = Stock()
-    stock.stand()
+    stock.campaign()
     assert stock.raftCurrentTerm == 1
 
 

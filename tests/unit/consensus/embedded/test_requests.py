@@ -25,7 +25,7 @@ from tests.unit.consensus.embedded.world import World
 
 def test_h7_stock_is_blocked_by_one_exception() -> None:
     stock = Stock(peers=0)
-    stock.stand()
+    stock.campaign()
     stock.put("poison")
     stock.put("fine")
     failures = 0

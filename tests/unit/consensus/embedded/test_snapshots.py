@@ -105,7 +105,7 @@ def test_interrupted_transfer_completes_after_reconnect() -> None:
 
 def test_h3_stock_installs_an_older_snapshot_and_loses_later_entries() -> None:
     leader, follower = Stock(0), Stock()
-    leader.stand()
+    leader.campaign()
     leader.put("old")
     leader.doTick()
     entries = leader.log[1:]

@@ -32,7 +32,7 @@ def entries(*pairs: tuple[int, int]) -> list[tuple[bytes, int, int]]:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_h4_stock_clears_log_entries_after_its_snapshot(tmp_path: Path) -> None:
     stock = Stock(0, tmp_path)
-    stock.stand()
+    stock.campaign()
     for number in range(50):
         stock.put(f"a{number}")
     for _ in range(3):

@@ -33,7 +33,7 @@ SLOTS = SlotMap.even(2)
 class Control(Log):
     machine: ControlMachine
 
-    def born(self) -> Control:
+    def bootstrap(self) -> Control:
         result = self.run(Kind.BOOTSTRAP, Bootstrap("kvorum", 1, SLOTS, MEMBERS).encode())
         assert result.outcome is Outcome.OK
         return self

@@ -81,7 +81,7 @@ class Shard:
         answers: whether it serves strong reads of the slot.
         value: the strong tier's last write; None if it has none.
         blocks: its blocks of the eventual tier.
-        heard: the step that all its members have applied.
+        applied_step: the step that all its members have applied.
         fence: the highest fence that it has seen.
     """
 
@@ -89,7 +89,7 @@ class Shard:
         self.takes = self.answers = owns
         self.value: int | None = None
         self.blocks: set[int] = set()
-        self.heard = MoveStep.PLANNED
+        self.applied_step = MoveStep.PLANNED
         self.fence = Fence(0, 0)
 
     def get(self, fence: Fence, message: Message) -> bool:
@@ -121,7 +121,7 @@ class World:
 
     def __init__(self) -> None:
         self.log = Mover(ControlMachine())
-        self.log.born()
+        self.log.bootstrap()
         assert self.log.plan(Batch(0, 1, (SLOT,))) is Outcome.OK
         self.source, self.target = Shard(owns=True), Shard(owns=False)
         self.maps = {0}
@@ -157,7 +157,7 @@ class World:
         assert all(shard.value == self._written for shard in asked if shard.answers), "a stale read"
         for shard in asked:
             shard.blocks.add(self._stored)
-            if shard.heard in COPYING | SWITCHED:
+            if shard.applied_step in COPYING | SWITCHED:
                 self.target.blocks.add(self._stored)
             self._stored += 1
         assert self.source.blocks | self.target.blocks == set(range(self._stored)), "a lost block"
@@ -181,7 +181,10 @@ class World:
         old = set(other.blocks)
         half = {block for block in source.blocks if block % 2}
         return {
-            Action.AWAIT_MEMBERS: [source.change(heard=step), target.change(heard=step)],
+            Action.AWAIT_MEMBERS: [
+                source.change(applied_step=step),
+                target.change(applied_step=step),
+            ],
             Action.COPY_BLOCKS: [target.add(half)],
             Action.IMPORT: [target.change(value=value)],
             Action.RESUME: [source.change(takes=True)],

@@ -149,19 +149,21 @@ def test_arbitrary_bytes_are_typed_errors(codec: Codec, content: bytes) -> None:
             decode(codec, memoryview(data), SHAPE)
 
 
-@pytest.mark.parametrize("told", [None, 1 << 60, 2_048 + 2 * 2 * 16])
-def test_decompression_bomb_is_rejected_before_allocation(told: int | None) -> None:
+@pytest.mark.parametrize("declared", [None, 1 << 60, 2_048 + 2 * 2 * 16])
+def test_decompression_bomb_is_rejected_before_allocation(declared: int | None) -> None:
     raw = normal(SHAPE)
     frame = encode(Codec.LOSSLESS, raw, SHAPE)
     assert frame[2] == 4
     lengths = list(struct.unpack_from("<4I", frame, 16))
     low = bytes(frame[32 : 32 + lengths[0]])
     origins = bytes(frame[32 + lengths[0] : 32 + lengths[0] + lengths[1]])
-    bomb = zstandard.ZstdCompressor(write_content_size=told != 1 << 60).compress(bytes(64 << 20))
-    if told is None:
+    bomb = zstandard.ZstdCompressor(write_content_size=declared != 1 << 60).compress(
+        bytes(64 << 20)
+    )
+    if declared is None:
         assert zstandard.frame_content_size(bomb) == 64 << 20
-    elif told != 1 << 60:  # the header has the expected size, but the content is larger
-        bomb = bomb[:4] + bytes([0x60]) + (told - 256).to_bytes(2, "little") + bomb[9:]
+    elif declared != 1 << 60:  # the header has the expected size, but the content is larger
+        bomb = bomb[:4] + bytes([0x60]) + (declared - 256).to_bytes(2, "little") + bomb[9:]
     body = low + origins + bomb[:1_500]
     packed = struct.pack("<4I", lengths[0], lengths[1], len(bomb[:1_500]), 0)
     hostile = bytes(frame[:16]) + packed + body

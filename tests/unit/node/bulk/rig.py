@@ -24,7 +24,7 @@ from kvorum.core.keys import slot_of
 from kvorum.node.bulk import BulkServer, BulkSettings, Role, Sessions, shards_of
 from kvorum.node.bulk.server import Endpoints
 from kvorum.v1 import bulk
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE, FakeNode, fake_node
+from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE, FakeNode, fake_node
 
 ResultT = TypeVar("ResultT")
 

@@ -29,7 +29,7 @@ from kvorum.node.bulk.role import epoch_of
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, TOKEN, Client, Rig, item, running, wanted
-from tests.unit.node.stand import OPAQUE
+from tests.unit.node.fake_node import OPAQUE
 
 HEADER = bulk.pack_frame(bulk.Opcode.AUTH, 1, bulk.pack_auth(TOKEN))
 

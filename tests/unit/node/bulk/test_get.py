@@ -15,7 +15,7 @@ from kvorum.node.driver import Driver
 from kvorum.node.engine.events import BeginReadBatch, Cold, Miss, NamespaceId, ReadBatch
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
-from tests.unit.node.stand import SPACE
+from tests.unit.node.fake_node import SPACE
 
 DATA = random.Random(11).randbytes(4 * MIB)
 

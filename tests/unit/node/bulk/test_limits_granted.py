@@ -12,7 +12,7 @@ from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceReco
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, refused, running, wanted
-from tests.unit.node.stand import OPAQUE
+from tests.unit.node.fake_node import OPAQUE
 
 KIB = 1 << 10
 OTHER = b"o" * 32

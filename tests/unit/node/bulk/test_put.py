@@ -18,7 +18,7 @@ from kvorum.node.bulk.context import NamespaceHandle
 from kvorum.node.bulk.put import BatchWrite, PutReceiver, fill
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 DATA = random.Random(11).randbytes(2 * MIB)
 

@@ -18,7 +18,7 @@ from kvorum.core.errors import (
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 DATA = random.Random(6).randbytes(4 * MIB)
 

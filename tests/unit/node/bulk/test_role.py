@@ -47,8 +47,8 @@ def test_unsynced_node_reports_a_missing_namespace_as_unavailable() -> None:
     missing, full = NamespaceNotFoundError("no namespace 'n'", field="name"), ArenaFullError("full")
     assert role().client_error(missing) is missing
     unsynced = role(informed=False)
-    told = unsynced.client_error(missing)
-    assert (told.code, told.field, told.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
+    error = unsynced.client_error(missing)
+    assert (error.code, error.field, error.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
     assert unsynced.client_error(full) is full
     frame = bytes(error_frame(unsynced, 5, missing))
     assert bulk.parse_error(frame[bulk.HEADER_BYTES :]).code == ErrorCode.UNAVAILABLE

@@ -18,15 +18,17 @@ def staleness_ms(client: Client) -> int:
     return reply.header.deadline_ms
 
 
-@pytest.mark.parametrize(("lag_ms", "told_ms"), [(0, 0), (700, 700), (-700_000, 0), (1 << 41, -1)])
-async def test_lookup_reports_replica_staleness(lag_ms: int, told_ms: int) -> None:
+@pytest.mark.parametrize(
+    ("lag_ms", "expected_ms"), [(0, 0), (700, 700), (-700_000, 0), (1 << 41, -1)]
+)
+async def test_lookup_reports_replica_staleness(lag_ms: int, expected_ms: int) -> None:
     async with running() as rig:
         client = await rig.client()
         now_ms = rig.fake_node.driver.clock.now_ms()
         rig.role.behind_since_ms = max(now_ms - lag_ms, 1) if lag_ms else 0
         reported = await rig.call(staleness_ms, client)
-        if told_ms < 0:
+        if expected_ms < 0:
             assert reported == 2**32 - 1
         else:
-            assert reported >= told_ms
-            assert bool(reported) is bool(told_ms)
+            assert reported >= expected_ms
+            assert bool(reported) is bool(expected_ms)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvorum.node.engine.events import Delete
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 
 class Known(NamedTuple):

@@ -19,7 +19,7 @@ from kvorum.node.ipc.client import StagingMappings
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import Client, Rig, item, running
 from tests.unit.node.bulk.test_staging import committed, staged
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 STORED = bulk.PutResult(1, None, 2, 9, ("a", "b"), 3)
 DATA = bytes(range(256)) * 20

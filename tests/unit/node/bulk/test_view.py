@@ -12,7 +12,7 @@ from kvorum.node.engine.events import Delete, Miss
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running, wanted
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 DATA = random.Random(8).randbytes(2 * MIB)
 

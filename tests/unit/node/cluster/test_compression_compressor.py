@@ -26,8 +26,8 @@ from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request
 from kvorum.v1.frames import encode as encode_message
 from tests.unit.core.codecs.frames import normal
-from tests.unit.node.stand import MIB, OPAQUE, SPACE, FakeNode, fake_node, item, put_frame
-from tests.unit.node.stand import take as put
+from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, FakeNode, fake_node, item, put_frame
+from tests.unit.node.fake_node import take as put
 
 TENSORS = replace(
     OPAQUE,
@@ -198,7 +198,7 @@ def announced(
         pytest.param(announced(wire_sizes=[10, 10]), id="more sizes than frames"),
         pytest.param(announced(wire_sizes=[1_001]), id="more than the frame"),
         pytest.param(announced(wire_sizes=[10], frame_bytes=5 * MIB), id="too large a frame"),
-        pytest.param(announced(wire_sizes=[10], wire_codec=9), id="a codec that nobody knows"),
+        pytest.param(announced(wire_sizes=[10], wire_codec=9), id="unknown codec"),
         pytest.param(announced(wire_sizes=[10], wire_codec=2), id="tensors in an opaque block"),
         pytest.param(announced(wire_sizes=[10]), id="no zstd"),
     ],

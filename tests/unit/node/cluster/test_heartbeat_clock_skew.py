@@ -11,7 +11,7 @@ from kvorum.node.clock import Clock
 from kvorum.node.cluster import heartbeat as module
 from kvorum.node.cluster.heartbeat import FRESH_MS, ClockSkewEstimator
 from kvorum.node.engine.events import SetSkew
-from tests.unit.node.stand import Time
+from tests.unit.node.fake_node import Time
 
 HOUR_MS = 3_600_000
 

@@ -9,7 +9,7 @@ from kvorum.node.clock import Clock
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cluster_pb2
-from tests.unit.node.stand import Time
+from tests.unit.node.fake_node import Time
 
 FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 PEER = "kvorum-b-0"

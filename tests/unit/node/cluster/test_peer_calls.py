@@ -21,7 +21,7 @@ from kvorum.v1 import bulk, bulk_pb2, strong_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD, Method
 from kvorum.v1.frames import Frame
 from tests.integration.support.settling import eventually_async
-from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, playing
+from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, scripted_connection
 
 FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
 
@@ -37,7 +37,7 @@ def calling(respond):
 
     executor, traffic = IoExecutor(), Counter()
     grpc_call = Mock(write=AsyncMock(), read=AsyncMock(return_value="over gRPC"))
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         conn.supports_calls = True
         pool = Mock(node=NODE, acquire=lambda *_: conn)
         started = AsyncCall(executor, pool, Method.STAGE, (), time.monotonic() + TIMEOUT_S)

@@ -28,7 +28,7 @@ class Shard:
 
     async def _send(self, slots: SlotMap) -> None:
         if self.unreachable:
-            raise UnavailableError("nobody there")
+            raise UnavailableError("no response")
         self.sent.append(slots)
 
     async def advance_to(self, step: MoveStep) -> None:

@@ -11,7 +11,7 @@ import pytest
 from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.tiers.errors import ColdDiskError
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 LIVE = NamespaceRecord(SPACE, OPAQUE, Policy(2, ttl_ms=5), 3, created=1 << 60)
 DEAD = replace(LIVE, id=NamespaceId("t", "gone"), deleted=True)

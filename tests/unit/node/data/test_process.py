@@ -35,8 +35,8 @@ from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetBehind, SetSynced
 from kvorum.node.ipc.server import IpcServer
 from kvorum.node.tiers.errors import ColdDiskError
+from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.ipc.connected import connected
-from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
 
 
 def process_of(

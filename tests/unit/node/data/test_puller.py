@@ -24,8 +24,8 @@ from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, running
 from tests.unit.node.data.test_process import process_of
+from tests.unit.node.fake_node import OPAQUE, SPACE, DirectDriver, fake_node
 from tests.unit.node.service.test_replication_stream import Wire
-from tests.unit.node.stand import OPAQUE, SPACE, DirectDriver, fake_node
 
 PEER_TOKEN = b"p" * 32
 

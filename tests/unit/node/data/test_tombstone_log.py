@@ -14,7 +14,7 @@ from kvorum.node.data import tombstone_log
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import NamespaceRecord, Policy
 from kvorum.node.engine.index.tombstones import Tombstone
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=7)
 RECORD_BYTES = 102

@@ -19,7 +19,7 @@ from kvorum.node.engine.events import (
     Tick,
     WriteItem,
 )
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE
+from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 
 SIZE = 64 << 10
 BLOCKS = 40  # more than the arena has room for

@@ -34,7 +34,7 @@ from kvorum.placement import Batch, Member, SlotMap
 from tests.unit.consensus.machines.manual_commands import (
     set_slots,
 )
-from tests.unit.node.stand import OPAQUE, FakeNode, fake_node
+from tests.unit.node.fake_node import OPAQUE, FakeNode, fake_node
 
 TIMEOUT_S = 30.0
 CANONICAL = OPAQUE.canonical()

@@ -15,7 +15,7 @@ from kvorum.consensus.machines.control.commands import create_namespace
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate
 from kvorum.node.groups.group import KEEPALIVE_S
 from kvorum.node.strong.named_values import NamedValueStore, WatchUpdate
-from tests.unit.node.stand import OPAQUE
+from tests.unit.node.fake_node import OPAQUE
 
 COMMANDS = 200
 TIMEOUT_S = 60.0

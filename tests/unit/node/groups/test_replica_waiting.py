@@ -57,7 +57,7 @@ async def test_coalesced_call_serves_only_callers_that_joined_before_it_started(
 
 
 async def test_failed_coalesced_call_fails_all_its_callers_and_the_next_starts_anew() -> None:
-    outcomes = [UnavailableError("nobody leads"), None]
+    outcomes = [UnavailableError("no leader"), None]
 
     async def fetch() -> int:
         await asyncio.sleep(0)

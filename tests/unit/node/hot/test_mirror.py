@@ -21,8 +21,8 @@ from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.settling import eventually_async
+from tests.unit.node.fake_node import MIB, SPACE, DirectDriver
 from tests.unit.node.service.test_replication_stream import stored
-from tests.unit.node.stand import MIB, SPACE, DirectDriver
 from tests.unit.node.test_mirror import DIGEST, Core
 
 MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))

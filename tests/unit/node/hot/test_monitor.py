@@ -16,7 +16,7 @@ from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import mirror_messages
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import fake_node
+from tests.unit.node.fake_node import fake_node
 
 FILE = ClusterFile.local(3, 2, range(7000, 7006), bytes(32), "p" * 16, "a" * 16)
 FIRST, SECOND = (FILE.map.slots.owners.index(shard) for shard in (0, 1))

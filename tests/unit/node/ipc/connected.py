@@ -12,7 +12,7 @@ from kvorum.node.engine.events import Effect
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import GetStatus
 from kvorum.node.ipc.server import Handlers, IpcServer
-from tests.unit.node.stand import FakeNode, fake_node
+from tests.unit.node.fake_node import FakeNode, fake_node
 
 
 @dataclass(slots=True)

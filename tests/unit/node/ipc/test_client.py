@@ -36,8 +36,8 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc import client, server
 from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
 from tests.integration.support.settling import eventually_async
+from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 from tests.unit.node.ipc.connected import Connected, connected
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE
 
 
 def key(number: int) -> bytes:
@@ -167,7 +167,7 @@ async def test_grant_of_a_cancelled_request_is_released(granting: Event[Any]) ->
             assert await open_grants(one) == 0
         else:
             pytest.fail("no reply came")
-        assert await open_grants(one) > 0, "an answer that was heard is the caller's"
+        assert await open_grants(one) > 0, "a delivered grant belongs to the caller"
 
 
 async def test_cancelled_batch_of_requests_releases_all_grants() -> None:

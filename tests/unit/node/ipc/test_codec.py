@@ -18,7 +18,7 @@ from kvorum.node.engine import events
 from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
 from kvorum.node.ipc.codec import ERROR, Codec, reply_type
 from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_codec, request_codec
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE
+from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 
 EXAMPLES = {
     int: 1,

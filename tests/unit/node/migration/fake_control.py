@@ -22,7 +22,7 @@ class Control:
 
     def __init__(self) -> None:
         self.log = Log(ControlMachine())
-        self.log.born()
+        self.log.bootstrap()
         self.machine = self.log.machine
         self.is_leader = True
         self.is_cut = False
@@ -38,7 +38,7 @@ class Control:
 
     async def barrier(self, _: float) -> None:
         if self.is_cut:
-            raise UnavailableError("nobody leads")
+            raise UnavailableError("no leader")
 
     async def submit(self, kind: Kind, body: bytes, _: float) -> Result:
         await self.barrier(0)

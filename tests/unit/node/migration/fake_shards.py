@@ -72,7 +72,7 @@ class Register:
         self._waits = 0 if takers else self._waits + 1
         self.waited = max(self.waited, self._waits)
         readers = [one for one in shards if one.machine.slot_ownership.serves_reads(self.slot)]
-        assert readers, "nobody answers reads"
+        assert readers, "no replica serves reads"
         for shard in readers:
             self.check(shard.machine)
 
@@ -127,7 +127,7 @@ class World:
 
     def __init__(self, faults: Mapping[int, Fault], cancel_at: int | None = None) -> None:
         self.control = ControlLog(ControlMachine())
-        self.control.born()
+        self.control.bootstrap()
         self.shards = [Shard(ShardMachine()), Shard(ShardMachine())]
         self._epoch = 0
         self._apply_map()
@@ -271,7 +271,7 @@ class World:
         self.use()
         if fault is not None:
             self._die(fault.dead)
-            raise OutcomeUnknownError("nobody answered")
+            raise OutcomeUnknownError("no response")
         return answer
 
     def _die(self, dead: Dead) -> None:

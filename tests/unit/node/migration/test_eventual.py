@@ -51,7 +51,7 @@ class Cluster:
         self.mover = EventualMigrator(cast("Any", context), cast("Any", self))
 
     def _state(self, name: str) -> MemberState:
-        assert name != MEMBERS[0].name, "nobody watches itself"
+        assert name != MEMBERS[0].name, "a node does not call itself"
         return MemberState.DOWN if name in self.down else MemberState.UP
 
     async def _settle(self, name: str, revision: int, _: float) -> None:

@@ -16,7 +16,7 @@ from kvorum.node.migration.executor import BackfillRequest, BackfillResult, Orph
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from tests.unit.node.engine.prompts import fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put
-from tests.unit.node.stand import FakeNode, fake_node
+from tests.unit.node.fake_node import FakeNode, fake_node
 
 MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in range(2))
 OURS, THEIRS, MOVING = slot("a"), slot("b"), slot("c")

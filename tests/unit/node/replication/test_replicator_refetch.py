@@ -28,7 +28,7 @@ from kvorum.placement import ClusterFile
 from kvorum.v1 import replication_pb2
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.steps import WriteGrant, write_answers
-from tests.unit.node.stand import OPAQUE, ROOT, SPACE, FakeNode, fake_node
+from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE, FakeNode, fake_node
 
 FILE = ClusterFile.local(3, 1, [7000, 7001, 7002], bytes(32), "p" * 16, "a" * 16)
 Answer = Callable[[list[bytes]], list[bytes]]

@@ -20,7 +20,7 @@ from kvorum.node.replication import stream as module
 from kvorum.node.replication.stream import ReplicationStream, read_batches
 from kvorum.placement import ClusterFile
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import SPACE, Time, fake_node
+from tests.unit.node.fake_node import SPACE, Time, fake_node
 
 FILE = ClusterFile.local(2, 1, [7000, 7001], bytes(32), "p" * 16, "a" * 16)
 

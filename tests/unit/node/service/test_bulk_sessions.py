@@ -17,7 +17,7 @@ from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service import bulk_sessions
 from kvorum.node.service.bulk_sessions import SESSION_MS, BulkService
 from kvorum.v1 import bulk_pb2, common_pb2
-from tests.unit.node.stand import Time
+from tests.unit.node.fake_node import Time
 
 BOTH = Endpoints(7_100, "/run/a.sock", tls=True)
 

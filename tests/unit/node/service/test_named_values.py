@@ -11,7 +11,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import NamespaceRecord, Policy
 from kvorum.node.service.named_values import LastWriterValues
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(replicas=1), revision=1)
 

@@ -16,7 +16,7 @@ from kvorum.node.service import replication
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import common_pb2, replication_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.node.stand import fake_node
+from tests.unit.node.fake_node import fake_node
 
 TIMEOUT_S: Final = 20.0
 
@@ -87,4 +87,4 @@ async def test_stream_starts_after_the_control_state_is_synced_or_a_timeout(
     read.clear()
     monkeypatch.setattr(replication, "SYNC_TIMEOUT_S", 0.01)
     await serve(AppliedIndex(0)).Replicate(messages(), context)
-    assert read.is_set(), "a node that hears nobody takes what it can"
+    assert read.is_set(), "a node without heartbeats still accepts entries"

@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
 from kvorum.node.service.replication import ReplicaStream
+from tests.unit.node.fake_node import OPAQUE, SPACE, fake_node
 from tests.unit.node.service.test_replication_stream import DATA, blocks, history, stored
-from tests.unit.node.stand import OPAQUE, SPACE, fake_node
 
 
 async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() -> None:

@@ -28,7 +28,7 @@ from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
-from tests.unit.node.stand import (
+from tests.unit.node.fake_node import (
     MIB,
     OPAQUE,
     SPACE,

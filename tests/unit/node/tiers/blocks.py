@@ -76,7 +76,7 @@ async def read_one(
 
 
 @dataclass(slots=True)
-class Shop:
+class OpenStore:
     """A segment store, with the blocks that it restored at startup and the handles lost since."""
 
     store: SegmentStore
@@ -101,7 +101,9 @@ class Shop:
         return {one.group - 1 for one in self.offered.values()}
 
 
-async def open_shop(directory: Path, *, refuse: Sequence[int] = (), **settings: Any) -> Shop:
+async def open_cold_store(
+    directory: Path, *, refuse: Sequence[int] = (), **settings: Any
+) -> OpenStore:
     """Open the directory as a starting node does; blocks numbered in `refuse` are not restored."""
     given = {"bytes_max": 64 * MIB, "segment_bytes": 4 * MIB, "compact_bytes_s": 0} | settings
     lost: list[int] = []
@@ -117,11 +119,11 @@ async def open_shop(directory: Path, *, refuse: Sequence[int] = (), **settings: 
     store = SegmentStore(SegmentSettings(directory=directory, **given), lambda: 1, lost.extend)
     await store.start()
     await store.restore(offer)
-    return Shop(store, offered, lost)
+    return OpenStore(store, offered, lost)
 
 
-def crash(shop: Shop) -> None:
+def crash(opened: OpenStore) -> None:
     """Release the directory as a killed process does, without any further write."""
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         task.cancel()
-    os.close(shop.store._lock_fd)
+    os.close(opened.store._lock_fd)

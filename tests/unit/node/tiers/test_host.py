@@ -25,67 +25,67 @@ from kvorum.node.engine.events import (
 from kvorum.node.tiers.host import build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import MIB, OPAQUE, SPACE
-from tests.unit.node.tiers.blocks import Shop, payload
+from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
+from tests.unit.node.tiers.blocks import OpenStore, payload
 from tests.unit.node.tiers.blocks import crash as crash_store
-from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves
+from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, key, open_tiered
 
 
-def crash(shelves: Shelves) -> None:
-    crash_store(Shop(shelves.tiers._store))
+def crash(tiered: TieredDriver) -> None:
+    crash_store(OpenStore(tiered.tiers._store))
 
 
-async def fill(shelves: Shelves, count: int) -> None:
+async def fill(tiered: TieredDriver, count: int) -> None:
     """Store `count` blocks, waiting for their cold copies after every ten."""
     for number in range(count):
-        shelves.put(number)
+        tiered.put(number)
         if number % 10 == 9:
-            await shelves.copied()
-    await shelves.copied()
+            await tiered.copied()
+    await tiered.copied()
 
 
 async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 100)
-    assert isinstance(shelves.ask(0), Cold)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 100)
+    assert isinstance(tiered.ask(0), Cold)
     for number in range(100):
-        assert shelves.is_present(number)
-        assert await shelves.get(number) == payload(number, SIZE)
-    status = shelves.tiers.status()
+        assert tiered.is_present(number)
+        assert await tiered.get(number) == payload(number, SIZE)
+    status = tiered.tiers.status()
     assert status["promotion_promoted_blocks"] > 50
     assert status["demotion_copied_blocks"] == 100
-    assert shelves.driver.engine.status().open_reads == 0
-    await shelves.tiers.close()
+    assert tiered.driver.engine.status().open_reads == 0
+    await tiered.tiers.close()
 
 
 async def test_many_readers_promote_a_block_once(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 60)
-    found = await asyncio.gather(*(shelves.get(0) for _ in range(20)))
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 60)
+    found = await asyncio.gather(*(tiered.get(0) for _ in range(20)))
     assert found == [payload(0, SIZE)] * 20
-    status = shelves.tiers.status()
+    status = tiered.tiers.status()
     assert status["promotion_promoted_blocks"] == 1
     assert status["promotion_joined"] == 19
-    await shelves.tiers.close()
+    await tiered.tiers.close()
 
 
 async def test_more_promotions_than_allowed_stay_cold(tmp_path: Path) -> None:
     settings = TieringSettings(demote_above=0.0, period_s=0.005, promotions_max=4)
-    shelves = await open_shelves(tmp_path, settings=settings)
-    await fill(shelves, 60)
-    await shelves.tiers.promote(SPACE, [key(number) for number in range(10)])
-    found = [shelves.ask(number) for number in range(10)]
+    tiered = await open_tiered(tmp_path, settings=settings)
+    await fill(tiered, 60)
+    await tiered.tiers.promote(SPACE, [key(number) for number in range(10)])
+    found = [tiered.ask(number) for number in range(10)]
     assert [isinstance(one, Cold) for one in found] == [False] * 4 + [True] * 6
-    assert shelves.tiers.status()["promotion_refused"] == 6
-    await shelves.tiers.close()
+    assert tiered.tiers.status()["promotion_refused"] == 6
+    await tiered.tiers.close()
 
 
 async def test_promotion_timeout_leaves_the_block_cold_until_the_read_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = TieringSettings(demote_above=0.0, period_s=0.005, promote_s_max=0.05)
-    shelves = await open_shelves(tmp_path, settings=settings)
-    await fill(shelves, 60)
+    tiered = await open_tiered(tmp_path, settings=settings)
+    await fill(tiered, 60)
     real, release = os.preadv, threading.Event()
 
     def slow(fd: int, views: list[memoryview], offset: int) -> int:
@@ -93,28 +93,28 @@ async def test_promotion_timeout_leaves_the_block_cold_until_the_read_completes(
         return real(fd, views, offset)
 
     monkeypatch.setattr(os, "preadv", slow)
-    assert isinstance(await shelves.get(0), Cold)
-    assert shelves.tiers.status()["promotion_late"] == 1
+    assert isinstance(await tiered.get(0), Cold)
+    assert tiered.tiers.status()["promotion_late"] == 1
     release.set()
-    await eventually_async(lambda: shelves.ask(0) == payload(0, SIZE))
-    await shelves.tiers.close()
+    await eventually_async(lambda: tiered.ask(0) == payload(0, SIZE))
+    await tiered.tiers.close()
 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
 async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: str) -> None:
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 60)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 60)
     gone = [key(number) for number in range(0, 60, 3)]
-    shelves.driver.apply(
+    tiered.driver.apply(
         Delete(SPACE, OPAQUE.digest(), tuple(gone), tuple(slot_of(one) for one in gone))
     )
-    shelves.put(1, Condition.OVERWRITE, salt=1_000)
-    await shelves.copied()
+    tiered.put(1, Condition.OVERWRITE, salt=1_000)
+    await tiered.copied()
     if how == "close":
-        await shelves.tiers.close()
+        await tiered.tiers.close()
     else:
-        crash(shelves)
-    again = await open_shelves(tmp_path)
+        crash(tiered)
+    again = await open_tiered(tmp_path)
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 40)
     for number in range(60):
         found = await again.get(number)
@@ -129,9 +129,9 @@ async def test_delete_is_durable_after_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = TieringSettings(demote_above=0.0, period_s=0.005, settle_s_max=0.05)
-    shelves = await open_shelves(tmp_path, settings=settings)
-    await fill(shelves, 10)
-    await shelves.tiers.sync()
+    tiered = await open_tiered(tmp_path, settings=settings)
+    await fill(tiered, 10)
+    await tiered.tiers.sync()
     real, release, synced = os.fsync, threading.Event(), list[str]()
 
     def slow(fd: int) -> None:
@@ -140,82 +140,82 @@ async def test_delete_is_durable_after_sync(
         synced.append(str(Path(f"/proc/self/fd/{fd}").readlink()))
 
     monkeypatch.setattr(os, "fsync", slow)
-    shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
-    assert shelves.tiers.needs_sync
+    tiered.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+    assert tiered.tiers.needs_sync
     with pytest.raises(DeadlineError) as caught:
-        await shelves.tiers.sync()
+        await tiered.tiers.sync()
     assert caught.value.limit == "0.05 s"
-    assert shelves.tiers.needs_sync  # the sync is still running
+    assert tiered.tiers.needs_sync  # the sync is still running
     release.set()
-    await eventually_async(lambda: not shelves.tiers.needs_sync)
+    await eventually_async(lambda: not tiered.tiers.needs_sync)
     assert any(name.endswith(".dead") for name in synced)
     assert str(tmp_path) in synced  # the tombstones' file may be new
-    await shelves.tiers.sync()
-    await shelves.tiers.close()
+    await tiered.tiers.sync()
+    await tiered.tiers.close()
 
 
 async def test_a_flipped_bit_is_a_checksum_miss(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 60)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 60)
     for path in tmp_path.glob("*.seg"):
         damaged = bytearray(path.read_bytes())
         damaged[20_000] ^= 1  # in the first record's payload
         path.write_bytes(damaged)
-    assert await shelves.get(0) is Miss.CHECKSUM
-    assert not shelves.is_present(0)
-    assert shelves.tiers.status()["promotion_corrupt"] == 1
-    assert shelves.tiers.status()["corrupt_records"] == 1
+    assert await tiered.get(0) is Miss.CHECKSUM
+    assert not tiered.is_present(0)
+    assert tiered.tiers.status()["promotion_corrupt"] == 1
+    assert tiered.tiers.status()["corrupt_records"] == 1
     for number in range(1, 60):
-        found = await shelves.get(number)
+        found = await tiered.get(number)
         assert found in (Miss.CHECKSUM, payload(number, SIZE))
-    await shelves.tiers.close()
+    await tiered.tiers.close()
 
 
 async def test_disk_errors_cause_misses_and_failed_demotions_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 60)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 60)
 
     def fail(*_: object) -> int:
         raise OSError(5, "no")
 
     monkeypatch.setattr(os, "preadv", fail)
-    assert await shelves.get(0) is Miss.EVICTED
+    assert await tiered.get(0) is Miss.EVICTED
     monkeypatch.undo()
-    assert shelves.tiers.status()["promotion_failed"] == 1
-    assert shelves.tiers.status()["disk_errors"] == 1
-    assert await shelves.get(1) == payload(1, SIZE)
+    assert tiered.tiers.status()["promotion_failed"] == 1
+    assert tiered.tiers.status()["disk_errors"] == 1
+    assert await tiered.get(1) == payload(1, SIZE)
 
     monkeypatch.setattr(os, "pwritev", fail)
-    shelves.put(100)
-    await eventually_async(lambda: shelves.tiers.status()["demotion_failed"] > 0)
+    tiered.put(100)
+    await eventually_async(lambda: tiered.tiers.status()["demotion_failed"] > 0)
     monkeypatch.undo()
-    assert shelves.ask(100) == payload(100, SIZE)
-    await eventually_async(lambda: not shelves.driver.engine.status().open_reads)
-    await shelves.tiers.close()
+    assert tiered.ask(100) == payload(100, SIZE)
+    await eventually_async(lambda: not tiered.driver.engine.status().open_reads)
+    await tiered.tiers.close()
 
 
 async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path, cold_bytes_max=8 * MIB)
-    copying = shelves.tiers._demoter.counters
+    tiered = await open_tiered(tmp_path, cold_bytes_max=8 * MIB)
+    copying = tiered.tiers._demoter.counters
     for number in range(200):
-        shelves.put(number)
+        tiered.put(number)
         if number % 10 == 9:
             await eventually_async(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
-    found = [await shelves.get(number) for number in range(200)]
+    found = [await tiered.get(number) for number in range(200)]
     kept = [number for number in range(200) if found[number] == payload(number, SIZE)]
     assert 40 <= len(kept) < 200
     assert {one for one in found if isinstance(one, Miss)} == {Miss.EVICTED}
-    await shelves.tiers.close()
+    await tiered.tiers.close()
 
 
 async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
-    await fill(shelves, 20)
-    await shelves.tiers.close()
-    again = await open_shelves(tmp_path, policy=Policy(2, ttl_ms=10_000))
+    tiered = await open_tiered(tmp_path, policy=Policy(2, ttl_ms=10_000))
+    await fill(tiered, 20)
+    await tiered.tiers.close()
+    again = await open_tiered(tmp_path, policy=Policy(2, ttl_ms=10_000))
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
     again.time.pass_ms(20_000)
     again.driver.apply(Tick())
@@ -230,10 +230,10 @@ async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -
 
 async def test_blocks_of_a_recreated_namespace_are_not_restored(tmp_path: Path) -> None:
     """Goal: a namespace recreated while the node was down does not get its old blocks back."""
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 20)
-    crash(shelves)
-    again = await open_shelves(tmp_path, created=3)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 20)
+    crash(tiered)
+    again = await open_tiered(tmp_path, created=3)
     await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
     assert again.tiers.status()["records"] == 0
@@ -247,11 +247,11 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
 
     Method: the node remembers the namespace, and later learns that it was recreated.
     """
-    shelves = await open_shelves(tmp_path)
-    await fill(shelves, 20)
-    crash(shelves)
+    tiered = await open_tiered(tmp_path)
+    await fill(tiered, 20)
+    crash(tiered)
     delayed = TieringSettings(demote_above=0.0, period_s=0.005, restore_after_s=0.3)
-    again = await open_shelves(tmp_path, settings=delayed)
+    again = await open_tiered(tmp_path, settings=delayed)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
     again.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
@@ -265,10 +265,10 @@ async def test_close_starts_no_demotion_round_that_would_exceed_the_drain_time(
 ) -> None:
     """Goal: a node exits before it is killed. Method: a round takes over half the drain time."""
     settings = TieringSettings(demote_above=1.0, demote_bytes_max=1, drain_s=1.0)
-    shelves = await open_shelves(tmp_path, settings=settings)
+    tiered = await open_tiered(tmp_path, settings=settings)
     for number in range(8):
-        shelves.put(number)
-    store, rounds = shelves.tiers._store, list[int]()
+        tiered.put(number)
+    store, rounds = tiered.tiers._store, list[int]()
     write = store.write
 
     async def write_slowly(items: Any) -> Any:
@@ -277,29 +277,29 @@ async def test_close_starts_no_demotion_round_that_would_exceed_the_drain_time(
         return await write(items)
 
     monkeypatch.setattr(store, "write", write_slowly)
-    await shelves.tiers.close()
+    await tiered.tiers.close()
     assert len(rounds) == 1
 
 
 async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shelves = await open_shelves(tmp_path)
-    store = shelves.tiers._store
+    tiered = await open_tiered(tmp_path)
+    store = tiered.tiers._store
     write = store.write
 
     async def delete_meanwhile(items: Any) -> Any:
         answers = await write(items)
-        shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
+        tiered.driver.apply(Delete(SPACE, OPAQUE.digest(), (key(0),), (slot_of(key(0)),)))
         return answers
 
     monkeypatch.setattr(store, "write", delete_meanwhile)
-    shelves.put(0)
-    await eventually_async(lambda: shelves.tiers.status()["demotion_outdated"] == 1)
-    assert shelves.tiers.status()["records"] == 0
+    tiered.put(0)
+    await eventually_async(lambda: tiered.tiers.status()["demotion_outdated"] == 1)
+    assert tiered.tiers.status()["records"] == 0
     monkeypatch.undo()
-    await shelves.tiers.close()
-    again = await open_shelves(tmp_path)
+    await tiered.tiers.close()
+    again = await open_tiered(tmp_path)
     await eventually_async(lambda: again.tiers._known != set())
     assert again.tiers.status()["records"] == 0
     await again.tiers.close()
@@ -307,31 +307,31 @@ async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
 
 async def test_below_the_watermark_nothing_is_copied(tmp_path: Path) -> None:
     settings = TieringSettings(demote_above=0.5, period_s=0.005)
-    shelves = await open_shelves(tmp_path, settings=settings)
-    shelves.put(0)
+    tiered = await open_tiered(tmp_path, settings=settings)
+    tiered.put(0)
     await asyncio.sleep(0.1)
-    assert shelves.tiers.status()["records"] == 0
+    assert tiered.tiers.status()["records"] == 0
     for number in range(1, 30):
-        shelves.put(number)
-    await eventually_async(lambda: shelves.tiers.status()["records"] > 0)
-    await shelves.tiers.close()
+        tiered.put(number)
+    await eventually_async(lambda: tiered.tiers.status()["records"] > 0)
+    await tiered.tiers.close()
 
 
 async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path, settings=TieringSettings(demote_above=1.0))
+    tiered = await open_tiered(tmp_path, settings=TieringSettings(demote_above=1.0))
     for number in range(20):
-        shelves.put(number)
-    await shelves.tiers.close()
-    again = await open_shelves(tmp_path)
+        tiered.put(number)
+    await tiered.tiers.close()
+    again = await open_tiered(tmp_path)
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
     assert await again.get(7) == payload(7, SIZE)
     await again.tiers.close()
 
 
 async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None:
-    shelves = await open_shelves(tmp_path)
-    assert build_tiers(shelves.driver, cold_dir="", cold_bytes_max=0) is None
+    tiered = await open_tiered(tmp_path)
+    assert build_tiers(tiered.driver, cold_dir="", cold_bytes_max=0) is None
     with pytest.raises(InvalidArgumentError) as caught:
-        build_tiers(shelves.driver, cold_dir=str(tmp_path), cold_bytes_max=MIB - 1)
+        build_tiers(tiered.driver, cold_dir=str(tmp_path), cold_bytes_max=MIB - 1)
     assert caught.value.field == "tiers.bytes_max"
-    await shelves.tiers.close()
+    await tiered.tiers.close()

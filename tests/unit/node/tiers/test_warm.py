@@ -40,8 +40,8 @@ from kvorum.node.engine.events import (
 from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
+from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, DirectDriver, Time
 from tests.unit.node.service.blocks.test_get_stream import Reader
-from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, DirectDriver, Time
 from tests.unit.offload import engines
 
 LAYERS = 4

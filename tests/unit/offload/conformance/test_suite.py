@@ -24,7 +24,7 @@ def failures(factory: Factory) -> set[str]:
 
 
 def test_engine_with_wrong_results_fails_the_comparison_cases() -> None:
-    found = failures(engines.Lying)
+    found = failures(engines.WrongResults)
     assert {"checksums_of_known_data", "round_trips", "threads_do_not_mix"} <= found
     assert "limits_are_enforced" not in found
 

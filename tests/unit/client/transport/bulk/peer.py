@@ -91,7 +91,7 @@ class Peer:
 
 
 @contextmanager
-def playing(script: Callable[[Peer], None]) -> Iterator[Connection]:
+def scripted_connection(script: Callable[[Peer], None]) -> Iterator[Connection]:
     """Yield a connection whose peer follows a script."""
     peer = Peer()
 

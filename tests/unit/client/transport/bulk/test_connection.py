@@ -32,7 +32,14 @@ from kvorum.core.errors import (
 )
 from kvorum.system import memfd
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, playing, send_lookup, timeouts
+from tests.unit.client.transport.bulk.peer import (
+    DIGEST,
+    NODE,
+    Peer,
+    scripted_connection,
+    send_lookup,
+    timeouts,
+)
 
 KEYS = (bytes(64), bytes([1]) * 64)
 FOUND = bulk.LookupResult(
@@ -54,7 +61,7 @@ def lookup_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.Lookup
 
 
 def test_lookup_returns_the_nodes_result() -> None:
-    with playing(answer_lookup) as conn:
+    with scripted_connection(answer_lookup) as conn:
         assert lookup_blocks(conn, 1_000, 5.0) == FOUND
 
 
@@ -68,7 +75,7 @@ def test_late_response_is_skipped_and_the_connection_stays_open() -> None:
         peer.answer((first, b"", b""), body)
         answer_lookup(peer)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         assert lookup_blocks(conn, 0, 0.01) is None
         assert conn.open
         later.set()
@@ -80,7 +87,7 @@ def test_too_many_outstanding_responses_close_the_connection() -> None:
         for _ in range(9):
             peer.take()
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         for _ in range(5):
             assert lookup_blocks(conn, 0, 0.0) is None
         assert not conn.open
@@ -89,7 +96,7 @@ def test_too_many_outstanding_responses_close_the_connection() -> None:
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_lookup_response_with_the_wrong_block_count_closes_the_connection(count: int) -> None:
     found = bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)] * count)
-    with playing(lambda peer: answer_lookup(peer, found)) as conn:
+    with scripted_connection(lambda peer: answer_lookup(peer, found)) as conn:
         with pytest.raises(ChecksumError):
             lookup_blocks(conn, 0, 5.0)
         assert not conn.open
@@ -112,9 +119,9 @@ def test_extra_bytes_after_a_lookup_response_are_rejected() -> None:
         )
         peer.socket.sendall(frame + frame)
 
-    with playing(twice) as conn, pytest.raises(ChecksumError, match="extra bytes"):
+    with scripted_connection(twice) as conn, pytest.raises(ChecksumError, match="extra bytes"):
         lookup_blocks(conn, 0, 5.0)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         lookup_blocks(conn, 0, 5.0)
 
 
@@ -126,7 +133,7 @@ def test_a_namespace_is_opened_once() -> None:
         opened.append(bulk.parse_open(request[1]))
         peer.answer(request, handle=9)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         digest = bytes([3]) * 64
         assert [conn.handle("ns", digest, timeouts()) for _ in range(3)] == [9, 9, 9]
     assert opened == [bulk.OpenArgs(bytes([3]) * 64, "ns")]
@@ -137,7 +144,7 @@ def test_abort_interrupts_a_call_in_another_thread() -> None:
         peer.take()
         peer.take()
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         timer = threading.Timer(0.05, conn.abort)
         timer.start()
         with pytest.raises(UnavailableError, match="aborted"):
@@ -177,7 +184,7 @@ def test_put_sends_its_bytes_in_order_and_returns_every_result() -> None:
         peer.answer(request, bulk.pack_results(results), count=2)
 
     data = (os.urandom(300_000), os.urandom(7))
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         assert put(conn, lambda _: [batch(*data)], timeouts()) == results
     assert got == [b"".join(data)]
 
@@ -188,7 +195,7 @@ def test_wrong_result_count_closes_the_connection(count: int) -> None:
         results = [bulk.PutResult(1)] * count
         peer.answer(peer.take(), bulk.pack_results(results), count=count)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
             put(conn, lambda _: [batch(b"a", b"b")], timeouts())
         assert not conn.open
@@ -203,7 +210,7 @@ def test_put_rejected_during_the_send_raises_and_closes_the_connection() -> None
         peer.answer(request, body, opcode=bulk.Opcode.ERROR, flags=flags)
         peer.socket.shutdown(0)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(KvorumError) as caught:
             put(conn, lambda _: [batch(bytes(8 << 20))], timeouts(stall_s=0.3))
         assert not conn.open
@@ -284,7 +291,7 @@ def test_pipelined_put_responses_may_arrive_in_any_order() -> None:
                 request[at], bulk.pack_results([bulk.PutResult(1, None, 1, at + 1)]), count=1
             )
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         batches = [batch(bytes([at]) * 9) for at in range(3)]
         stored = put(conn, lambda _: batches, timeouts())
     assert [result.group for result in stored] == [1, 2, 3]
@@ -300,7 +307,7 @@ def test_rejected_put_batch_leaves_the_connection_open() -> None:
             else:
                 peer.answer(request[at], bulk.pack_results([bulk.PutResult(1)]), count=1)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         batches = [batch(bytes([at]) * 9) for at in range(3)]
         with pytest.raises(TooLargeError) as caught:
             put(conn, lambda _: batches, timeouts())

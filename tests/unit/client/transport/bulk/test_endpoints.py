@@ -83,7 +83,7 @@ def test_loopback_only_excludes_remote_plaintext_endpoints() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "taken"),
+    ("offered", "taken"),
     [
         ("0.0.0.0:9", [("tcp", "127.0.0.1:9")]),
         ("[::]:9", [("tcp", "127.0.0.1:9")]),
@@ -94,9 +94,9 @@ def test_loopback_only_excludes_remote_plaintext_endpoints() -> None:
     ],
 )
 def test_wildcard_address_is_replaced_and_invalid_address_is_skipped(
-    said: str, taken: list[tuple[str, str]]
+    offered: str, taken: list[tuple[str, str]]
 ) -> None:
-    assert endpoints(offer(address=said), "tcp") == taken
+    assert endpoints(offer(address=offered), "tcp") == taken
 
 
 @pytest.mark.parametrize(

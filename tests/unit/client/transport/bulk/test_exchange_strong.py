@@ -29,7 +29,7 @@ from kvorum.placement import Member
 from kvorum.v1 import bulk, cache_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD
 from kvorum.v1.frames import Frame
-from tests.unit.client.transport.bulk.peer import NODE, Peer, playing, timeouts
+from tests.unit.client.transport.bulk.peer import NODE, Peer, scripted_connection, timeouts
 from tests.unit.client.transport.bulk.test_put import area, batch
 
 DATA = b"x" * 5_000
@@ -94,7 +94,7 @@ def test_staged_store_sends_a_commit_without_payload() -> None:
         assert not request[2]
         peer.answer(request, bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         assert store(conn) == [STORED]
         assert conn.stage is not None
         assert np.array_equal(conn.stage.array[: len(DATA)], np.frombuffer(DATA, np.uint8))
@@ -102,14 +102,14 @@ def test_staged_store_sends_a_commit_without_payload() -> None:
 
 @pytest.mark.parametrize("size", [0, len(DATA) - 1])
 def test_store_falls_back_if_the_staging_area_is_missing_or_too_small(size: int) -> None:
-    with playing(lambda _: None) as conn:
+    with scripted_connection(lambda _: None) as conn:
         assert store(conn, size) is None
 
 
 def test_a_refusal_is_definite() -> None:
     refusal = OverloadedError("busy")
     with (
-        playing(refusing(refusal)) as conn,
+        scripted_connection(refusing(refusal)) as conn,
         pytest.raises(OverloadedError),
     ):
         store(conn)
@@ -118,7 +118,7 @@ def test_a_refusal_is_definite() -> None:
 def test_deadline_error_from_the_node_is_an_unknown_outcome() -> None:
     late = DeadlineError("late")
     with (
-        playing(refusing(late)) as conn,
+        scripted_connection(refusing(late)) as conn,
         pytest.raises(OutcomeUnknownError),
     ):
         store(conn)
@@ -126,7 +126,7 @@ def test_deadline_error_from_the_node_is_an_unknown_outcome() -> None:
 
 def test_disconnect_before_the_response_is_an_unknown_outcome() -> None:
     with (
-        playing(hang_up) as conn,
+        scripted_connection(hang_up) as conn,
         pytest.raises(OutcomeUnknownError),
     ):
         store(conn)
@@ -160,7 +160,7 @@ def responding(payload, **fields):
 def test_a_call_returns_the_results_and_keeps_its_connection():
     result = cache_pb2.PutResult(outcome=1, tier=2, group=5, zones=("a", "b"), replicas=3)
     response = cache_pb2.PutResponse(results=[result]).SerializeToString()
-    with playing(responding(response, count=1)) as conn:
+    with scripted_connection(responding(response, count=1)) as conn:
         assert store_by_call(conn) == [STORED]
         assert conn.open
 
@@ -177,7 +177,7 @@ def test_a_call_returns_the_results_and_keeps_its_connection():
     ],
 )
 def test_fully_sent_call_never_falls_back_to_grpc(script):
-    with playing(script) as conn, pytest.raises(OutcomeUnknownError):
+    with scripted_connection(script) as conn, pytest.raises(OutcomeUnknownError):
         store_by_call(conn)
 
 
@@ -190,12 +190,15 @@ def test_fully_sent_call_never_falls_back_to_grpc(script):
     ],
 )
 def test_call_without_effect_falls_back_to_grpc(script, messages):
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         assert store_by_call(conn, messages) is None
 
 
 def test_a_refusal_by_the_handler_is_definite():
-    with playing(failing(OverloadedError("busy"))) as conn, pytest.raises(OverloadedError) as found:
+    with (
+        scripted_connection(failing(OverloadedError("busy"))) as conn,
+        pytest.raises(OverloadedError) as found,
+    ):
         store_by_call(conn)
     assert found.value.__cause__ is None  # the client follows the causes to their end
 
@@ -216,7 +219,7 @@ def test_only_a_window_that_was_sent_has_an_unknown_outcome(monkeypatch, second,
         peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
         second(peer)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         conn.supports_strong_puts = True
         first, *others = store(conn, blocks=3)
     assert first == STORED

@@ -31,7 +31,7 @@ from tests.unit.client.transport.bulk.peer import (
     blocks,
     part,
     parts,
-    playing,
+    scripted_connection,
     timeouts,
 )
 
@@ -49,7 +49,7 @@ def valid_response(data: list[bytes]) -> Script:
 def test_blocks_are_written_to_their_positions() -> None:
     data = list(blocks(5))
     target = GuardedDestination(5)
-    with playing(valid_response(data)) as conn:
+    with scripted_connection(valid_response(data)) as conn:
         target.bulk_get(conn, timeouts()).run()
         assert conn.open
     assert [target.block(at) for at in range(5)] == data
@@ -72,7 +72,7 @@ def test_frames_of_an_answer_may_come_in_any_order() -> None:
         peer.answer(request, parts(*map(part, data[:2])), b"".join(data[:2]), count=2)
 
     target = GuardedDestination(4)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         target.bulk_get(conn, timeouts()).run()
     assert [target.block(at) for at in range(4)] == list(data)
 
@@ -93,7 +93,7 @@ def test_flipped_bit_fails_only_its_block_and_is_reported_to_the_node(bit: int) 
         peer.answer(report, bulk.pack_verdicts([True]), count=1)
 
     target = GuardedDestination(3)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
         assert conn.open
@@ -110,7 +110,7 @@ def test_miss_keeps_its_reason_and_other_blocks_are_received() -> None:
         peer.answer(peer.take(), body, data[0] + data[2], count=3)
 
     target = GuardedDestination(3)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         target.bulk_get(conn, timeouts()).run()
     assert target.outcomes == {0: True, 1: MissReason.EVICTED, 2: True}
     assert (target.block(0), target.block(2)) == (data[0], data[2])
@@ -120,7 +120,7 @@ def test_block_claimed_by_another_response_is_skipped() -> None:
     data = list(blocks(3))
     target = GuardedDestination(3, claimed=lambda at: at != 1)
     before = target.block(1)
-    with playing(valid_response(data)) as conn:
+    with scripted_connection(valid_response(data)) as conn:
         target.bulk_get(conn, timeouts()).run()
         assert conn.open
     assert target.outcomes == {0: True, 1: False, 2: True}
@@ -147,7 +147,7 @@ def test_block_with_wrong_group_or_frame_sizes_is_skipped_as_corrupt(
 
     target = GuardedDestination(2)
     before = target.block(0)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
     assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
@@ -158,7 +158,7 @@ def test_oversized_part_is_not_written() -> None:
     data = [bytes(SIZE + 1), bytes(SIZE)]
     target = GuardedDestination(2)
     before = target.block(0)
-    with playing(valid_response(data)) as conn:
+    with scripted_connection(valid_response(data)) as conn:
         target.bulk_get(conn, timeouts()).run()
     assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
     assert target.block(0) == before
@@ -264,7 +264,7 @@ def test_malformed_response_closes_the_connection(
         peer.close()
 
     target = GuardedDestination(2)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(error):
             target.bulk_get(conn, timeouts()).run()
         assert not conn.open
@@ -276,7 +276,7 @@ def test_response_from_another_incarnation_is_rejected() -> None:
         data = blocks(1)[0]
         peer.answer(peer.take(), parts(part(data)), data, count=1, incarnation=INCARNATION + 1)
 
-    with playing(script) as conn, pytest.raises(IncarnationError):
+    with scripted_connection(script) as conn, pytest.raises(IncarnationError):
         GuardedDestination(1).bulk_get(conn, timeouts()).run()
 
 
@@ -289,7 +289,7 @@ def test_error_response_is_raised_and_closes_the_connection_only_if_fatal(flags:
         flagged = bulk.REPLY | bulk.LAST | flags
         peer.answer(request, bulk.pack_error(error), opcode=bulk.Opcode.ERROR, flags=flagged)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(OverloadedError) as caught:
             GuardedDestination(1).bulk_get(conn, timeouts()).run()
         assert conn.open is not bool(flags)
@@ -315,7 +315,7 @@ def test_truncated_response_raises_unavailable_and_confirms_no_block(sent: int) 
         peer.close()
 
     target = GuardedDestination(2)
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(UnavailableError):
             target.bulk_get(conn, timeouts()).run()
         assert not conn.open
@@ -330,7 +330,7 @@ def test_stall_during_a_response_times_out() -> None:
         peer.socket.recv(1)  # until the client gives up
         del request
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(DeadlineError, match="no progress"):
             GuardedDestination(1).bulk_get(conn, timeouts(stall_s=0.05)).run()
         assert not conn.open
@@ -340,7 +340,7 @@ def test_missing_response_times_out_after_the_first_wait() -> None:
     def script(peer: Peer) -> None:
         peer.take()
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(DeadlineError, match="no response from"):
             GuardedDestination(1).bulk_get(conn, timeouts(), first_wait_s=0.02).run()
         assert not conn.open

@@ -150,14 +150,14 @@ def test_failed_connection_is_not_reused(pool: ConnectionPool, server: FakeAuthS
     pool.release(second)
 
 
-@pytest.mark.parametrize("said", [b"", b"unasked"])
+@pytest.mark.parametrize("sent", [b"", b"unasked"])
 def test_connection_that_is_closed_or_has_unsolicited_bytes_is_not_reused(
-    pool: ConnectionPool, server: FakeAuthServer, said: bytes
+    pool: ConnectionPool, server: FakeAuthServer, sent: bytes
 ) -> None:
     first = must_acquire(pool)
     pool.release(first)
-    if said:
-        server.peers[0].socket.sendall(said)
+    if sent:
+        server.peers[0].socket.sendall(sent)
     else:
         server.peers[0].close()
     second = must_acquire(pool)

@@ -17,7 +17,7 @@ from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
 from kvorum.system import memfd
 from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import Peer, playing, timeouts
+from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, timeouts
 
 STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
 
@@ -47,7 +47,7 @@ def test_single_batch_is_sent_with_its_payload_and_checksums() -> None:
         got.append(request)
         peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         assert put(conn, lambda _: [batch(*data)], timeouts()) == [STORED, STORED]
         assert conn.open
     header, body, payload = got[0]
@@ -63,7 +63,7 @@ def test_rejection_is_reported_per_item() -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED, refused]), count=2)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         results = put(conn, lambda _: [batch(b"a", b"b")], timeouts())
         assert conn.open
     assert [result.outcome for result in results] == [1, bulk.REFUSED]
@@ -75,7 +75,7 @@ def test_node_error_leaves_the_connection_usable() -> None:
         peer.answer(peer.take(), bulk.pack_error(OverloadedError("full")), opcode=bulk.Opcode.ERROR)
         peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises(OverloadedError) as caught:
             put(conn, lambda _: [batch(b"a")], timeouts())
         assert caught.value is conn.node_error
@@ -88,7 +88,7 @@ def test_wrong_result_count_closes_the_connection(count: int) -> None:
     def script(peer: Peer) -> None:
         peer.answer(peer.take(), bulk.pack_results([STORED] * count), count=count)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
             put(conn, lambda _: [batch(b"a")], timeouts())
         assert not conn.open
@@ -107,7 +107,7 @@ def test_extra_bytes_after_a_put_response_are_rejected() -> None:
         )
         peer.socket.sendall(frame + frame)
 
-    with playing(script) as conn, pytest.raises(ChecksumError, match="extra bytes"):
+    with scripted_connection(script) as conn, pytest.raises(ChecksumError, match="extra bytes"):
         put(conn, lambda _: [batch(b"a")], timeouts())
 
 
@@ -121,7 +121,7 @@ def test_staged_bytes_are_at_the_item_offsets(monkeypatch: pytest.MonkeyPatch) -
         got.append(request)
         peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         results = put(conn, lambda _: [batch(*data)], timeouts())
     assert results == [STORED, STORED]
     header, body, payload = got[0]
@@ -143,7 +143,7 @@ def test_payload_larger_than_the_staging_area_is_sent_over_the_connection(
         got.append(request)
         peer.answer(request, bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
         assert put(conn, lambda _: [batch(bytes(5_000))], timeouts()) == [STORED]
     assert got[0][0].opcode == bulk.Opcode.PUT
@@ -164,7 +164,7 @@ def test_large_single_part_block_uses_a_checksum_trailer_if_supported(
         got.append(peer.take())
         peer.answer(got[0], bulk.pack_results([STORED]), count=1)
 
-    with playing(script) as conn:
+    with scripted_connection(script) as conn:
         conn.supports_trailers = is_taken
         assert put(conn, lambda _: [large], timeouts()) == [STORED]
     header, body, payload = got[0]

@@ -115,8 +115,8 @@ def test_bootstrap_can_be_repeated_after_a_crash_at_any_step() -> None:
         except StopError:
             disk._do = act  # type: ignore[method-assign]
             disk.crash(keep_unsynced=steps % 2 == 0)
-            born = establish(disk)
-            assert wal.recover(disk, born.owner)[0].voter_state is VoterState.BOOTSTRAPPING
+            created = establish(disk)
+            assert wal.recover(disk, created.owner)[0].voter_state is VoterState.BOOTSTRAPPING
             steps += 1
         else:
             break

@@ -157,7 +157,7 @@ def followed(state: dict[tuple[int, bytes], bytes], changes: list[Change]) -> No
 
 
 def busy(control: Control) -> None:
-    control.born().create()
+    control.bootstrap().create()
     control.create("other", POLICY._replace(tier=2))
     control.bump()
     control.delete("other")

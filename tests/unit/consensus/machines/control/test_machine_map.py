@@ -32,7 +32,7 @@ def control() -> Control:
 
 def test_cluster_is_bootstrapped_once(control: Control) -> None:
     assert control.machine.cluster_map() is None
-    control.born()
+    control.bootstrap()
     initial = control.machine.cluster_map()
     assert initial is not None
     assert (initial.cluster, initial.epoch, initial.slots) == ("kvorum", 1, SLOTS)
@@ -44,7 +44,7 @@ def test_cluster_is_bootstrapped_once(control: Control) -> None:
 
 
 @pytest.mark.parametrize(
-    "born",
+    "command",
     [
         Bootstrap("kvorum", 0, SLOTS, MEMBERS),
         Bootstrap("kvorum", 1, SlotMap.even(3), MEMBERS),  # a shard without a member
@@ -53,13 +53,13 @@ def test_cluster_is_bootstrapped_once(control: Control) -> None:
         Bootstrap("kvorum", 1, SLOTS, ()),
     ],
 )
-def test_inconsistent_bootstrap_is_malformed(control: Control, born: Bootstrap) -> None:
-    assert control.run(Kind.BOOTSTRAP, born.encode()).outcome is Outcome.MALFORMED
+def test_inconsistent_bootstrap_is_malformed(control: Control, command: Bootstrap) -> None:
+    assert control.run(Kind.BOOTSTRAP, command.encode()).outcome is Outcome.MALFORMED
     assert control.machine.cluster_map() is None
 
 
 def test_slots_change_by_compare_and_set_on_the_epoch(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     moved = control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(0, 0, 1), Move(1, 0, 1)]))
     assert numbered(moved) == (Outcome.OK, 2)
     assert control.machine.slots is not None
@@ -89,7 +89,7 @@ def test_commands_before_bootstrap_return_not_found(control: Control) -> None:
 
 
 def test_node_joins_only_with_its_latest_incarnation(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     assert control.join(5) is Outcome.OK
     assert control.join(5) is Outcome.OK  # the same again
     assert control.join(4) is Outcome.STALE_INCARNATION
@@ -102,7 +102,7 @@ def test_node_joins_only_with_its_latest_incarnation(control: Control) -> None:
 
 
 def test_join_with_a_conflicting_position_zone_or_address_is_refused(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     for member in (
         Member("k-a-0", "b", 0, "127.0.0.1:9999"),
         Member("other", "a", 0, "127.0.0.1:9999"),
@@ -115,7 +115,7 @@ def test_join_with_a_conflicting_position_zone_or_address_is_refused(control: Co
 
 
 def test_a_node_is_suspected_before_it_is_down(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     control.join(5)
     assert control.mark(NodeState.DOWN) is Outcome.FORBIDDEN
     assert control.mark(NodeState.SUSPECT, incarnation=4) is Outcome.STALE_INCARNATION
@@ -131,7 +131,7 @@ def test_a_node_is_suspected_before_it_is_down(control: Control) -> None:
 
 
 def test_removal_refuses_a_live_node_and_the_last_replica_of_a_slot(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     control.join(5)
     assert remove(control, "k-a-0", 5) is Outcome.FORBIDDEN
     control.mark(NodeState.DRAINING)
@@ -148,7 +148,7 @@ def test_shard_leader_changes_only_with_a_higher_term(control: Control) -> None:
     def lead(shard: int, node: str, term: int) -> tuple[Outcome, int]:
         return numbered(control.run(Kind.SET_LEADER, commands.set_leader(shard, node, term)))
 
-    control.born()
+    control.bootstrap()
     assert lead(1, "k-a-1", 3) == (Outcome.OK, 3)
     assert lead(1, "k-a-1", 3) == (Outcome.ALREADY_STORED, 3)
     assert lead(1, "k-b-1", 3) == (Outcome.CONDITION, 3)
@@ -185,7 +185,7 @@ def test_lease_has_one_holder_and_its_token_fences_earlier_ones(control: Control
 
 
 def test_guarded_commands_are_refused_after_the_lease_expires(control: Control) -> None:
-    control.born()
+    control.bootstrap()
     _, token = control.acquire("one")
     guard = LeaseGuard("scale", token)
     done = control.run(Kind.MOVE_SLOTS, move_slots(1, [Move(0, 0, 1)], guard))

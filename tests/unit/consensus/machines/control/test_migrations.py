@@ -26,7 +26,7 @@ BACK = Batch(1, 0, (9_000,))
 @pytest.fixture
 def mover() -> Mover:
     made = Mover(ControlMachine())
-    made.born()
+    made.bootstrap()
     return made
 
 

@@ -134,7 +134,7 @@ class Run:
     def _die(self, dead: Dead) -> None:
         for shard, name in ((self.world.source, Dead.SOURCE), (self.world.target, Dead.TARGET)):
             if dead in {name, Dead.ALL}:
-                shard.heard = self.world.entry.step
+                shard.applied_step = self.world.entry.step
         if dead in {Dead.DRIVER, Dead.ALL}:
             self._take_over()
 

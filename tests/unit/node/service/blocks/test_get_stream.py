@@ -14,7 +14,7 @@ from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.service.blocks.put_stream import PutStream
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
-from tests.unit.node.stand import (
+from tests.unit.node.fake_node import (
     MIB,
     OPAQUE,
     SPACE,

@@ -26,7 +26,16 @@ from kvorum.node.rpc.interceptor import Context
 from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.node.stand import MIB, SPACE, FakeNode, fake_node, item, opening, put_frame, take
+from tests.unit.node.fake_node import (
+    MIB,
+    SPACE,
+    FakeNode,
+    fake_node,
+    item,
+    opening,
+    put_frame,
+    take,
+)
 
 DATA = random.Random(6).randbytes(3_000)
 

@@ -11,7 +11,7 @@ import pytest
 from kvorum.node.engine.events import ColdRows
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
-from tests.unit.node.tiers.blocks import MIB, SPACE, block, open_shop
+from tests.unit.node.tiers.blocks import MIB, SPACE, block, open_cold_store
 
 FILES, EACH = 3, 60
 RECORD_BYTES = 300
@@ -29,10 +29,10 @@ async def test_a_start_reads_indexes_and_no_payload(
     settings = SegmentSettings(
         directory=tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB, compact_bytes_s=0
     )
-    shop = await open_shop(tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB)
+    opened = await open_cold_store(tmp_path, bytes_max=64 * MIB, segment_bytes=4 * MIB)
     for number in range(0, FILES * EACH, EACH):
-        await shop.write(*range(number, number + EACH))
-    await shop.store.close()
+        await opened.write(*range(number, number + EACH))
+    await opened.store.close()
     read: list[int] = []
     real = os.preadv
 
@@ -58,10 +58,10 @@ async def test_a_start_reads_indexes_and_no_payload(
 
 @pytest.mark.parametrize("refused", [0, 1])
 async def test_refusing_one_namespace_keeps_the_other_records_of_its_segment(tmp_path, refused):
-    shop = await open_shop(tmp_path)
-    await shop.store.write([block(at, namespace=SPACE._replace(name=f"n{at}")) for at in (0, 1)])
-    await shop.store.close()
+    opened = await open_cold_store(tmp_path)
+    await opened.store.write([block(at, namespace=SPACE._replace(name=f"n{at}")) for at in (0, 1)])
+    await opened.store.close()
     for refuse in ([refused], []):
-        shop = await open_shop(tmp_path, refuse=refuse)
-        await shop.store.close()
-        assert shop.numbers() == {1 - refused}
+        opened = await open_cold_store(tmp_path, refuse=refuse)
+        await opened.store.close()
+        assert opened.numbers() == {1 - refused}

@@ -20,7 +20,15 @@ from kvorum.core.errors import (
 )
 from kvorum.node.tiers.cold.io import SegmentDirectory
 from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
-from tests.unit.node.tiers.blocks import MIB, block, crash, empty_like, open_shop, payload, read_one
+from tests.unit.node.tiers.blocks import (
+    MIB,
+    block,
+    crash,
+    empty_like,
+    open_cold_store,
+    payload,
+    read_one,
+)
 
 SHAPES = [
     ((1,),),
@@ -37,40 +45,40 @@ SHAPES = [
 async def test_block_of_any_shape_is_read_back(
     tmp_path: Path, sizes: tuple[tuple[int, ...], ...], is_direct: bool
 ) -> None:
-    shop = await open_shop(tmp_path, is_direct=is_direct)
+    opened = await open_cold_store(tmp_path, is_direct=is_direct)
     items = [block(number, sizes) for number in range(5)]
-    handles = await shop.store.write(items)
+    handles = await opened.store.write(items)
     for handle, (made, parts) in zip(handles, items, strict=True):
         target = empty_like(parts)
         assert isinstance(handle, int)
-        await read_one(shop.store, handle, made, target)
+        await read_one(opened.store, handle, made, target)
         assert target == parts
-    await shop.store.close()
+    await opened.store.close()
 
 
 @pytest.mark.parametrize("shift", [1, 512])
 async def test_memory_that_is_not_aligned_is_copied(tmp_path: Path, shift: int) -> None:
-    shop = await open_shop(tmp_path)
+    opened = await open_cold_store(tmp_path)
     made, parts = block(1, ((3_000_001,), (5_000,)))
     moved = [memoryview(bytearray(part.nbytes + shift))[shift:] for part in parts]
     for target, part in zip(moved, parts, strict=True):
         target[:] = part
-    [handle] = await shop.store.write([(made, moved)])
+    [handle] = await opened.store.write([(made, moved)])
     into = [memoryview(bytearray(part.nbytes + shift))[shift:] for part in parts]
     assert isinstance(handle, int)
-    await read_one(shop.store, handle, made, into)
+    await read_one(opened.store, handle, made, into)
     assert into == parts
-    await shop.store.close()
+    await opened.store.close()
 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
 async def test_restart_restores_all_written_blocks(tmp_path: Path, how: str) -> None:
-    shop = await open_shop(tmp_path)
-    handles = await shop.write(*range(100))
-    await (shop.store.close() if how == "close" else shop.store.sync())
+    opened = await open_cold_store(tmp_path)
+    handles = await opened.write(*range(100))
+    await (opened.store.close() if how == "close" else opened.store.sync())
     if how == "crash":
-        crash(shop)
-    again = await open_shop(tmp_path)
+        crash(opened)
+    again = await open_cold_store(tmp_path)
     assert set(again.offered) == set(handles)
     assert again.numbers() == set(range(100))
     assert all(made == block(made.group - 1)[0] for made in again.offered.values())
@@ -83,32 +91,32 @@ async def test_restart_restores_all_written_blocks(tmp_path: Path, how: str) -> 
 
 @pytest.mark.parametrize("how", ["close", "crash"])
 async def test_dropped_blocks_are_not_restored(tmp_path: Path, how: str) -> None:
-    shop = await open_shop(tmp_path)
-    handles = await shop.write(*range(40))
+    opened = await open_cold_store(tmp_path)
+    handles = await opened.write(*range(40))
     for handle in handles[::2]:
-        shop.store.drop(handle)
+        opened.store.drop(handle)
     if how == "close":
-        await shop.store.close()
+        await opened.store.close()
     else:
-        crash(shop)
-    again = await open_shop(tmp_path, refuse=[1])
+        crash(opened)
+    again = await open_cold_store(tmp_path, refuse=[1])
     assert again.numbers() == set(range(3, 40, 2))
     with pytest.raises(ColdDiskError):
         await again.read(handles[0], 0)
     await again.store.close()
-    third = await open_shop(tmp_path)
+    third = await open_cold_store(tmp_path)
     assert third.numbers() == set(range(3, 40, 2))
     await third.store.close()
 
 
 async def test_corrupt_tombstone_discards_its_segment(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path)
-    handles = await shop.write(*range(10))
-    shop.store.drop(handles[3])
-    await shop.store.close()
+    opened = await open_cold_store(tmp_path)
+    handles = await opened.write(*range(10))
+    opened.store.drop(handles[3])
+    await opened.store.close()
     [path] = tmp_path.glob("*.dead")
     flip(path, 2)
-    again = await open_shop(tmp_path)
+    again = await open_cold_store(tmp_path)
     assert again.numbers() == set()
     await again.store.close()
 
@@ -116,37 +124,37 @@ async def test_corrupt_tombstone_discards_its_segment(tmp_path: Path) -> None:
 async def test_failed_tombstone_write_discards_its_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop = await open_shop(tmp_path, segment_bytes=MIB)
-    handles = await shop.write(*range(12))
-    await shop.write(*range(12, 20))
+    opened = await open_cold_store(tmp_path, segment_bytes=MIB)
+    handles = await opened.write(*range(12))
+    await opened.write(*range(12, 20))
 
     def full(*_: object) -> int:
         raise OSError(28, "full")
 
     monkeypatch.setattr(os, "write", full)
-    shop.store.drop(handles[0])
+    opened.store.drop(handles[0])
     monkeypatch.undo()
-    assert set(handles[1:]) <= set(shop.lost)
-    assert shop.store.counters.space_errors == 1
-    crash(shop)
-    again = await open_shop(tmp_path)
+    assert set(handles[1:]) <= set(opened.lost)
+    assert opened.store.counters.space_errors == 1
+    crash(opened)
+    again = await open_cold_store(tmp_path)
     assert 0 not in again.numbers()
     await again.store.close()
 
 
 async def test_a_flipped_bit_is_found_and_the_record_is_gone(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path)
-    handles = await shop.write(*range(4))
+    opened = await open_cold_store(tmp_path)
+    handles = await opened.write(*range(4))
     [path] = tmp_path.glob("*.seg")
     flip(path, 4096 + 10_000)
     with pytest.raises(ChecksumError):
-        await shop.read(handles[0], 0)
-    assert shop.store.counters.corrupt_records == 1
+        await opened.read(handles[0], 0)
+    assert opened.store.counters.corrupt_records == 1
     with pytest.raises(ColdDiskError):
-        await shop.read(handles[0], 0)
-    assert await shop.read(handles[1], 1) == payload(1_000, 65_536)
-    await shop.store.close()
-    again = await open_shop(tmp_path)
+        await opened.read(handles[0], 0)
+    assert await opened.read(handles[1], 1) == payload(1_000, 65_536)
+    await opened.store.close()
+    again = await open_cold_store(tmp_path)
     assert again.numbers() == {1, 2, 3}
     await again.store.close()
 
@@ -154,15 +162,15 @@ async def test_a_flipped_bit_is_found_and_the_record_is_gone(tmp_path: Path) -> 
 @pytest.mark.slow
 async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
     """Method: corrupt each region of a closed file in turn; every successful read is intact."""
-    shop = await open_shop(tmp_path)
-    handles = await shop.write(*range(3), size=9_000)
-    await shop.store.close()
+    opened = await open_cold_store(tmp_path)
+    handles = await opened.write(*range(3), size=9_000)
+    await opened.store.close()
     [path] = tmp_path.glob("*.seg")
     whole = path.read_bytes()
     for position in range(0, len(whole), 509):
         path.write_bytes(whole)
         flip(path, position)
-        again = await open_shop(tmp_path)
+        again = await open_cold_store(tmp_path)
         for handle in again.offered:
             number = handles.index(handle)
             try:
@@ -176,9 +184,9 @@ async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
 
 
 async def test_torn_segment_keeps_its_complete_records(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path)
-    await shop.write(*range(4), size=9_000)
-    crash(shop)
+    opened = await open_cold_store(tmp_path)
+    await opened.write(*range(4), size=9_000)
+    crash(opened)
     [path] = tmp_path.glob("*.seg")
     whole = path.read_bytes()
     record = len(whole) // 4
@@ -186,118 +194,118 @@ async def test_torn_segment_keeps_its_complete_records(tmp_path: Path) -> None:
         for stale in tmp_path.glob("*.*"):
             stale.unlink()
         path.write_bytes(whole[:length])
-        again = await open_shop(tmp_path)
+        again = await open_cold_store(tmp_path)
         assert again.numbers() == set(range(length // record))
         await again.store.close()
 
 
 async def test_payload_that_looks_like_a_record_is_never_taken_for_one(tmp_path: Path) -> None:
     """Method: a block whose payload is the file of another store, cut off in the middle of it."""
-    inner = await open_shop(tmp_path / "inner")
+    inner = await open_cold_store(tmp_path / "inner")
     await inner.write(5)
     await inner.store.close()
     [path] = (tmp_path / "inner").glob("*.seg")
     forged = path.read_bytes()
-    shop = await open_shop(tmp_path / "outer")
+    opened = await open_cold_store(tmp_path / "outer")
     made, parts = block(1, ((len(forged) + 8_192,),))
     parts[0][: len(forged)] = forged
-    answers = await shop.store.write([(made, parts)])
+    answers = await opened.store.write([(made, parts)])
     assert isinstance(answers[0], ChecksumError)  # and none of it is kept
-    await shop.write(2)
-    crash(shop)
+    await opened.write(2)
+    crash(opened)
     [path] = (tmp_path / "outer").glob("*.seg")
-    again = await open_shop(tmp_path / "outer")
+    again = await open_cold_store(tmp_path / "outer")
     assert again.numbers() == {2}
     await again.store.close()
 
 
 async def test_bytes_of_a_failed_compaction_are_never_parsed_as_records(tmp_path: Path) -> None:
     """Method: a payload made of records, with a corrupt last frame so that compaction aborts."""
-    inner = await open_shop(tmp_path / "inner")
+    inner = await open_cold_store(tmp_path / "inner")
     await inner.write(5, size=100)
     await inner.store.close()
     [path] = (tmp_path / "inner").glob("*.seg")
     forged = path.read_bytes()[:4_096] * 600
-    shop = await open_shop(tmp_path / "outer", segment_bytes=8 * MIB)
+    opened = await open_cold_store(tmp_path / "outer", segment_bytes=8 * MIB)
     made, parts = block(1, ((len(forged), 4_096),))
     parts[0][: len(forged)] = forged
     sums = frame_checksums(parts[0], (len(forged), 4_096))
-    [handle] = await shop.store.write([(replace(made, frame_crc32c=(sums,)), parts)])
-    [good, dead] = [(await shop.write(2))[0], (await shop.write(3, size=3_500_000))[0]]
-    await shop.store._log.seal()
-    shop.store.drop(dead)
+    [handle] = await opened.store.write([(replace(made, frame_crc32c=(sums,)), parts)])
+    [good, dead] = [(await opened.write(2))[0], (await opened.write(3, size=3_500_000))[0]]
+    await opened.store._log.seal()
+    opened.store.drop(dead)
     [path] = (tmp_path / "outer").glob("*.seg")
     flip(path, 4_096 + len(forged) + 7)
-    await shop.store.compact()
-    assert shop.lost == [handle]
-    crash(shop)
-    again = await open_shop(tmp_path / "outer")
+    await opened.store.compact()
+    assert opened.lost == [handle]
+    crash(opened)
+    again = await open_cold_store(tmp_path / "outer")
     assert set(again.offered) == {good}
     await again.store.close()
 
 
 async def test_read_with_another_blocks_handle_raises_checksum_error(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path)
-    [first, _] = await shop.write(1, 2)
+    opened = await open_cold_store(tmp_path)
+    [first, _] = await opened.write(1, 2)
     with pytest.raises(ChecksumError):
-        await shop.read(first, 2)
-    await shop.store.close()
+        await opened.read(first, 2)
+    await opened.store.close()
 
 
 async def test_quota_is_never_exceeded_and_least_recently_read_segments_are_dropped(
     tmp_path: Path,
 ) -> None:
-    shop = await open_shop(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
-    shop.store._now_ms = shop.store._retention._now_ms = iter(range(10_000)).__next__
-    [kept] = await shop.write(0)
+    opened = await open_cold_store(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
+    opened.store._now_ms = opened.store._retention._now_ms = iter(range(10_000)).__next__
+    [kept] = await opened.write(0)
     for number in range(1, 200):
-        await shop.write(number)
+        await opened.write(number)
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
-        assert await shop.read(kept, 0) == payload(0, 65_536)
-    assert len(shop.lost) > 80
-    await shop.store.close()
-    again = await open_shop(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB)
+        assert await opened.read(kept, 0) == payload(0, 65_536)
+    assert len(opened.lost) > 80
+    await opened.store.close()
+    again = await open_cold_store(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 4 * MIB
     await again.store.close()
 
 
 async def test_compaction_keeps_live_records_and_frees_the_rest(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path, segment_bytes=MIB, compact_bytes_s=1 << 40)
-    handles = await shop.write(*range(60))
+    opened = await open_cold_store(tmp_path, segment_bytes=MIB, compact_bytes_s=1 << 40)
+    handles = await opened.write(*range(60))
     live = handles[::4]
     for handle in set(handles) - set(live):
-        shop.store.drop(handle)
-    while await shop.store.compact():
+        opened.store.drop(handle)
+    while await opened.store.compact():
         pass
-    assert shop.lost == []
-    assert shop.store.counters.compacted_records > 0
-    assert shop.store.catalog.file_bytes < 2.5 * len(live) * 65_536
+    assert opened.lost == []
+    assert opened.store.counters.compacted_records > 0
+    assert opened.store.catalog.file_bytes < 2.5 * len(live) * 65_536
     for handle in live:
         number = handles.index(handle)
-        assert await shop.read(handle, number) == payload(number * 1_000, 65_536)
-    shop.store.drop(live[0])
-    crash(shop)
-    again = await open_shop(tmp_path)
+        assert await opened.read(handle, number) == payload(number * 1_000, 65_536)
+    opened.store.drop(live[0])
+    crash(opened)
+    again = await open_cold_store(tmp_path)
     assert set(again.offered) == set(live[1:])
     await again.store.close()
 
 
 async def test_block_dropped_during_compaction_is_not_restored(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path, segment_bytes=MIB, batch_delay_s=0.0)
-    handles = await shop.write(*range(15))
-    await shop.write(*range(15, 30))
+    opened = await open_cold_store(tmp_path, segment_bytes=MIB, batch_delay_s=0.0)
+    handles = await opened.write(*range(15))
+    await opened.write(*range(15, 30))
     for handle in handles[1:]:
-        shop.store.drop(handle)
-    append = shop.store._log.append
+        opened.store.drop(handle)
+    append = opened.store._log.append
 
     async def drop_meanwhile(jobs: object) -> object:
-        shop.store.drop(handles[0])
+        opened.store.drop(handles[0])
         return await append(jobs)  # type: ignore[arg-type]
 
-    shop.store._queue._commits._commit = drop_meanwhile  # type: ignore[assignment]
-    await shop.store.compact()
-    crash(shop)
-    again = await open_shop(tmp_path)
+    opened.store._queue._commits._commit = drop_meanwhile  # type: ignore[assignment]
+    await opened.store.compact()
+    crash(opened)
+    again = await open_cold_store(tmp_path)
     assert again.numbers() == set(range(15, 30))
     await again.store.close()
 
@@ -306,8 +314,8 @@ async def test_block_dropped_during_compaction_is_not_restored(tmp_path: Path) -
 async def test_write_error_fails_its_batch_and_later_writes_succeed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    shop = await open_shop(tmp_path)
-    [before] = await shop.write(0)
+    opened = await open_cold_store(tmp_path)
+    [before] = await opened.write(0)
     real = os.pwritev
     kinds = {28: ColdSpaceError, 5: ColdDiskError}
 
@@ -318,55 +326,55 @@ async def test_write_error_fails_its_batch_and_later_writes_succeed(
         return real(fd, views, offset)
 
     monkeypatch.setattr(os, "pwritev", refuse)
-    answers = await shop.store.write([block(1, ((200_000,),)), block(2, ((10,),))])
+    answers = await opened.store.write([block(1, ((200_000,),)), block(2, ((10,),))])
     assert [type(one) for one in answers] == [kinds[code]] * 2, answers
     monkeypatch.undo()
-    [after] = await shop.write(3)
-    counters = shop.store.counters
+    [after] = await opened.write(3)
+    counters = opened.store.counters
     assert (counters.space_errors, counters.disk_errors) == ((1, 0) if code == 28 else (0, 1))
-    crash(shop)
-    again = await open_shop(tmp_path)
+    crash(opened)
+    again = await open_cold_store(tmp_path)
     # A full disk drops the oldest file, which is the only one.
-    assert set(again.offered) | set(shop.lost) == {before, after}
-    assert shop.lost == ([before] if code == 28 else [])
+    assert set(again.offered) | set(opened.lost) == {before, after}
+    assert opened.lost == ([before] if code == 28 else [])
     await again.store.close()
 
 
 async def test_a_file_that_vanished_is_a_typed_error(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path)
-    [handle] = await shop.write(0)
+    opened = await open_cold_store(tmp_path)
+    [handle] = await opened.write(0)
     [path] = tmp_path.glob("*.seg")
     path.unlink()
     with pytest.raises(ColdDiskError):
-        await shop.read(handle, 0)
-    assert shop.store.counters.disk_errors == 1
-    await shop.store.close()
+        await opened.read(handle, 0)
+    assert opened.store.counters.disk_errors == 1
+    await opened.store.close()
 
 
 async def test_full_queue_oversized_block_and_locked_directory_raise_typed_errors(
     tmp_path: Path,
 ) -> None:
-    shop = await open_shop(tmp_path, queue_bytes_max=200_000)
-    answers = await shop.store.write([block(number) for number in range(10)])
+    opened = await open_cold_store(tmp_path, queue_bytes_max=200_000)
+    answers = await opened.store.write([block(number) for number in range(10)])
     assert {type(one) for one in answers} == {int, OverloadedError}
-    [answer] = await shop.store.write([block(1, ((17 * MIB,),))])
+    [answer] = await opened.store.write([block(1, ((17 * MIB,),))])
     assert isinstance(answer, TooLargeError)
     with pytest.raises(InvalidArgumentError) as caught:
-        await open_shop(tmp_path)
+        await open_cold_store(tmp_path)
     assert caught.value.field == "cold_dir"
-    await shop.store.close()
+    await opened.store.close()
 
 
 async def test_the_page_cache_is_bypassed_or_emptied(tmp_path: Path) -> None:
     """Method: ask the kernel which pages of the file it holds."""
     for is_direct in (True, False):
         directory = tmp_path / str(is_direct)
-        shop = await open_shop(directory, is_direct=is_direct)
-        [handle] = await shop.write(0, size=3 * MIB)
-        assert await shop.read(handle, 0, 3 * MIB) == payload(0, 3 * MIB)
+        opened = await open_cold_store(directory, is_direct=is_direct)
+        [handle] = await opened.write(0, size=3 * MIB)
+        assert await opened.read(handle, 0, 3 * MIB) == payload(0, 3 * MIB)
         [path] = directory.glob("*.seg")
         assert cached_bytes(path) == 0
-        await shop.store.close()
+        await opened.store.close()
 
 
 def cached_bytes(path: Path) -> int:
@@ -389,11 +397,11 @@ def flip(path: Path, position: int) -> None:
 
 
 async def test_segment_is_sealed_when_its_index_reaches_the_limit(tmp_path: Path) -> None:
-    shop = await open_shop(tmp_path, index_bytes_max=4_096)
+    opened = await open_cold_store(tmp_path, index_bytes_max=4_096)
     for start in range(0, 40, 10):
-        await shop.write(*range(start, start + 10), size=10)
+        await opened.write(*range(start, start + 10), size=10)
     assert len(list(tmp_path.glob("*.seg"))) == 2
-    await shop.store.close()
+    await opened.store.close()
 
 
 async def test_segment_directory_reopens_a_file_that_it_created(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.unit.node.tiers.blocks import block, empty_like, open_shop, read_one
+from tests.unit.node.tiers.blocks import block, empty_like, open_cold_store, read_one
 
 FOREIGN_FILES = (
     "00000000000g.seg",
@@ -22,12 +22,12 @@ async def test_foreign_files_are_left_intact_and_do_not_prevent_startup(tmp_path
     (tmp_path / "0000000000aa.seg").mkdir()
     (tmp_path / "0000000000ab.seg").symlink_to(tmp_path / "zzz.dead")
     for _ in range(2):
-        shop = await open_shop(tmp_path)
+        opened = await open_cold_store(tmp_path)
         made, parts = block(1, ((1024,),))
-        [handle] = await shop.store.write([(made, parts)])
+        [handle] = await opened.store.write([(made, parts)])
         assert isinstance(handle, int)
         target = empty_like(parts)
-        await read_one(shop.store, handle, made, target)
+        await read_one(opened.store, handle, made, target)
         assert target == parts
-        await shop.store.close()
+        await opened.store.close()
     assert all((tmp_path / name).read_bytes() == b"stranger" * 1_000 for name in FOREIGN_FILES)

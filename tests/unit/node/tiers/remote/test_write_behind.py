@@ -20,22 +20,22 @@ from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores import ColdName, open_store
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import OPAQUE, SPACE
+from tests.unit.node.fake_node import OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.shelves import SIZE, Shelves, key, open_shelves
+from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, key, open_tiered
 
 
-async def open_persistent(tmp_path: Path, node: str) -> Shelves:
-    return await open_shelves(tmp_path / node, cold_store=f"file://{tmp_path / 'objects'}")
+async def open_persistent(tmp_path: Path, node: str) -> TieredDriver:
+    return await open_tiered(tmp_path / node, cold_store=f"file://{tmp_path / 'objects'}")
 
 
-def delete(shelves: Shelves, *numbers: int) -> None:
+def delete(tiered: TieredDriver, *numbers: int) -> None:
     keys = tuple(key(number) for number in numbers)
-    shelves.driver.apply(Delete(SPACE, OPAQUE.digest(), keys, tuple(map(slot_of, keys))))
+    tiered.driver.apply(Delete(SPACE, OPAQUE.digest(), keys, tuple(map(slot_of, keys))))
 
 
-async def stored(shelves: Shelves, count: int) -> None:
-    await eventually_async(lambda: shelves.tiers.status()["remote_stored_blocks"] >= count)
+async def stored(tiered: TieredDriver, count: int) -> None:
+    await eventually_async(lambda: tiered.tiers.status()["remote_stored_blocks"] >= count)
 
 
 async def objects(tmp_path: Path) -> set[bytes]:

@@ -11,7 +11,7 @@ from kvorum.cli import LocalCluster
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.children import answer, child
-from tests.integration.support.looker import KINDS
+from tests.integration.support.lookup_process import KINDS
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, generator
 from tests.integration.support.wire import CALL_S, Block, Wire, request_context, typed
@@ -38,7 +38,7 @@ def test_separate_processes_compute_the_same_keys(
     with ExitStack() as stack:
         children = [
             stack.enter_context(
-                child("looker", {**task, "kind": kind}, {"PYTHONHASHSEED": hash_seed})
+                child("lookup_process", {**task, "kind": kind}, {"PYTHONHASHSEED": hash_seed})
             )
             for kind, hash_seed in zip(KINDS, HASH_SEEDS, strict=True)
         ]

@@ -1,7 +1,7 @@
 """Scripted fault sequences that random faults rarely produce, because each depends on the last.
 
-A plot watches the replicas and injects each fault at the moment that matters. The seed still
-selects the victims and the outcome; a plot whose conditions are not met ends without effect.
+A script watches the replicas and injects each fault at the moment that matters. The seed still
+selects the victims and the outcome; a script whose conditions are not met ends without effect.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ if TYPE_CHECKING:
     from tests.sim.faults import Site
 
 POLL_S = 0.001
-PLOT_S = 10.0
-"""Longer than any plot."""
+SCRIPT_S = 10.0
+"""Longer than any script."""
 LAG_S = 0.05
-"""How much later messages between the others may come: a plot must be faster than they are."""
+"""How much later messages between the others may come: a script must be faster than they are."""
 
 
 @dataclass(frozen=True, slots=True)
 class Until:
-    """What a plot waits for, and for how many seconds at most."""
+    """What a script waits for, and for how many seconds at most."""
 
     holds: Callable[[], bool]
-    patience_s: float
+    timeout_s: float
 
 
-Plot = Generator[Until, bool, None]
+FaultScript = Generator[Until, bool, None]
 """Yields conditions to wait for, and receives whether each was met in time."""
 
 
-def overtaken(site: Site, chance: random.Random) -> Plot:
+def overtaken(site: Site, chance: random.Random) -> FaultScript:
     """A leader returns with entries that a later term has superseded (Raft, figure 8).
 
     It is elected again and a quorum accepts some of those entries. Before that quorum has an entry
@@ -75,14 +75,14 @@ def overtaken(site: Site, chance: random.Random) -> Plot:
         return
     for name in rest:
         network.block([(old, name)], site.world.now_s + 9.0)
-    heard_s = site.world.now_s + 0.1 + 0.2 * chance.random()
-    yield Until(lambda: site.world.now_s >= heard_s, 1.0)
+    ready_s = site.world.now_s + 0.1 + 0.2 * chance.random()
+    yield Until(lambda: site.world.now_s >= ready_s, 1.0)
     _shut(site, [old], rest)
     _open(site, [rival], rest)
     yield Until(lambda: any(site.seen()[name].leads for name in others if name in site.seen()), 3)
 
 
-def false_alarm(site: Site, _chance: random.Random) -> Plot:
+def false_alarm(site: Site, _chance: random.Random) -> FaultScript:
     """A follower starts a new term just when the leader becomes reachable again.
 
     No peer learns of that term, and the leader, whose clock is slow, continues in the earlier one.
@@ -119,16 +119,16 @@ def false_alarm(site: Site, _chance: random.Random) -> Plot:
         site.left_behind()
 
 
-Play = Callable[["Site", random.Random], Plot]
+Play = Callable[["Site", random.Random], FaultScript]
 
-PLOTS: dict[str, Play] = {
+SCRIPTS: dict[str, Play] = {
     "overtaken": overtaken,
     "false_alarm": false_alarm,
 }
 
 
-def perform(site: Site, plot: Plot, over: Callable[[], None]) -> None:
-    """Run a plot as far as its conditions are met, then undo its faults."""
+def perform(site: Site, script: FaultScript, over: Callable[[], None]) -> None:
+    """Run a script as far as its conditions are met, then undo its faults."""
 
     def end() -> None:
         _restore(site)
@@ -137,7 +137,7 @@ def perform(site: Site, plot: Plot, over: Callable[[], None]) -> None:
     def wait(until: Until, deadline_s: float) -> None:
         held = until.holds()
         if held or site.world.now_s >= deadline_s:
-            go_on(lambda: plot.send(held))
+            go_on(lambda: script.send(held))
         else:
             site.world.after(POLL_S, lambda: wait(until, deadline_s))
 
@@ -147,9 +147,9 @@ def perform(site: Site, plot: Plot, over: Callable[[], None]) -> None:
         except StopIteration:
             end()
         else:
-            wait(until, site.world.now_s + until.patience_s)
+            wait(until, site.world.now_s + until.timeout_s)
 
-    go_on(lambda: next(plot))
+    go_on(lambda: next(script))
 
 
 def _restore(site: Site) -> None:

@@ -20,14 +20,14 @@ import trustme
 from kvorum.client import AsyncClient, Client, ClientSettings, Fetched, MissReason, Tls
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, stop
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster, stop
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
 SOON_S = 20.0
 
 
-def sync_client(cluster: LyingCluster, **options: Any) -> Client:
+def sync_client(cluster: FaultyCluster, **options: Any) -> Client:
     chosen: dict[str, Any] = {"namespace": "n", "zone": "a", "settings": LONG_TIMEOUTS}
     return Client(cluster.endpoints, fingerprint=OPAQUE, **(chosen | options))
 
@@ -36,7 +36,7 @@ def threads() -> set[str]:
     return {thread.name for thread in threading.enumerate()}
 
 
-async def test_many_threads_share_one_client(cluster: LyingCluster) -> None:
+async def test_many_threads_share_one_client(cluster: FaultyCluster) -> None:
     """Eight threads store, look up and fetch different prompts at once."""
 
     def work(client: Client, seed: int) -> bool:
@@ -57,7 +57,7 @@ async def test_many_threads_share_one_client(cluster: LyingCluster) -> None:
 
 
 async def test_closed_client_causes_no_errors_in_other_event_loops(
-    cluster: LyingCluster, caplog: pytest.LogCaptureFixture
+    cluster: FaultyCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Goal: no traceback when gRPC delivers a closed loop's events to another loop.
 
@@ -79,7 +79,7 @@ async def test_closed_client_causes_no_errors_in_other_event_loops(
     assert not [record.getMessage() for record in caplog.records if record.name == "asyncio"]
 
 
-async def test_closing_ends_the_calls_of_other_threads(cluster: LyingCluster) -> None:
+async def test_closing_ends_the_calls_of_other_threads(cluster: FaultyCluster) -> None:
     """A fetch hangs; close returns, and the fetch does too."""
     fetched: list[Fetched] = []
 
@@ -109,7 +109,7 @@ async def test_closing_ends_the_calls_of_other_threads(cluster: LyingCluster) ->
 
 @pytest.mark.parametrize("method", ["Lookup", "Get", "Put", "GetTopology"])
 async def test_closing_does_not_wait_for_a_black_hole(
-    cluster: LyingCluster, connect: Connect, method: str
+    cluster: FaultyCluster, connect: Connect, method: str
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -136,7 +136,7 @@ async def test_closing_does_not_wait_for_a_black_hole(
 
 
 async def test_cancelled_fetch_leaves_no_task_and_zeroes_the_buffer(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -153,7 +153,7 @@ async def test_cancelled_fetch_leaves_no_task_and_zeroes_the_buffer(
     assert not any(into[: sum(map(len, case.data))])
 
 
-async def test_a_client_that_is_closed_leaves_no_task(cluster: LyingCluster) -> None:
+async def test_a_client_that_is_closed_leaves_no_task(cluster: FaultyCluster) -> None:
     def ours() -> list[str]:
         return [repr(t) for t in asyncio.all_tasks() if "kvorum/client" in repr(t)]
 
@@ -164,7 +164,7 @@ async def test_a_client_that_is_closed_leaves_no_task(cluster: LyingCluster) -> 
     assert not ours()
 
 
-async def test_garbage_collected_client_ends_its_thread(cluster: LyingCluster) -> None:
+async def test_garbage_collected_client_ends_its_thread(cluster: FaultyCluster) -> None:
     def run() -> None:
         client = sync_client(cluster)
         client.connect(SOON_S)
@@ -226,7 +226,9 @@ sys.exit(os.waitstatus_to_exitcode(status))
     assert done.returncode == 7, done.stderr
 
 
-async def test_an_async_client_belongs_to_one_loop(cluster: LyingCluster, connect: Connect) -> None:
+async def test_an_async_client_belongs_to_one_loop(
+    cluster: FaultyCluster, connect: Connect
+) -> None:
     client = await connect(cluster)
 
     def elsewhere() -> None:
@@ -239,7 +241,7 @@ async def test_an_async_client_belongs_to_one_loop(cluster: LyingCluster, connec
         await client.lookup(range(64))
 
 
-async def test_token_is_sent_with_every_call(cluster: LyingCluster, connect: Connect) -> None:
+async def test_token_is_sent_with_every_call(cluster: FaultyCluster, connect: Connect) -> None:
     secret = draw_bytes(16, 1).hex()
     client, case = await connect(cluster, token=secret), Case(1)
     for call in (
@@ -279,14 +281,14 @@ class Authority:
 
 
 @pytest.fixture
-async def guarded() -> AsyncIterator[tuple[LyingCluster, Authority]]:
+async def guarded() -> AsyncIterator[tuple[FaultyCluster, Authority]]:
     authority = Authority()
-    async with lying_cluster(credentials=authority.credentials()) as cluster:
+    async with faulty_cluster(credentials=authority.credentials()) as cluster:
         yield cluster, authority
 
 
 async def test_store_and_fetch_work_over_mutual_tls(
-    guarded: tuple[LyingCluster, Authority], connect: Connect
+    guarded: tuple[FaultyCluster, Authority], connect: Connect
 ) -> None:
     cluster, authority = guarded
     client, case = await connect(cluster, tls=authority.tls()), Case(2)
@@ -296,7 +298,7 @@ async def test_store_and_fetch_work_over_mutual_tls(
 
 @pytest.mark.parametrize("who", ["plain", "stranger", "other authority"])
 async def test_client_without_a_valid_certificate_cannot_connect(
-    guarded: tuple[LyingCluster, Authority], who: str
+    guarded: tuple[FaultyCluster, Authority], who: str
 ) -> None:
     cluster, authority = guarded
     tls = {
@@ -315,7 +317,9 @@ async def test_client_without_a_valid_certificate_cannot_connect(
     assert cluster.calls("GetTopology") == 0
 
 
-async def test_status_and_topology_name_every_node(cluster: LyingCluster, connect: Connect) -> None:
+async def test_status_and_topology_name_every_node(
+    cluster: FaultyCluster, connect: Connect
+) -> None:
     client = await connect(cluster)
     cluster.node("b").faults.errors["GetNodeStatus"] = UnavailableError("down")
     topology = await client.topology()

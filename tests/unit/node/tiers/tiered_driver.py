@@ -33,7 +33,7 @@ from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.offload import Offloader
 from tests.integration.support.settling import eventually_async
-from tests.unit.node.stand import MIB, OPAQUE, ROOT, SPACE, Time
+from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 
 SIZE = 100_000
@@ -45,7 +45,7 @@ def key(number: int) -> bytes:
 
 
 @dataclass(slots=True)
-class Shelves:
+class TieredDriver:
     """A running driver and its tiers."""
 
     driver: ReadThroughDriver
@@ -101,7 +101,7 @@ class Shelves:
         await eventually_async(is_copied)
 
 
-async def open_shelves(
+async def open_tiered(
     directory: Path,
     *,
     memory: int = 4 * MIB,
@@ -111,7 +111,7 @@ async def open_shelves(
     created: int = 1,
     offloader: Offloader | None = None,
     **fields: Any,
-) -> Shelves:
+) -> TieredDriver:
     """Start a node's engine and tiers, then apply the namespace."""
     time = Time()
     arena = Arena(memory)
@@ -126,4 +126,4 @@ async def open_shelves(
     await tiers.start()
     record = NamespaceRecord(SPACE, OPAQUE, policy or Policy(2), created, created=created)
     driver.apply(ApplyNamespace(record))
-    return Shelves(driver, tiers, time)
+    return TieredDriver(driver, tiers, time)

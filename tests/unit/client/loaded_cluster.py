@@ -1,7 +1,7 @@
 """A loaded cluster in virtual time: real clients and fake nodes with service times.
 
 There is no network: each client's channel pool is replaced by one that calls the nodes of
-`tests.integration.client.lying_node` in this process.
+`tests.integration.client.faulty_node` in this process.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import decoder
 from kvorum.v1.status import abort
-from tests.integration.client.lying_node import (
+from tests.integration.client.faulty_node import (
     SALT,
     Blocks,
     Cluster,
-    LyingNode,
+    FaultyNode,
     Namespaces,
     Payload,
     State,
@@ -60,7 +60,7 @@ class Life(enum.Enum):
     """The node hangs: every call reaches its deadline."""
 
 
-class QueueingNode(LyingNode):
+class QueueingNode(FaultyNode):
     """A node of limited speed that rejects calls when its queue is full.
 
     Attributes:
@@ -209,7 +209,7 @@ class _UnimplementedWatch:
     def cancel(self) -> None: ...
 
 
-class Crowd:
+class LoadedCluster:
     """Three zones, each with one node and one client that looks up and fetches prompts.
 
     Attributes:
@@ -228,7 +228,7 @@ class Crowd:
         random.seed(seed)  # the clients' own jitter
         cluster = Cluster(FINGERPRINT.block_tokens)
         members = [Member(f"n-{zone}", zone, 0, f"{zone}:1") for zone in "abc"]
-        cluster.map = ClusterMap("crowd", 1, tuple(members), SlotMap.even(1))
+        cluster.map = ClusterMap("loaded", 1, tuple(members), SlotMap.even(1))
         self.nodes = {m.zone: QueueingNode(cluster, m, self._rng) for m in members}
         self.prompts = [np.arange(at, at + 16, dtype=np.uint32) for at in range(PROMPTS)]
         self.found = self.requested = 0

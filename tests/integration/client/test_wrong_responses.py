@@ -17,8 +17,8 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 from tests.integration.client.conftest import Case, Connect
-from tests.integration.client.lying_cluster import LyingCluster
-from tests.integration.client.lying_node import Lie, Message
+from tests.integration.client.faulty_cluster import FaultyCluster
+from tests.integration.client.faulty_node import Lie, Message
 
 BLOCKS = 8
 BAD = 3
@@ -173,7 +173,7 @@ def name_of(lie: Callable[..., object]) -> str:
 
 
 @pytest.fixture
-async def prepared(cluster: LyingCluster, connect: Connect) -> Prepared:
+async def prepared(cluster: FaultyCluster, connect: Connect) -> Prepared:
     """A client, a prompt that all zones hold, and its hit."""
     client, case = await connect(cluster), Case(BLOCKS)
     await case.store(client)
@@ -185,7 +185,7 @@ async def prepared(cluster: LyingCluster, connect: Connect) -> Prepared:
 
 @pytest.mark.parametrize("lie", [*ABOUT_ONE_BLOCK, *ABOUT_THE_ANSWER], ids=name_of)
 async def test_block_from_a_faulty_response_is_refetched_from_another_zone(
-    cluster: LyingCluster, prepared: Prepared, lie: Lie
+    cluster: FaultyCluster, prepared: Prepared, lie: Lie
 ) -> None:
     client, case, hit = prepared
     cluster.node("a").faults.lie = lie
@@ -198,7 +198,7 @@ async def test_block_from_a_faulty_response_is_refetched_from_another_zone(
 
 @pytest.mark.parametrize("lie", ABOUT_ONE_BLOCK, ids=name_of)
 async def test_only_the_faulty_block_is_refetched(
-    cluster: LyingCluster, prepared: Prepared, lie: Lie
+    cluster: FaultyCluster, prepared: Prepared, lie: Lie
 ) -> None:
     """Only the bad block is requested from the other zone."""
     client, case, hit = prepared
@@ -212,7 +212,7 @@ async def test_only_the_faulty_block_is_refetched(
 
 @pytest.mark.parametrize("lie", [*ABOUT_ONE_BLOCK, *ABOUT_THE_ANSWER[1:]], ids=name_of)
 async def test_prefix_ends_before_a_block_that_is_faulty_in_every_zone(
-    cluster: LyingCluster, prepared: Prepared, lie: Lie
+    cluster: FaultyCluster, prepared: Prepared, lie: Lie
 ) -> None:
     client, case, hit = prepared
     cluster.every(lambda faults: setattr(faults, "lie", lie))
@@ -226,7 +226,7 @@ async def test_prefix_ends_before_a_block_that_is_faulty_in_every_zone(
     assert bytes(into[size:]) == b"\xee" * (30_000 - size)
 
 
-async def test_corrupt_blocks_are_counted(cluster: LyingCluster, prepared: Prepared) -> None:
+async def test_corrupt_blocks_are_counted(cluster: FaultyCluster, prepared: Prepared) -> None:
     client, _, hit = prepared
     cluster.node("a").faults.lie = flip
     await client.fetch(hit)
@@ -235,7 +235,7 @@ async def test_corrupt_blocks_are_counted(cluster: LyingCluster, prepared: Prepa
 
 
 async def test_size_mismatch_between_lookup_and_get_is_a_checksum_miss(
-    cluster: LyingCluster, prepared: Prepared
+    cluster: FaultyCluster, prepared: Prepared
 ) -> None:
     """The node delivers other sizes than the hit reported."""
     client, case, hit = prepared

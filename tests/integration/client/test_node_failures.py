@@ -17,8 +17,8 @@ from kvorum.core.errors import (
 from kvorum.v1 import common_pb2
 from kvorum.v1.frames import Frame
 from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster
-from tests.integration.client.lying_node import CHUNK_BYTES, HANG, Message
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster
+from tests.integration.client.faulty_node import CHUNK_BYTES, HANG, Message
 from tests.integration.support.values import draw_bytes
 
 QUICK = ClientSettings(
@@ -37,7 +37,7 @@ def name_of(error: KvorumError) -> str:
 
 @pytest.mark.parametrize("hung", [["Get"], ["Get", "Lookup", "GetTopology"]], ids=["get", "node"])
 async def test_fetch_fails_over_from_a_hung_node(
-    cluster: LyingCluster, connect: Connect, hung: list[str]
+    cluster: FaultyCluster, connect: Connect, hung: list[str]
 ) -> None:
     client, case = await connect(cluster, settings=QUICK), Case(6)
     await case.store(client)
@@ -49,7 +49,7 @@ async def test_fetch_fails_over_from_a_hung_node(
 
 
 async def test_node_that_stalled_once_is_tried_last(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """A second fetch, a lookup and a store lose no time with it, though it is not known dead."""
     settings = replace(QUICK, probe_timeout_s=20.0, hedge_budget=0.0, hedge_burst=0)
@@ -70,7 +70,7 @@ async def test_node_that_stalled_once_is_tried_last(
 
 
 async def test_stalled_stream_continues_from_another_zone(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """What had arrived is kept; only the rest comes from another zone."""
     settings = replace(QUICK, hedge_budget=0.0, hedge_burst=0)  # a hedge would bring the rest, too
@@ -91,7 +91,7 @@ async def test_stalled_stream_continues_from_another_zone(
 
 
 async def test_hedged_response_does_not_overwrite_a_delivered_block(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """A hedge starts a block, the first node completes it, then the hedge sends bad bytes.
 
@@ -124,7 +124,7 @@ async def test_hedged_response_does_not_overwrite_a_delivered_block(
 
 
 async def test_deadline_ends_a_fetch_with_the_blocks_received(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     settings = replace(
         LONG_TIMEOUTS, fetch_deadline_s=600.0, stall_s=300.0
@@ -148,7 +148,7 @@ async def test_deadline_ends_a_fetch_with_the_blocks_received(
 
 @pytest.mark.parametrize("error", [OverloadedError("busy"), InternalError("defect")], ids=name_of)
 async def test_a_fetch_that_one_zone_refuses_is_served_by_another(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+    cluster: FaultyCluster, connect: Connect, error: KvorumError
 ) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
@@ -160,7 +160,7 @@ async def test_a_fetch_that_one_zone_refuses_is_served_by_another(
 
 
 async def test_a_block_that_was_evicted_meanwhile_comes_from_another_zone(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
@@ -176,7 +176,7 @@ async def test_a_block_that_was_evicted_meanwhile_comes_from_another_zone(
 
 
 async def test_response_with_the_wrong_node_name_is_ignored(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -188,7 +188,7 @@ async def test_response_with_the_wrong_node_name_is_ignored(
 
 
 async def test_response_from_an_earlier_incarnation_is_ignored(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(2)
     await case.store(client)
@@ -201,7 +201,7 @@ async def test_response_from_an_earlier_incarnation_is_ignored(
 
 
 async def test_miss_reason_prefers_invalidated_to_evicted(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
@@ -218,7 +218,7 @@ async def test_miss_reason_prefers_invalidated_to_evicted(
 
 
 async def test_unanimous_miss_does_not_wait_for_the_budget(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """The budget exceeds the test's timeout; a miss that all replicas agree on does not wait."""
     client = await connect(cluster, settings=replace(LONG_TIMEOUTS, lookup_budget_s=600.0))
@@ -226,7 +226,7 @@ async def test_unanimous_miss_does_not_wait_for_the_budget(
     assert hit.reason is MissReason.NEVER_STORED
 
 
-async def test_fetch_retries_an_overloaded_node(cluster: LyingCluster, connect: Connect) -> None:
+async def test_fetch_retries_an_overloaded_node(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(3)
     await case.store(client)
     hit = await case.find(client)
@@ -246,7 +246,7 @@ async def test_fetch_retries_an_overloaded_node(cluster: LyingCluster, connect: 
 
 async def test_blocks_fetched_before_a_map_change_are_kept(connect: Connect) -> None:
     """One of two shards responds; the other reports a map mismatch that no refresh resolves."""
-    async with lying_cluster(zones="a", shards=2) as cluster:
+    async with faulty_cluster(zones="a", shards=2) as cluster:
         client = await connect(cluster, settings=QUICK)
         case = Case(128 * 4)
         case.data = [bytes([at % 256]) for at in range(128 * 4)]

@@ -4,7 +4,7 @@ import pytest
 
 from tests.sim.source_patches import SourcePatch, patched
 
-HERE = "tests.sim.test_surgery"
+HERE = "tests.sim.test_source_patches"
 
 
 class Base:
@@ -12,9 +12,9 @@ class Base:
         return "base"
 
 
-class Patient(Base):
+class Patched(Base):
     def name(self) -> str:
-        return super().name() + " and patient"
+        return super().name() + " and more"
 
     @property
     def age(self) -> int:
@@ -27,13 +27,13 @@ def limit() -> int:
 
 def test_patches_apply_to_methods_properties_and_functions_and_are_undone() -> None:
     cuts = [
-        SourcePatch(f"{HERE}:Patient.name", '" and patient"', '" and less"'),
-        SourcePatch(f"{HERE}:Patient.age", "return 7", "return 8"),
+        SourcePatch(f"{HERE}:Patched.name", '" and more"', '" and less"'),
+        SourcePatch(f"{HERE}:Patched.age", "return 7", "return 8"),
         SourcePatch(f"{HERE}:limit", "10", "11"),
     ]
     with patched(cuts):
-        assert (Patient().name(), Patient().age, limit()) == ("base and less", 8, 11)
-    assert (Patient().name(), Patient().age, limit()) == ("base and patient", 7, 10)
+        assert (Patched().name(), Patched().age, limit()) == ("base and less", 8, 11)
+    assert (Patched().name(), Patched().age, limit()) == ("base and more", 7, 10)
 
 
 def test_patch_that_does_not_match_exactly_once_is_refused() -> None:

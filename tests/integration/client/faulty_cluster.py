@@ -12,18 +12,18 @@ import grpc.aio
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, cluster_pb2, namespace_pb2
 from kvorum.v1.frames import decode_put_request
-from tests.integration.client.lying_node import (
+from tests.integration.client.faulty_node import (
     Blocks,
     Cluster,
     Faults,
-    LyingNode,
+    FaultyNode,
     Namespaces,
     Payload,
     State,
 )
 
 
-class LyingCluster(Cluster):
+class FaultyCluster(Cluster):
     """All fake nodes, and the operations that tests apply to them."""
 
     @property
@@ -31,7 +31,7 @@ class LyingCluster(Cluster):
         """host:port of every node."""
         return tuple(member.address for member in self.map.members)
 
-    def node(self, zone: str, shard: int = 0) -> LyingNode:
+    def node(self, zone: str, shard: int = 0) -> FaultyNode:
         """Return a node."""
         return self.nodes[f"n-{zone}-{shard}"]
 
@@ -44,7 +44,7 @@ class LyingCluster(Cluster):
         for node in self.nodes.values():
             change(node.faults)
 
-    def copy(self, source: LyingNode, *targets: LyingNode) -> None:
+    def copy(self, source: FaultyNode, *targets: FaultyNode) -> None:
         """Copy one node's blocks to others, as replication would."""
         for target in targets:
             target.blocks.update(source.blocks)
@@ -58,7 +58,7 @@ def _unary(handler: Callable[..., Any], request: type[Any]) -> grpc.RpcMethodHan
     )
 
 
-def _handlers(node: LyingNode) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
+def _handlers(node: FaultyNode) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
     """Return the methods of every service."""
     blocks, payload, state, namespaces = Blocks(node), Payload(node), State(node), Namespaces(node)
     return {
@@ -91,7 +91,7 @@ def _handlers(node: LyingNode) -> dict[str, dict[str, grpc.RpcMethodHandler[Any,
     }
 
 
-async def _serve(node: LyingNode, address: str, credentials: grpc.ServerCredentials | None) -> int:
+async def _serve(node: FaultyNode, address: str, credentials: grpc.ServerCredentials | None) -> int:
     server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
     for service, methods in _handlers(node).items():
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, methods),))
@@ -105,40 +105,40 @@ async def _serve(node: LyingNode, address: str, credentials: grpc.ServerCredenti
 
 
 @asynccontextmanager
-async def lying_cluster(
+async def faulty_cluster(
     *,
     zones: str = "abc",
     shards: int = 1,
     block_tokens: int = 16,
     credentials: grpc.ServerCredentials | None = None,
-) -> AsyncIterator[LyingCluster]:
+) -> AsyncIterator[FaultyCluster]:
     """Serve a cluster until the end of the context; nodes are named `n-<zone>-<shard>`."""
-    cluster = LyingCluster(block_tokens)
+    cluster = FaultyCluster(block_tokens)
     members = []
     try:
         for zone in zones:
             for shard in range(shards):
                 name = f"n-{zone}-{shard}"
-                node = LyingNode(cluster, Member(name, zone, shard, "127.0.0.1:1"))
+                node = FaultyNode(cluster, Member(name, zone, shard, "127.0.0.1:1"))
                 cluster.nodes[name] = node
                 port = await _serve(node, "127.0.0.1:0", credentials)
                 node.member = Member(name, zone, shard, f"127.0.0.1:{port}")
                 members.append(node.member)
-        cluster.map = ClusterMap("lies", 1, tuple(members), SlotMap.even(shards))
+        cluster.map = ClusterMap("faulty", 1, tuple(members), SlotMap.even(shards))
         yield cluster
     finally:
         for node in cluster.nodes.values():
             await stop(node)
 
 
-async def stop(node: LyingNode) -> None:
+async def stop(node: FaultyNode) -> None:
     """End a node at once."""
     if node.server is not None:
         await node.server.stop(grace=None)
         node.server = None
 
 
-async def restart(node: LyingNode) -> None:
+async def restart(node: FaultyNode) -> None:
     """Restart a stopped node on its address, empty and with a higher incarnation."""
     node.blocks.clear()
     node.incarnation += 1

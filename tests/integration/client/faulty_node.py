@@ -96,11 +96,11 @@ class Cluster:
 
     block_tokens: int
     map: ClusterMap = field(init=False)
-    nodes: dict[str, LyingNode] = field(default_factory=dict)
+    nodes: dict[str, FaultyNode] = field(default_factory=dict)
     namespaces: dict[str, namespace_pb2.Namespace] = field(default_factory=dict)
 
 
-class LyingNode:
+class FaultyNode:
     """One node.
 
     Attributes:
@@ -188,7 +188,7 @@ def cut(block: Stored, begin: int, end: int) -> Stored:
 class Blocks:
     """Calls about blocks, without payload."""
 
-    def __init__(self, node: LyingNode) -> None:
+    def __init__(self, node: FaultyNode) -> None:
         self.node = node
 
     async def lookup(
@@ -263,7 +263,7 @@ class Blocks:
 class Payload:
     """`Get` and `Put` on raw bytes, so that a response can be malformed."""
 
-    def __init__(self, node: LyingNode) -> None:
+    def __init__(self, node: FaultyNode) -> None:
         self.node = node
 
     async def get(self, request: cache_pb2.GetRequest, context: Context) -> AsyncIterator[bytes]:
@@ -330,7 +330,7 @@ class Payload:
 class State:
     """Topology and state."""
 
-    def __init__(self, node: LyingNode) -> None:
+    def __init__(self, node: FaultyNode) -> None:
         self.node = node
 
     async def get_topology(
@@ -368,7 +368,7 @@ class State:
 class Namespaces:
     """Namespaces."""
 
-    def __init__(self, node: LyingNode) -> None:
+    def __init__(self, node: FaultyNode) -> None:
         self.node = node
 
     async def get_namespace(

@@ -27,8 +27,8 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import chain, slot_of
 from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect
-from tests.integration.client.lying_cluster import LyingCluster, lying_cluster, restart, stop
-from tests.integration.client.lying_node import SALT
+from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster, restart, stop
+from tests.integration.client.faulty_node import SALT
 from tests.integration.support.values import OPAQUE
 
 QUICK = ClientSettings(
@@ -60,7 +60,7 @@ def name_of(error: KvorumError) -> str:
 
 @pytest.mark.parametrize("error", ELSEWHERE, ids=name_of)
 async def test_a_store_goes_to_another_zone_when_one_refuses_it(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+    cluster: FaultyCluster, connect: Connect, error: KvorumError
 ) -> None:
     client, case = await connect(cluster), Case(4)
     cluster.node("a").faults.errors["Put"] = error
@@ -72,7 +72,7 @@ async def test_a_store_goes_to_another_zone_when_one_refuses_it(
 
 @pytest.mark.parametrize("error", ELSEWHERE[:3], ids=name_of)
 async def test_only_the_blocks_that_were_refused_are_sent_again(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+    cluster: FaultyCluster, connect: Connect, error: KvorumError
 ) -> None:
     client, case = await connect(cluster), Case(4)
     cluster.node("a").faults.refuse = {1: error, 3: error}
@@ -87,7 +87,7 @@ async def test_only_the_blocks_that_were_refused_are_sent_again(
     "error", [FingerprintError("other model"), PermissionDeniedError("not yours")], ids=name_of
 )
 async def test_non_retryable_refusal_does_not_fail_over(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+    cluster: FaultyCluster, connect: Connect, error: KvorumError
 ) -> None:
     client, case = await connect(cluster), Case(2)
     cluster.node("a").faults.refuse = {0: error}
@@ -101,7 +101,7 @@ async def test_non_retryable_refusal_does_not_fail_over(
 
 
 async def test_each_block_reports_arena_full_when_every_zone_is_full(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster), Case(3)
     cluster.every(lambda f: f.errors.update(Put=ArenaFullError("full", limit="64 MiB")))
@@ -122,7 +122,7 @@ async def test_each_block_reports_arena_full_when_every_zone_is_full(
     ids=str,
 )
 async def test_part_is_retried_at_the_same_node_after_a_transient_error(
-    cluster: LyingCluster, connect: Connect, error: KvorumError, refusals: int
+    cluster: FaultyCluster, connect: Connect, error: KvorumError, refusals: int
 ) -> None:
     """Another rank may have been a moment later: parts at two nodes never make a whole block."""
     client = await connect(cluster, replace(OPAQUE, tp_size=2), part=0, writer="engine")
@@ -144,7 +144,7 @@ async def test_part_is_retried_at_the_same_node_after_a_transient_error(
 
 
 async def test_part_fails_over_if_a_node_never_learns_the_namespace(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client = await connect(cluster, replace(OPAQUE, tp_size=2), part=0, writer="engine")
     case = Case(1)
@@ -155,7 +155,7 @@ async def test_part_fails_over_if_a_node_never_learns_the_namespace(
 
 
 async def test_a_draining_node_is_tried_last_for_a_while(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client = await connect(cluster)
     cluster.node("a").faults.errors["Put"] = DrainingError("draining")
@@ -166,7 +166,7 @@ async def test_a_draining_node_is_tried_last_for_a_while(
 
 
 async def test_store_fails_over_from_a_node_that_stops_reading(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """A hung node's buffers fill, and it never responds."""
     client, case = await connect(cluster, settings=QUICK), Case(2)
@@ -178,7 +178,7 @@ async def test_store_fails_over_from_a_node_that_stops_reading(
 
 
 async def test_store_fails_over_from_a_node_that_never_responds(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     client, case = await connect(cluster, settings=QUICK), Case(2)
     cluster.node("a").faults.hung.add("Put")
@@ -187,7 +187,7 @@ async def test_store_fails_over_from_a_node_that_never_responds(
 
 
 async def test_early_response_to_a_store_is_accepted(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """A node that has all blocks already need not read them again."""
     client, case = await connect(cluster), Case(1)
@@ -200,7 +200,7 @@ async def test_early_response_to_a_store_is_accepted(
 
 
 async def test_map_mismatch_refreshes_the_map_and_retries(
-    cluster: LyingCluster, connect: Connect
+    cluster: FaultyCluster, connect: Connect
 ) -> None:
     """All nodes refuse the old digest; the client fetches the new map, and the store succeeds."""
     client, case = await connect(cluster), Case(2)
@@ -223,7 +223,7 @@ async def test_map_mismatch_refreshes_the_map_and_retries(
     assert client.stats.topology_refreshes > refreshes
 
 
-async def test_lost_namespace_is_recreated(cluster: LyingCluster, connect: Connect) -> None:
+async def test_lost_namespace_is_recreated(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(2)
     gone = NamespaceNotFoundError("there is none")
     cluster.every(lambda faults: faults.errors.update(Put=gone))
@@ -242,7 +242,7 @@ async def test_lost_namespace_is_recreated(cluster: LyingCluster, connect: Conne
     assert "n" in cluster.namespaces
 
 
-async def test_restarted_node_is_used_again(cluster: LyingCluster, connect: Connect) -> None:
+async def test_restarted_node_is_used_again(cluster: FaultyCluster, connect: Connect) -> None:
     """Stop one, wait for its breaker, start it again on its address: stores go there again."""
     client = await connect(cluster, settings=QUICK)
     node = cluster.node("a")
@@ -267,7 +267,7 @@ async def test_store_retries_an_overloaded_cluster(
     connect: Connect,
 ) -> None:
     """The only replica refuses twice, and takes the blocks at the third attempt."""
-    async with lying_cluster(zones="a") as cluster:
+    async with faulty_cluster(zones="a") as cluster:
         client, case = await connect(cluster), Case(3)
         node = cluster.node("a")
         entered = node.enter
@@ -283,7 +283,7 @@ async def test_store_retries_an_overloaded_cluster(
         assert node.calls["Put"] == 3
 
 
-async def test_attempts_of_a_store_are_bounded(cluster: LyingCluster, connect: Connect) -> None:
+async def test_attempts_of_a_store_are_bounded(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(1)
     cluster.every(lambda f: f.errors.update(Put=OverloadedError("busy", retry_after_s=0.01)))
     assert (await client.store(case.tokens, case.data)).refused == 1
@@ -292,7 +292,7 @@ async def test_attempts_of_a_store_are_bounded(cluster: LyingCluster, connect: C
 
 async def test_blocks_stored_before_a_map_change_are_reported_as_stored(connect: Connect) -> None:
     """One shard of two takes its blocks, the other has another map and keeps it."""
-    async with lying_cluster(zones="a", shards=2) as cluster:
+    async with faulty_cluster(zones="a", shards=2) as cluster:
         client, case = await connect(cluster), Case(128 * 4)
         case.data = [bytes([at % 256]) for at in range(128 * 4)]
         cluster.node("a", 1).faults.errors["Put"] = MapMismatchError("other map")
@@ -305,7 +305,7 @@ async def test_blocks_stored_before_a_map_change_are_reported_as_stored(connect:
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["wakes", "deadline", "closed"])
 async def test_store_keeps_retrying_the_only_live_replica_while_it_hangs(
-    cluster: LyingCluster, connect: Connect, ending: str
+    cluster: FaultyCluster, connect: Connect, ending: str
 ) -> None:
     """Method: it hangs until its breaker is open and more attempts were made than refusals get."""
     client, case = await connect(cluster, settings=replace(QUICK, stall_s=0.05)), Case(1)
@@ -330,7 +330,7 @@ async def test_store_keeps_retrying_the_only_live_replica_while_it_hangs(
 
 @pytest.mark.parametrize("error", [OverloadedError("busy"), NotOwnerError("moved")], ids=name_of)
 async def test_hung_replica_does_not_prevent_retries_at_other_replicas(
-    cluster: LyingCluster, connect: Connect, error: KvorumError
+    cluster: FaultyCluster, connect: Connect, error: KvorumError
 ) -> None:
     """Goal: overloaded replicas are retried while the store waits; a moved slot ends the wait."""
     client, case = await connect(cluster, settings=replace(QUICK, stall_s=0.1)), Case(1)
