@@ -216,16 +216,20 @@ def api_limits() -> str:
 
 
 def component_limits() -> str:
-    """Return a table of the `*_MAX` constants of each component."""
+    """Return tables of the `*_MAX` constants that users or stored formats depend on."""
     sections = []
-    for name in ("client", "node", "consensus", "placement"):
-        package = ROOT / name / "kvorum" / name
+    for title, name, directory in (
+        ("Prompt layer", "client", "prompts"),
+        ("RESP port", "node", "resp"),
+        ("State machines", "consensus", "machines"),
+    ):
+        package = ROOT / name / "kvorum" / name / directory
         rows = [
             (f"`{path.relative_to(package)}`", f"`{constant}`", format_value(value), doc)
             for path in sorted(package.rglob("*.py"))
             for constant, value, doc in constants(path)
         ]
-        sections.append(f"### `kvorum.{name}`\n\n" + table("Module, Name, Value, Notes", rows))
+        sections.append(f"### {title}\n\n" + table("Module, Name, Value, Notes", rows))
     return "\n".join(sections)
 
 

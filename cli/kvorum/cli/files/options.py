@@ -76,7 +76,9 @@ def token_options(function: FunctionT) -> FunctionT:
 
     @click.option("--tokens", "listed", metavar="ID,...", help="Token ids of the file or prefix.")
     @click.option(
+        "--token-ids-file",
         "--token-file",
+        "token_file",
         type=click.Path(path_type=Path),
         metavar="FILE",
         help="The same, from a JSON list or a NumPy .npy file.",

@@ -168,7 +168,9 @@ class EventualMigrator:
 
     def _live_members(self, shard: int) -> list[Member]:
         """Return the members of a shard that are not known to be down."""
-        live = [member for member in self._served_slots.map.shard_members(shard) if self._is_up(member)]
+        live = [
+            member for member in self._served_slots.map.shard_members(shard) if self._is_up(member)
+        ]
         if not live:
             raise UnavailableError(f"all members of shard {shard} are down", field="shard")
         return live
