@@ -344,7 +344,7 @@ def api() -> str:
         for name, source in names.items():
             stubs = {name: stub(*resolve(source, name))}
             for part in _ADMIN_PARTS if name == "AsyncAdmin" else ():
-                stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin", part))
+                stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin.api", part))
             sections += (f"### `{key}`\n\n```python\n{text}\n```\n" for key, text in stubs.items())
     return "\n".join([table("Module, Names", rows), *sections])
 
