@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import re
 import textwrap
 from pathlib import Path
 
 import pytest
 
+import kvorum.client
 from docs import generate
 
 ROOT = generate.ROOT
@@ -65,3 +67,15 @@ def test_packages_export_only_supported_or_released_names() -> None:
     internal = {name for name in exported if name.replace(":", ".") not in SUPPORTED}
     assert internal
     assert sorted(internal - released) == [], "import internals from the module that defines them"
+
+
+def test_lazy_client_exports_are_those_that_a_type_checker_sees():
+    tree = ast.parse((ROOT / "client/kvorum/client/__init__.py").read_text(encoding="utf-8"))
+    declared = {
+        alias.name: getattr(importlib.import_module(node.module), alias.name)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+        if alias.name in kvorum.client.__all__
+    }
+    assert {name: getattr(kvorum.client, name) for name in kvorum.client.__all__} == declared

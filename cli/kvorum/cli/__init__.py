@@ -7,20 +7,15 @@ Exports are imported lazily to keep every command's startup fast.
 from __future__ import annotations
 
 import importlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 
 __all__ = ["LocalCluster", "LocalSettings"]
 
-_MODULES: Final = {
-    "LocalCluster": "kvorum.cli.local.cluster",
-    "LocalSettings": "kvorum.cli.local.cluster",
-}
-
 
 def __getattr__(name: str) -> object:
-    if name not in _MODULES:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULES[name]), name)
+    return getattr(importlib.import_module("kvorum.cli.local.cluster"), name)

@@ -89,53 +89,20 @@ __all__ = [
     "Topology",
 ]
 
-_EXPORTS = {
-    "kvorum.client.admin": ("AsyncAdmin", "Invalidation", "NamespaceInfo"),
-    "kvorum.client.client": ("AsyncClient",),
-    "kvorum.client.cluster.checks": ("NodeHealth",),
-    "kvorum.client.metrics": ("ClientMetrics",),
-    "kvorum.client.named": ("AsyncNamedValues", "NamedValues"),
-    "kvorum.client.policy": ("Consistency", "Locality", "NamespacePolicy", "Tier"),
-    "kvorum.client.results": (
-        "BlockStat",
-        "Fetched",
-        "Hit",
-        "KvView",
-        "LocatedBlock",
-        "NamedChange",
-        "NamedEntry",
-        "NamedValue",
-        "NamedWrite",
-        "NodeLease",
-        "StoredBlock",
-        "StoreOutcome",
-        "StoreResult",
-    ),
-    "kvorum.client.settings": ("ClientSettings", "Tls"),
-    "kvorum.client.stats": ("ClientStats",),
-    "kvorum.client.sync": ("Client",),
-    "kvorum.client.topology": (
-        "GroupReplica",
-        "NamespaceUse",
-        "NodeInfo",
-        "NodeState",
-        "NodeStatus",
-        "PeerLag",
-        "Topology",
-    ),
-    "kvorum.core.extras": ("KeyExtras", "MediaHash"),
-    "kvorum.core.fingerprint": ("Fingerprint",),
-    "kvorum.core.miss_reason": ("MissReason",),
-}
+_MODULES = (
+    "client.admin", "client.client", "client.cluster.checks", "client.metrics", "client.named",
+    "client.policy", "client.results", "client.settings", "client.stats", "client.sync",
+    "client.topology", "core.extras", "core.fingerprint", "core.miss_reason",
+)  # fmt: skip
 
 if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        for path, names in _EXPORTS.items():
-            module = importlib.import_module(path)
-            globals().update({one: getattr(module, one) for one in names})
+        for path in _MODULES:
+            members = vars(importlib.import_module(f"kvorum.{path}"))
+            globals().update({export: members[export] for export in members.keys() & __all__})
         return globals()[name]
 
     def __dir__() -> list[str]:

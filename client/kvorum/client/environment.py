@@ -62,7 +62,7 @@ def token_file() -> Path | None:
     try:
         parse_token(read_text(Path(file), limits.SETTINGS_FILE_BYTES_MAX, TOKEN_FILE), TOKEN_FILE)
     except OSError as error:
-        raise _unreadable(TOKEN_FILE, error) from None
+        raise unreadable_file(TOKEN_FILE, error) from None
     return Path(file)
 
 
@@ -102,12 +102,12 @@ def _pem_file(name: str) -> Path | None:
         if not path.is_fifo():  # a pipe can be read only once
             read_bytes(path, limits.PEM_FILE_BYTES_MAX, name)
     except OSError as error:
-        raise _unreadable(name, error) from None
+        raise unreadable_file(name, error) from None
     return path
 
 
-def _unreadable(name: str, error: OSError) -> InvalidArgumentError:
-    # Without the path, in case the variable holds the secret itself.
+def unreadable_file(name: str, error: OSError) -> InvalidArgumentError:
+    """Return an error without the path, in case the variable or option holds the secret itself."""
     return InvalidArgumentError(
         f"cannot read the file in {name}: {error.strerror}", field=name, limit="the path of a file"
     )

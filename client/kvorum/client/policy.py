@@ -10,7 +10,7 @@ from typing import Final, Self, TypeVar
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.validation import check_adaptive, check_at_writer
+from kvorum.core.validation import check_adaptive, check_at_writer, check_integer
 from kvorum.v1 import common_pb2, namespace_pb2
 
 OneT = TypeVar("OneT", bound=enum.StrEnum)
@@ -86,8 +86,8 @@ class NamespacePolicy:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
         object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
-        self._check_count("replicas", limits.REPLICAS_MAX)
-        self._check_count("quota_bytes", 2**63 - 1)
+        check_integer(self.replicas, 0, limits.REPLICAS_MAX, "policy.replicas")
+        check_integer(self.quota_bytes, 0, 2**63 - 1, "policy.quota_bytes")
         for name in ("ttl_s", "idle_ttl_s"):
             value = getattr(self, name)
             number = isinstance(value, int | float) and not isinstance(value, bool)
@@ -100,13 +100,6 @@ class NamespacePolicy:
         if self.locality in _AT_WRITER:
             replicas = self.replicas or int(self.locality is Locality.LOCAL)
             check_at_writer(replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality")
-
-    def _check_count(self, name: str, high: int) -> None:
-        value = getattr(self, name)
-        if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= high:
-            raise InvalidArgumentError(
-                f"{name} is {value!r}", field=f"policy.{name}", limit=f"0 to {high}"
-            )
 
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 from dataclasses import dataclass, fields
 from typing import Final
@@ -12,6 +11,7 @@ from kvorum.core import limits
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
+from kvorum.core.validation import check_integer, check_real
 
 __all__ = ["DEFAULT_SETTINGS", "ClientSettings", "Tls", "Transport", "call_metadata"]
 
@@ -172,19 +172,20 @@ class ClientSettings:
                 limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
             )
         for setting in fields(self):
+            value, field = getattr(self, setting.name), f"settings.{setting.name}"
             is_unset = setting.name == "lookup_budget_s" and self.lookup_budget_s is None
             if is_unset or setting.name in _NOT_NUMBERS:
                 continue
             if setting.name in _COUNTS:
-                self._check_count(setting.name, *_COUNTS[setting.name])
+                check_integer(value, *_COUNTS[setting.name], field)
             elif setting.name == "filter_age_s" and self.filter_age_s:
-                self._check_number(setting.name, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX)
+                check_real(value, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX, field)
             elif setting.name in _OPTIONAL_WAITS_S_MAX:
-                self._check_number(setting.name, 0.0, _OPTIONAL_WAITS_S_MAX[setting.name])
+                check_real(value, 0.0, _OPTIONAL_WAITS_S_MAX[setting.name], field)
             elif setting.name in ("filter_age_s", "hedge_quantile", "hedge_budget", "retry_budget"):
-                self._check_number(setting.name, 0.0, 1.0)
+                check_real(value, 0.0, 1.0, field)
             else:
-                self._check_number(setting.name, 1e-6, 3_600.0)
+                check_real(value, 1e-6, 3_600.0, field)
         self._check_order("hedge_min_s", "hedge_lookup_s", "hedge_max_s")
         self._check_order("hedge_min_s", "hedge_fetch_s", "hedge_max_s")
         self._check_order("breaker_open_s", "breaker_open_max_s")
@@ -210,21 +211,6 @@ class ClientSettings:
         if not isinstance(value := getattr(self, name), bool):
             raise InvalidArgumentError(
                 f"{name} is {shown(value)}", field=f"settings.{name}", limit="True or False"
-            )
-
-    def _check_count(self, name: str, low: int, high: int) -> None:
-        value = getattr(self, name)
-        if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-            raise InvalidArgumentError(
-                f"{name} is {value!r}", field=f"settings.{name}", limit=f"{low} to {high}"
-            )
-
-    def _check_number(self, name: str, low: float, high: float) -> None:
-        value = getattr(self, name)
-        number = isinstance(value, int | float) and not isinstance(value, bool)
-        if not number or not math.isfinite(value) or not low <= value <= high:
-            raise InvalidArgumentError(
-                f"{name} is {value!r}", field=f"settings.{name}", limit=f"{low:g} to {high:g}"
             )
 
     def _check_order(self, *names: str) -> None:

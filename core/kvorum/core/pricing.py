@@ -11,6 +11,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.validation import check_integer
 
 EXACT: Final = decimal.Context(prec=120, traps=[decimal.Inexact, decimal.InvalidOperation])
 """The context for amounts of money. The limits on prices keep every result within its precision."""
@@ -61,9 +62,11 @@ class PriceList:
         object.__setattr__(self, "list_price", parse_price(str(self.list_price), "list_price"))
         for name in ("base_discount", "step_discount"):
             object.__setattr__(self, name, _parse_discount(str(getattr(self, name)), name))
-        _check_tokens(self.base_tokens, 0, "base_tokens")
-        _check_tokens(self.step_tokens, 1, "step_tokens")
-        _check_tokens(self.steps_end_tokens, self.base_tokens, "steps_end_tokens")
+        check_integer(self.base_tokens, 0, limits.PROMPT_TOKENS_MAX, "base_tokens")
+        check_integer(self.step_tokens, 1, limits.PROMPT_TOKENS_MAX, "step_tokens")
+        check_integer(
+            self.steps_end_tokens, self.base_tokens, limits.PROMPT_TOKENS_MAX, "steps_end_tokens"
+        )
         if (last := self._last_discount()) > 1:
             raise InvalidArgumentError(
                 f"the last step has a discount of {format_amount(EXACT.scaleb(last, 2))}%",
@@ -146,10 +149,3 @@ def _checked(amount: Decimal, high: Decimal, field: str) -> Decimal:
     raise InvalidArgumentError(
         f"{field} is {amount}", field=field, limit=f"0 to {high}, with {_PLACES_MAX} decimal places"
     )
-
-
-def _check_tokens(value: object, low: int, field: str) -> None:
-    if type(value) is not int or not low <= value <= limits.PROMPT_TOKENS_MAX:
-        raise InvalidArgumentError(
-            f"{field} is {shown(value)}", field=field, limit=f"{low} to {limits.PROMPT_TOKENS_MAX}"
-        )

@@ -24,13 +24,22 @@ def check_range(value: int, low: int, high: int, field: str) -> None:
         raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"{low} to {high}")
 
 
-def check_integer(value: int, low: int, high: int, field: str) -> int:
-    """Like `check_range`, for a caller's argument that may not be an integer; returns it."""
+def check_integer(value: object, low: int, high: int, field: str) -> int:
+    """Like `check_range`, for a user's value that may not be an integer; returns it."""
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidArgumentError(
-            f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
-        )
+        raise _out_of_range(value, field, f"{low} to {high}")
     return value
+
+
+def check_real(value: object, low: float, high: float, field: str) -> None:
+    """Like `check_integer`, for an integer or a float."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value <= high:
+        raise _out_of_range(value, field, f"{low:g} to {high:g}")
+
+
+def _out_of_range(value: object, field: str, limit: str) -> InvalidArgumentError:
+    name = field.rpartition(".")[2]
+    return InvalidArgumentError(f"{name} is {shown(value)}", field=field, limit=limit)
 
 
 def check_count(items: Collection[object], high: int, field: str, low: int = 1) -> None:

@@ -6,7 +6,8 @@ import json
 from dataclasses import asdict, dataclass, fields
 from typing import Final, Self
 
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.validation import check_real
 
 PRICES_POLICY: Final = "autoscaler/prices"
 GB: Final = 1e9
@@ -41,11 +42,7 @@ class ZonePrices:
 
     def __post_init__(self) -> None:
         for name, (low, high) in _RANGES.items():
-            value = getattr(self, name)
-            if type(value) not in (int, float) or not low <= value <= high:
-                raise InvalidArgumentError(
-                    f"{name} is {shown(value)}", field=name, limit=f"{low:g} to {high:g}"
-                )
+            check_real(getattr(self, name), low, high, name)
 
     @property
     def recompute_price(self) -> float:

@@ -21,6 +21,7 @@ from kvorum.core.errors import (
     UnavailableError,
     shown,
 )
+from kvorum.core.validation import check_range
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
 
 ResultT = TypeVar("ResultT")
@@ -45,10 +46,7 @@ class ItemEngine(abc.ABC):
     """
 
     def __init__(self, workers: int = 0, pending_items_max: int = PENDING_ITEMS_MAX) -> None:
-        if not 0 <= workers <= WORKERS_MAX:
-            raise InvalidArgumentError(
-                f"workers is {shown(workers)}", field="workers", limit=f"0 to {WORKERS_MAX}"
-            )
+        check_range(workers, 0, WORKERS_MAX, "workers")
         if pending_items_max < 1:
             raise InvalidArgumentError(
                 f"pending_items_max is {shown(pending_items_max)}",

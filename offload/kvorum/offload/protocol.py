@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias, runtime_checkable
 
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.validation import check_integer
 
 INTERFACE_VERSION: Final = 1
 """Incremented on changes that break existing engines."""
@@ -82,16 +83,9 @@ class Capabilities:
                 field="algorithms",
                 limit=", ".join(Algorithm),
             )
-        self._check_number("interface_version", 1, 1 << 16)
-        self._check_number("batch_items_max", 1, BATCH_ITEMS_MAX)
-        self._check_number("item_bytes_max", ITEM_BYTES_MIN, ITEM_BYTES_MAX)
-
-    def _check_number(self, field: str, low: int, high: int) -> None:
-        value = getattr(self, field)
-        if not isinstance(value, int) or not low <= value <= high:
-            raise InvalidArgumentError(
-                f"{field} is {shown(value)}", field=field, limit=f"{low} to {high}"
-            )
+        check_integer(self.interface_version, 1, 1 << 16, "interface_version")
+        check_integer(self.batch_items_max, 1, BATCH_ITEMS_MAX, "batch_items_max")
+        check_integer(self.item_bytes_max, ITEM_BYTES_MIN, ITEM_BYTES_MAX, "item_bytes_max")
 
 
 @runtime_checkable

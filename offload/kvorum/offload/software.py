@@ -11,7 +11,8 @@ import numpy as np
 import zstandard
 
 from kvorum.core import checksum
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, shown
+from kvorum.core.errors import ChecksumError
+from kvorum.core.validation import check_range
 from kvorum.offload.item_engine import PENDING_ITEMS_MAX, ItemEngine
 from kvorum.offload.protocol import BATCH_ITEMS_MAX, ITEM_BYTES_MAX, Algorithm, Capabilities
 
@@ -44,12 +45,7 @@ class SoftwareEngine(ItemEngine):
         zstd_level: int = _ZSTD_LEVEL,
     ) -> None:
         super().__init__(workers, pending_items_max)
-        if not 1 <= zstd_level <= _ZSTD_LEVEL_MAX:
-            raise InvalidArgumentError(
-                f"zstd_level is {shown(zstd_level)}",
-                field="zstd_level",
-                limit=f"1 to {_ZSTD_LEVEL_MAX}",
-            )
+        check_range(zstd_level, 1, _ZSTD_LEVEL_MAX, "zstd_level")
         self._zstd_level = zstd_level
         self._capabilities = replace(
             _CAPABILITIES, batch_items_max=min(BATCH_ITEMS_MAX, pending_items_max)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-COMPANY: Final = "Quillmere Cycles"
-
 KNOWLEDGE: Final = """\
 You are the customer service assistant of Quillmere Cycles, a maker of electric bicycles. Answer \
 the customer's question from the knowledge below, in one or two short and friendly sentences. If \

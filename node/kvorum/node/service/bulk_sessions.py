@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
 from kvorum.node.engine.events import GetFilter, NamespaceId
 from kvorum.node.ipc.data_settings import Endpoints
@@ -26,8 +26,6 @@ SESSION_MS: Final = 300_000
 
 RENEWED_MAX: Final = 16_384
 """Sessions kept for renewal. The data process has its own limit."""
-
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 async def filter_response(
@@ -71,7 +69,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         self._caller_zone = admission.caller_zone
         self._sessions: dict[bytes, _Session] = {}  # by digest, least recently renewed first
         self._endpoints = _endpoints(host, endpoints)
-        self._boot_id = _boot_id()
+        self._boot_id = boot_id()
 
     async def Hello(
         self, request: bulk_pb2.BulkServiceHelloRequest, context: Context
@@ -167,11 +165,3 @@ def _endpoints(host: str, reached: Endpoints) -> list[bulk_pb2.BulkEndpoint]:
             bulk_pb2.BulkEndpoint(transport=transport, address=address, tls=reached.tls)
         )
     return endpoints
-
-
-def _boot_id() -> str:
-    """Return the kernel's boot ID, or "" if it is unavailable."""
-    try:
-        return _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""

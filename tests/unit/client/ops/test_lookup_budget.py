@@ -10,12 +10,12 @@ from kvorum.client import ClientSettings, MissReason
 from kvorum.client.ops.planner import default_budget_s
 from kvorum.core.keys import chain
 from tests.integration.client.faulty_node import SALT, Stored
-from tests.unit.client import loaded, virtual
+from tests.unit.client import loaded_cluster, virtual
 
 
 def simulate(scenario, **settings):
     async def main():
-        cluster = loaded.LoadedCluster(1, ClientSettings(transport="grpc", **settings))
+        cluster = loaded_cluster.LoadedCluster(1, ClientSettings(transport="grpc", **settings))
         try:
             await cluster.clients[0].connect()
             await scenario(cluster, cluster.clients[0])
@@ -26,7 +26,9 @@ def simulate(scenario, **settings):
 
 
 def replicas_of(client, tokens):
-    return client.operations.meta.replicas_of(chain(loaded.FINGERPRINT, SALT, tokens).slot(0))
+    return client.operations.meta.replicas_of(
+        chain(loaded_cluster.FINGERPRINT, SALT, tokens).slot(0)
+    )
 
 
 def stall(seconds):
@@ -44,7 +46,7 @@ def test_the_budget_follows_prompt_and_round_trip_up_to_the_cap(tokens, round_tr
 
 def test_a_round_trip_above_the_budget_is_learned(monkeypatch):
     async def scenario(cluster, client):
-        monkeypatch.setattr(loaded, "WIRE_S", 0.08)
+        monkeypatch.setattr(loaded_cluster, "WIRE_S", 0.08)
         hits = [await client.lookup(tokens) for tokens in cluster.prompts]
         assert hits[0].reason is MissReason.TIMEOUT
         assert all(hits[20:])
@@ -71,7 +73,7 @@ def test_delay_in_the_client_is_not_charged_to_the_default_budget():
 
 def test_a_stall_during_a_probe_opens_no_breaker(monkeypatch):
     async def scenario(cluster, client):
-        monkeypatch.setattr(loaded, "WIRE_S", 0.2)
+        monkeypatch.setattr(loaded_cluster, "WIRE_S", 0.2)
         for _ in range(3):
             await client.lookup(cluster.prompts[0], budget_s=0.01)
         await asyncio.sleep(0.05)
@@ -85,7 +87,7 @@ def test_a_stall_during_a_probe_opens_no_breaker(monkeypatch):
 def test_a_hung_cluster_is_not_waited_for_once_the_breakers_are_open():
     async def scenario(cluster, client):
         for node in cluster.nodes.values():
-            node.life = loaded.Life.STOPPED
+            node.life = loaded_cluster.Life.STOPPED
         tokens = np.arange(32_768)
         for _ in range(15):
             await client.lookup(tokens)
@@ -99,12 +101,12 @@ def test_a_hung_cluster_is_not_waited_for_once_the_breakers_are_open():
 def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
     async def scenario(cluster, client):
         tokens, meta = np.arange(32_768), client.operations.meta
-        keys = chain(loaded.FINGERPRINT, SALT, tokens)
+        keys = chain(loaded_cluster.FINGERPRINT, SALT, tokens)
         home = meta.replicas_of(keys.slot(0))[0]
         for node in cluster.nodes.values():
             node.blocks.update(dict.fromkeys(keys.keys, Stored(bytes(100), (100,), 1)))
             if node.member != home:
-                node.life = loaded.Life.STOPPED
+                node.life = loaded_cluster.Life.STOPPED
         expected = next(one.begin for one in meta.segments(keys) if home not in one.replicas)
         hit = await client.lookup(tokens)
         assert (len(hit.blocks), hit.reason) == (expected, MissReason.TIMEOUT)
@@ -115,7 +117,7 @@ def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
 def test_an_explicit_budget_is_spent_exactly():
     async def scenario(cluster, client):
         for node in cluster.nodes.values():
-            node.life = loaded.Life.STOPPED
+            node.life = loaded_cluster.Life.STOPPED
         virtual_start = time.monotonic()
         hit = await client.lookup(cluster.prompts[0], budget_s=0.3)
         assert time.monotonic() - virtual_start == pytest.approx(0.3)
@@ -127,7 +129,7 @@ def test_an_explicit_budget_is_spent_exactly():
 def test_one_replica_confirms_part_of_a_segment_while_the_other_hangs():
     async def scenario(cluster, client):
         tokens = np.arange(64)  # its first block is stored
-        cluster.nodes[replicas_of(client, tokens)[1].zone].life = loaded.Life.STOPPED
+        cluster.nodes[replicas_of(client, tokens)[1].zone].life = loaded_cluster.Life.STOPPED
         hit = await client.lookup(tokens, budget_s=0.3)
         assert (hit.tokens, hit.reason) == (16, MissReason.TIMEOUT)
 
@@ -137,7 +139,7 @@ def test_one_replica_confirms_part_of_a_segment_while_the_other_hangs():
 def test_hedging_stops_when_the_hedge_budget_is_spent():
     async def scenario(cluster, client):
         for node in cluster.nodes.values():
-            node.life = loaded.Life.STOPPED
+            node.life = loaded_cluster.Life.STOPPED
         for _ in range(6):
             await client.lookup(cluster.prompts[0], budget_s=0.05)
         assert (client.stats.hedges, client.stats.failovers) == (2, 0)
@@ -148,7 +150,7 @@ def test_hedging_stops_when_the_hedge_budget_is_spent():
 def test_a_hung_node_is_skipped_once_a_probe_has_failed():
     async def scenario(cluster, client):
         tokens = np.arange(1_000, 1_016)
-        cluster.nodes[replicas_of(client, tokens)[0].zone].life = loaded.Life.STOPPED
+        cluster.nodes[replicas_of(client, tokens)[0].zone].life = loaded_cluster.Life.STOPPED
         assert (await client.lookup(tokens)).reason is MissReason.TIMEOUT
         await asyncio.sleep(2)
         assert client.stats.breaker_opens == 1
@@ -159,7 +161,7 @@ def test_a_hung_node_is_skipped_once_a_probe_has_failed():
 
 def test_slow_cluster_opens_no_breaker(monkeypatch):
     async def scenario(cluster, client):
-        monkeypatch.setattr(loaded, "WIRE_S", 0.1)
+        monkeypatch.setattr(loaded_cluster, "WIRE_S", 0.1)
         for _ in range(100):
             assert (await client.lookup(cluster.prompts[0])).reason is MissReason.TIMEOUT
         assert client.stats.breaker_opens == 0

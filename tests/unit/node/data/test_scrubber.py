@@ -52,7 +52,7 @@ async def test_block_corrupt_in_the_arena_is_served_from_its_cold_copy(tmp_path:
     await tiered.tiers.close()
 
 
-@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
+@pytest.mark.parametrize("engine", [engines.Stub, engines.WrongResults])
 async def test_offload_engine_verifies_blocks_but_its_wrong_checksums_drop_nothing(
     tmp_path: Path, engine: type[engines.Stub]
 ) -> None:
@@ -67,7 +67,7 @@ async def test_offload_engine_verifies_blocks_but_its_wrong_checksums_drop_nothi
         assert await Scrubber(tiered.driver, tiered.tiers, FAST).run_pass() == 1
         if engine is engines.Stub:  # once in the arena, and once on disk
             assert offloader.counts()["checksum"] == 3 * written
-        assert (offloader.counts()["wrong"] > 0) == (engine is engines.Lying)
+        assert (offloader.counts()["wrong"] > 0) == (engine is engines.WrongResults)
         assert await tiered.get(3) == payload(3, SIZE)
         await tiered.tiers.close()
 

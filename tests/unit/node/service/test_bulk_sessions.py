@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -74,7 +75,7 @@ async def test_hello_lists_the_unix_socket_before_tcp() -> None:
         True,
     )
     assert not unix.tls
-    assert answer.boot_id == bulk_sessions._BOOT_ID.read_text().strip()
+    assert answer.boot_id == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 async def test_without_a_bulk_plane_there_is_no_session() -> None:

@@ -244,7 +244,7 @@ async def test_lookups_report_the_raw_size_once_the_namespace_is_raw(blocks: int
     assert driver.engine.find(SPACE, SHAPED.digest(), key(0), 0, driver.clock.now_ms()) is None
 
 
-@pytest.mark.parametrize("engine", [engines.Stub, engines.Lying])
+@pytest.mark.parametrize("engine", [engines.Stub, engines.WrongResults])
 async def test_blocks_survive_any_offload_engine(engine: type[engines.Stub]) -> None:
     driver = driver_of()
     put(driver, 0, tensor(0))

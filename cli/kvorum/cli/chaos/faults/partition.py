@@ -14,7 +14,6 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from types import TracebackType
 from typing import Final, Self
 
 from kvorum.cli.local.ports import LOOPBACK
@@ -60,12 +59,7 @@ class PartitionProxy:
             raise UnavailableError("the partition proxy did not start", field="links")
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._loop is not None and self._loop.is_running():
             self._loop.call_soon_threadsafe(self._over.set)
         self._thread.join(_START_S)

@@ -170,7 +170,7 @@ class ConnectorSettings:
                 settings=self._client_settings(),
             )
         except OSError as error:
-            raise _unreadable("token_file", error) from None
+            raise environment.unreadable_file("token_file", error) from None
         _LOG.log(logging.INFO if native.ENABLED else logging.WARNING, "Kvorum's %s", data_path())
         try:
             process_metrics().track(client)
@@ -202,7 +202,7 @@ class ConnectorSettings:
         try:
             tls = Tls.from_files(ca=self.tls_ca, cert=self.tls_cert, key=self.tls_key)
         except OSError as error:
-            raise _unreadable("tls_ca, tls_cert or tls_key", error) from None
+            raise environment.unreadable_file("tls_ca, tls_cert or tls_key", error) from None
         if defect := tls.current().defect():
             raise InvalidArgumentError(f"invalid TLS files: {defect}", field="tls_ca")
         return tls
@@ -278,15 +278,6 @@ def _parse_integer(text: str, field: str) -> int:
 
 def _parse_choice(text: str, _field: str) -> str:
     return text.lower()
-
-
-def _unreadable(field: str, error: OSError) -> InvalidArgumentError:
-    # Without the path, in case the option holds the secret itself.
-    return InvalidArgumentError(
-        f"cannot read the file in {field}: {error.strerror}",
-        field=field,
-        limit="the path of a file",
-    )
 
 
 _PARSERS: Final[Mapping[str, Callable[[str, str], object]]] = {

@@ -18,8 +18,9 @@ from kvorum.client.prompts.analysis.requests import Request
 from kvorum.client.prompts.analysis.reuse import BlockTrace, Replay
 from kvorum.client.prompts.analysis.tokens import TOKEN_BYTES, Encoder
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pricing import EXACT, PriceList
+from kvorum.core.validation import check_range
 
 BAD_LINES_MAX: Final = 100
 """Bad lines that are listed; all are counted."""
@@ -102,12 +103,7 @@ def analyze(
     Raises:
         InvalidArgumentError: an argument is invalid, or the log has no request.
     """
-    if not 1 <= block_tokens <= limits.BLOCK_TOKENS_MAX:
-        raise InvalidArgumentError(
-            f"block_tokens is {shown(block_tokens)}",
-            field="block_tokens",
-            limit=f"1 to {limits.BLOCK_TOKENS_MAX}",
-        )
+    check_range(block_tokens, 1, limits.BLOCK_TOKENS_MAX, "block_tokens")
     encoder, layouts, trace = Encoder(tokenizer), StaticFirst(), BlockTrace(block_tokens)
     models, tokens, bad_lines, bad_count = Counter[str](), 0, list[BadLine](), 0
     for entry in read_log(file):

@@ -17,7 +17,7 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from kvorum.client.engines.huggingface import rope  # noqa: E402
-from kvorum.client.engines.huggingface.identity import (  # noqa: E402
+from kvorum.client.engines.identity import (  # noqa: E402
     active_adapters,
     adapter_identity,
     fingerprint_of,
