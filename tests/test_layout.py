@@ -79,7 +79,8 @@ def test_every_tool_config_lists_every_source_root() -> None:
 
 def test_every_portion_is_in_the_import_layers_contract() -> None:
     tool = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]
-    (layers,) = (c for c in tool["importlinter"]["contracts"] if c["type"] == "layers")
+    contracts = tool["importlinter"]["contracts"]
+    (layers,) = (c for c in contracts if c["type"] == "layers" and "containers" not in c)
     named = [name.strip() for layer in layers["layers"] for name in layer.split("|")]
     assert sorted(named) == sorted(f"kvorum.{name}" for name in PORTIONS)
 

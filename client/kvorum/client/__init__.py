@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
 
 if TYPE_CHECKING:
-    from kvorum.client.admin import AsyncAdmin, Invalidation, NamespaceInfo
+    from kvorum.client.admin.api import AsyncAdmin, Invalidation, NamespaceInfo
     from kvorum.client.client import AsyncClient
     from kvorum.client.cluster.checks import NodeHealth
     from kvorum.client.metrics import ClientMetrics

@@ -21,7 +21,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_count, format_size, print_result
 from kvorum.client import AsyncAdmin
-from kvorum.client.admin import Moves, PlannedMove
+from kvorum.client.admin.shards import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.parsing.values import parse_size

@@ -446,7 +446,7 @@ def _behind(peers: Sequence[dict[str, Any]]) -> str:
     if not peers:
         return "no peers"
     cut = sorted(peer["zone"] for peer in peers if not peer["connected"])
-    parts = [f"{', '.join(cut)} cut off"] if cut else []
+    parts = [f"zone {', '.join(cut)} cut off"] if cut else []
     if any(peer["lag_entries"] for peer in peers):
         size = sum(peer["lag_bytes"] for peer in peers)
         longest = max(peer["lag_s"] for peer in peers)

@@ -22,7 +22,7 @@ from kvorum.cli.local.supervisor import Supervisor
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
 from kvorum.cli.output import format_count, format_size, print_json
 from kvorum.cli.parameters import duration
-from kvorum.client.admin import AsyncAdmin
+from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.core.parsing.values import parse_size
 from kvorum.core.validation import check_range

@@ -121,12 +121,12 @@ def _download(name: str) -> Path:
         from huggingface_hub import hf_hub_download  # noqa: PLC0415  # comes with an extra
     except ImportError:
         hint = f"give the path of a config.json, or {install_hint('prompts')}"
-        raise FileError(f"{shown(name)} is no file", field="MODEL", hint=hint) from None
+        raise FileError(f"{shown(name)} is not a file", field="MODEL", hint=hint) from None
     try:
         return Path(hf_hub_download(name, "config.json"))
     except Exception as error:  # the library's errors have no common base class
         raise FileError(
-            f"{shown(name)} is no file, and its download failed: {type(error).__name__}",
+            f"{shown(name)} is not a file, and its download failed: {type(error).__name__}",
             field="MODEL",
             hint="a gated model needs HF_TOKEN; or give the path of its config.json",
         ) from error

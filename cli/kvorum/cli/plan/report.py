@@ -78,6 +78,7 @@ def summarize(workload: Workload) -> dict[str, Any]:
     options = [best(workload.options(placement)) for placement in PLACEMENTS]
     chosen, prices = max(options, key=lambda one: one.net), workload.prices
     break_even = workload.prompt_bytes / workload.prefill_s
+    busy_gpus = workload.requests_per_s * workload.prefill_s * workload.gpus
     values: dict[str, Any] = {"shards": chosen.shards}
     if chosen.shards > _CHART_SHARDS_MAX:
         values["maxShards"] = chosen.shards
@@ -97,6 +98,8 @@ def summarize(workload: Workload) -> dict[str, Any]:
         "recompute_price": prices.recompute_price,
         "engine_hit_ratio": workload.engine_hit_ratio,
         "ttft_without_s": (1 - workload.engine_hit_ratio) * workload.prefill_s,
+        "prefill_gpus_without": busy_gpus * (1 - workload.engine_hit_ratio),
+        "prefill_gpus": busy_gpus * (1 - workload.engine_hit_ratio - chosen.hit_ratio),
         "placements": [asdict(option) for option in options],
         "placement": chosen.placement,
         "pays": chosen.net > 0 and carries(chosen),
@@ -130,7 +133,7 @@ def _verdict(workload: Workload, chosen: Option) -> str:
 
 def describe(result: Mapping[str, Any]) -> str:
     """Return a result as text."""
-    given = result["assumptions"]
+    given, placement = result["assumptions"], result["placement"]
     state = f", and {format_size(result['state_bytes'])} per prompt" * bool(result["state_bytes"])
     rows = [
         (label, *(spell(option[key]) for option in result["placements"]))
@@ -142,6 +145,11 @@ def describe(result: Mapping[str, Any]) -> str:
         if value is not None and not (given["log"] and name in FROM_LOG)
     ]
     skipped = [f"Bad lines of the log, skipped: {result['bad_line_count']:,}"]
+    helm = [
+        f'Helm values besides image and zones, with "locality": "{placement}" in the connectors:',
+        *_yaml(result["helm_values"], "  "),
+        "",
+    ]
     lines = [
         *textwrap.wrap(result["verdict"], _WIDTH),
         "",
@@ -160,13 +168,15 @@ def describe(result: Mapping[str, Any]) -> str:
             f"Without Kvorum: the engine's own cache has {result['engine_hit_ratio']:.0%} of the "
             f"tokens, and the mean TTFT is {_time(result['ttft_without_s'])}"
         ),
+        (
+            f"Prefill keeps {result['prefill_gpus_without']:,.1f} GPUs busy without Kvorum and "
+            f"{result['prefill_gpus']:,.1f} with it, in engines of {given['gpus']} (--gpus)"
+        ),
         *skipped * bool(result["bad_line_count"]),
         "",
         Table("", ("", *PLACEMENTS), list(rows), ("",)).plain(),
         "",
-        f'Helm values, with "locality": "{result["placement"]}" in the connectors\' options:',
-        *_yaml(result["helm_values"], "  "),
-        "",
+        *helm * (result["prefill_gpus"] < result["prefill_gpus_without"]),
         "Prices for the running cluster:",
         (
             f"  kvorum prices --cross-zone-price {given['cross_zone_price']:g} --gpu-price "

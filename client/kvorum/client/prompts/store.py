@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, ParamSpec, Self, TypeVar
 
-from kvorum.client.admin import AsyncAdmin
+from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.forks import ForkState, reset_after_fork
 from kvorum.client.named import AsyncNamedValues
 from kvorum.client.policy import NamespacePolicy, Tier

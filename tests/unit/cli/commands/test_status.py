@@ -162,7 +162,7 @@ def test_text_has_a_line_for_every_node() -> None:
 
 def test_disconnected_peer_is_shown() -> None:
     cut = node("a", 0, peers=(PeerLag("p", "b", False, 0, 0, 0.0, 0),))
-    assert "b cut off" in plain(report(topology([cut]), [cut]))
+    assert "zone b cut off" in plain(report(topology([cut]), [cut]))
 
 
 def test_fitted_table_drops_optional_columns() -> None:

@@ -49,6 +49,9 @@ def test_figures_equal_a_calculation_by_hand(plan):
     }
     assert {key: spread[key] for key in expected} == pytest.approx(expected, rel=1e-3)
     assert local["net"] == pytest.approx(730 * (0.9 * 0.4 * 3 - 0.3), rel=1e-3)
+    assert (found["prefill_gpus_without"], found["prefill_gpus"]) == pytest.approx(
+        (1, 0.6), rel=1e-3
+    )
     assert found["pays"]
     assert found["helm_values"]["node"]["settings"] == {"cross_zone_price": 0.02}
 
@@ -70,6 +73,11 @@ def test_slow_link_saves_nothing_unless_fetches_are_forced(plan):
     assert "below the break-even" in skipped["verdict"]
     assert forced["pays"]
     assert "TTFT rises by 40%" in forced["verdict"]
+
+
+def test_no_helm_values_are_printed_for_a_cluster_that_restores_nothing(capsys):
+    assert run(["plan", LLAMA, *ROUND, "--link-rate", "512MiB/s"]) == 0
+    assert "Helm values" not in capsys.readouterr().out
 
 
 def test_log_replaces_the_rates(plan, tmp_path):

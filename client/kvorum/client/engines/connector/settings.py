@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from kvorum import native
 from kvorum.client import environment
-from kvorum.client.admin import AsyncAdmin
+from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.metrics import ClientMetrics
 from kvorum.client.policy import NamespacePolicy
 from kvorum.client.prompts.store import PromptStore
