@@ -1,1 +1,1 @@
-"""Caller memory as the source of a store or the destination of a fetch, and block codecs."""
+"""Caller memory as the source of a store or the destination of a fetch."""

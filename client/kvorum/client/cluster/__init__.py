@@ -1,1 +1,1 @@
-"""Cluster state as the client sees it: map, namespace, node health and Bloom filters."""
+"""Cluster state as the client sees it: map, namespace, status, Bloom filters and usage."""

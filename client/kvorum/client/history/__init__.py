@@ -1,4 +1,4 @@
-"""Records client operations and checks the histories for linearizability."""
+"""Histories of client operations, and their check for linearizability."""
 
 from kvorum.client.history.check import Report, Violation, check
 from kvorum.client.history.files import History, Recorder, read_histories

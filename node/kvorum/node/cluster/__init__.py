@@ -1,4 +1,4 @@
 """A node's view of the cluster: membership, the slot map, hot slots and peer connections.
 
-Runs in the control process; the data process uses only `block_routing`.
+Runs in the control process.
 """

@@ -1,4 +1,4 @@
 """The strong tier: payloads durable in several zones, with manifests in the shard's log.
 
-Runs in the control process; the data process uses only `store.paths`.
+Runs in the control process.
 """
