@@ -79,8 +79,8 @@ def lookup_times(connection: dict[str, Any], entries: int) -> list[dict[str, Any
     stored = [f"How do I track my order {number}" for number in range(entries)]
     numbers = random.integers(entries, size=LOOKUPS)
     queries = {
-        "hit": [f"how can I track order {number}" for number in numbers],
-        "hint": [f"how can I track order {number + entries}" for number in numbers],
+        "hit": [f"Hi, how do I track my order {number}" for number in numbers],
+        "hint": [f"Hi, how do I track my order {number + entries}" for number in numbers],
         "miss": [f"What is the weather in district {number}" for number in numbers],
     }
     vectors = {text: vector(text) for texts in (stored, *queries.values()) for text in texts}

@@ -1,6 +1,7 @@
 """The benchmark programs run to their end with small inputs."""
 
 import importlib
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -44,3 +45,11 @@ def test_program_prints_a_result(command, tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert any(character.isdigit() for character in done.stdout)
+
+
+@pytest.mark.slow
+def test_semantic_lookups_have_the_outcomes_that_they_are_reported_as():
+    command = [sys.executable, "-m", "bench.semantic", "lookup", "--entries", "300", "--json"]
+    printed = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
+    _, *rows = json.loads(printed)
+    assert {row["lookup"]: row["correct"] for row in rows} == {"hit": 1, "hint": 1, "miss": 1}
