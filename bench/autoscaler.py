@@ -35,10 +35,10 @@ ZONES = "abcd"
 STEPS = 30
 
 
-def report(uptime_s: int) -> bytes:
+def report(name: str, uptime_s: int) -> bytes:
     """Return a report with every counter in use, and reuse distances from 4 MiB to 32 TiB."""
     return GetLoadResponse(
-        answerer=Answerer(node="node", incarnation=1),
+        answerer=Answerer(node=name, incarnation=1),
         uptime_s=uptime_s,
         counters=LoadCounters(**dict.fromkeys(LoadCounters.DESCRIPTOR.fields_by_name, uptime_s)),
         durations=[uptime_s * 10**9] * (len(BOUNDS_S) + 1),
@@ -47,13 +47,12 @@ def report(uptime_s: int) -> bytes:
     ).SerializeToString()
 
 
-class Nodes(grpc.GenericRpcHandler):
+class FakeNode(grpc.GenericRpcHandler):
     """Serves the topology and the load reports, and an empty response to every other call."""
 
-    def __init__(self) -> None:
-        self.topology = cluster_pb2.GetTopologyResponse(
-            cluster="bench", epoch=1, map_digest=bytes(32)
-        )
+    def __init__(self, name: str, topology: cluster_pb2.GetTopologyResponse) -> None:
+        self._name = name
+        self._topology = topology
         self._reports = 0
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
@@ -62,9 +61,9 @@ class Nodes(grpc.GenericRpcHandler):
         async def respond(*_: object) -> bytes:
             if details.method.endswith("/GetLoad"):
                 self._reports += 1
-                return report(self._reports)
+                return report(self._name, self._reports)
             is_topology = details.method.endswith("/GetTopology")
-            return self.topology.SerializeToString() if is_topology else b""
+            return self._topology.SerializeToString() if is_topology else b""
 
         return grpc.unary_unary_rpc_method_handler(respond)
 
@@ -73,19 +72,17 @@ def serve(count: int, parent: Connection) -> None:
     """Run the nodes, and send the addresses of shard 0 to the parent."""
 
     async def run() -> None:
-        nodes = Nodes()
-        server = grpc.aio.server(handlers=[nodes])
-        for at in range(count):
+        topology = cluster_pb2.GetTopologyResponse(cluster="bench", epoch=1, map_digest=bytes(32))
+        servers = [grpc.aio.server(handlers=[FakeNode(f"n{at}", topology)]) for at in range(count)]
+        for at, server in enumerate(servers):
             shard, zone = divmod(at, len(ZONES))
             address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-            nodes.topology.members.add(
-                name=f"n{at}", zone=ZONES[zone], shard=shard, address=address
-            )
+            topology.members.add(name=f"n{at}", zone=ZONES[zone], shard=shard, address=address)
+            await server.start()
         for one in SlotMap.even(count // len(ZONES)).runs():
-            nodes.topology.slots.add(count=one.count, shard=one.shard)
-        await server.start()
-        parent.send([one.address for one in nodes.topology.members[: len(ZONES)]])
-        await server.wait_for_termination()
+            topology.slots.add(count=one.count, shard=one.shard)
+        parent.send([one.address for one in topology.members[: len(ZONES)]])
+        await servers[0].wait_for_termination()
 
     asyncio.run(run())
 

@@ -4,7 +4,19 @@
                             [--path tcp,tls] [--clients 1,16] [--baseline PYTHON] [--shared-cores]
 
 `kvorum bench` moves contiguous buffers, but a real worker's blocks are strided runs of one tensor.
-See docs/testing/benchmarks.md for the workloads, the method and the results.
+Settings and deadlines are the defaults.
+
+- `smollm2-135m` is 2,048 tokens (47 MB in runs of 16 KiB) with one replica. Each prompt is deleted
+  after its round.
+- `llama-3-8b` is 8k tokens (1 GiB in runs of 32 KiB) with two replicas. Each arena holds 1.25
+  prompts and is full, so stores evict; they come first, and the fetches read the last prompt.
+  `--tokens 32k` needs 14 GiB of memory for one path.
+- Rounds interleave the paths and the baseline. `over_baseline` is the geometric mean of the store's
+  and the fetch's ratio to it. Processes are pinned as in `kvorum bench`.
+- With `--clients 16`, each client has a prompt of a sixteenth of the tokens, so that all fit.
+- `put_gb_s` ends at the acknowledgement, and `replicated_gb_s` at the last block's second copy.
+- `stored_ratio`, `replicated_ratio` and `hit_ratio` are shares of the tokens in the worst round.
+  Rates count only those tokens. Every fetched byte is compared.
 """
 
 from __future__ import annotations

@@ -215,22 +215,15 @@ def api_limits() -> str:
     return table("Name, Value, Description", ((f"`{n}`", format_value(v), d) for n, v, d in found))
 
 
-def component_limits() -> str:
-    """Return tables of the `*_MAX` constants that users or stored formats depend on."""
-    sections = []
-    for title, name, directory in (
-        ("Prompt layer", "client", "prompts"),
-        ("RESP port", "node", "resp"),
-        ("State machines", "consensus", "machines"),
-    ):
-        package = ROOT / name / "kvorum" / name / directory
-        rows = [
-            (f"`{path.relative_to(package)}`", f"`{constant}`", format_value(value), doc)
-            for path in sorted(package.rglob("*.py"))
-            for constant, value, doc in constants(path)
-        ]
-        sections.append(f"### {title}\n\n" + table("Module, Name, Value, Notes", rows))
-    return "\n".join(sections)
+def machine_limits() -> str:
+    """Return a table of the `*_MAX` constants of the state machines."""
+    package = ROOT / "consensus/kvorum/consensus/machines"
+    rows = [
+        (f"`{path.relative_to(package)}`", f"`{constant}`", format_value(value), doc)
+        for path in sorted(package.rglob("*.py"))
+        for constant, value, doc in constants(path)
+    ]
+    return table("Module, Name, Value, Notes", rows)
 
 
 def metrics(listed: Iterable[Metric[Any]]) -> str:
@@ -380,7 +373,7 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     ),
     "signal settings": lambda: settings(SignalSettings),
     "api limits": api_limits,
-    "component limits": component_limits,
+    "machine limits": machine_limits,
 }
 
 

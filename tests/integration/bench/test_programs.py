@@ -24,6 +24,7 @@ def test_module_imports(module):
     "command",
     [
         "analyze --requests 100",
+        "autoscaler 8",
         "cold --gib 0.02 --folder {folder}",
         "comparison --blocks 20000",
         "index --keys 2000",
