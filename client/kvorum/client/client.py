@@ -414,5 +414,5 @@ class AsyncClient:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.close()

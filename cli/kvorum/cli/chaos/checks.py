@@ -94,7 +94,7 @@ class ReplicaComparer:
             self._channels[member.name] = open_channel(member.address, self._tls, _OPTIONS)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         for channel in self._channels.values():
             await channel.close()
 

@@ -113,7 +113,7 @@ class LocalTargetCluster(TargetCluster):
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._stack.close()
 
     @property

@@ -59,7 +59,7 @@ class Supervisor:
         self.poll()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         if self._process is not None:
             self._process.terminate()
             try:

@@ -47,7 +47,7 @@ class SmallDisk:
             raise UnsupportedError(f"cannot mount a tmpfs for the node: {text}")
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._end()
 
     def _end(self) -> None:

@@ -59,7 +59,7 @@ class PartitionProxy:
             raise UnavailableError("the partition proxy did not start", field="links")
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         if self._loop is not None and self._loop.is_running():
             self._loop.call_soon_threadsafe(self._over.set)
         self._thread.join(_START_S)
