@@ -1,25 +1,6 @@
 /* The entry point of `kvorum.native._native`. */
 #include "native.h"
 
-static PyObject *thread_time_ns(PyObject *module, PyObject *unused) {
-    long long used_ns;
-    Py_BEGIN_ALLOW_THREADS
-    used_ns = thread_cpu_ns();
-    Py_END_ALLOW_THREADS
-    return PyLong_FromLongLong(used_ns);
-}
-
-static PyObject *set_background_receives(PyObject *module, PyObject *enabled) {
-    background_receives = enabled == Py_True;
-    Py_RETURN_NONE;
-}
-
-static PyMethodDef functions[] = {
-    {"thread_time_ns", thread_time_ns, METH_NOARGS, NULL},
-    {"set_background_receives", set_background_receives, METH_O, NULL},
-    {0},
-};
-
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "kvorum.native._native",
@@ -32,8 +13,7 @@ PyMODINIT_FUNC PyInit__native(void) {
     if (!instructions)
         return PyErr_Format(PyExc_ImportError, "this CPU has no CRC-32C instruction");
     PyObject *module = PyModule_Create(&definition);
-    if (module && (PyModule_AddFunctions(module, functions) < 0 ||
-                   PyModule_AddType(module, &AcceleratedType) < 0 ||
+    if (module && (PyModule_AddType(module, &AcceleratedType) < 0 ||
                    PyModule_AddType(module, &FrameSumsType) < 0 ||
                    PyModule_AddType(module, &StreamType) < 0 ||
                    PyModule_AddType(module, &TlsContextType) < 0 ||

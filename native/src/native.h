@@ -46,20 +46,9 @@ void sums_release(FrameSums *sums);
 /* Adds bytes, and copies them to `target` unless that is NULL. */
 void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size);
 
-/* permits.c: used without the GIL. After `wait_s`, a thread gets a permit beyond the limit. */
-void permit_acquire(double wait_s);
-void permit_release(void);
-
-/* background.c: used without the GIL. */
-/* Returns when `work` has ended. If no thread can start, it runs at the caller's priority. */
-void run_in_background(void (*work)(void *), void *argument);
-/* The CPU time of this thread and of the work that it ran in the background. */
-long long thread_cpu_ns(void);
-
 /* stream.c and tls.c. The transfer functions need no GIL and never wait. Like system calls, they
  * return -1 with `errno` set; EPROTO means that `tls_error` has the reason. */
 extern PyTypeObject StreamType, TlsContextType;
-extern bool background_receives;
 typedef struct Tls Tls;
 ssize_t socket_send(int fd, struct iovec *vectors, size_t count, bool more);
 Tls *tls_new(PyObject *context, int fd, const char *server_name);

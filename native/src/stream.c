@@ -5,7 +5,6 @@
 
 #include <math.h>
 #include <poll.h>
-#include <sched.h>
 #include <sys/socket.h>
 #include <time.h>
 
@@ -26,13 +25,6 @@
  * of a quarter of this were a third slower. */
 #define SUMMED_BYTES (1 << 20)
 #define WAIT_S_MAX 3600.0
-#define PERMIT_BYTES_MIN (2 << 20)
-#define PERMIT_WAIT_S_MAX 0.08
-/* Starting a thread takes a few percent of the time to copy this. */
-#define BACKGROUND_BYTES_MIN (4 << 20)
-/* Linux preempts a copying thread only at a timer tick, commonly every 4 ms, and an event loop on its
- * CPU waits that long. A yield forfeits the rest of a time slice, and this is the shortest slice. */
-#define YIELD_INTERVAL_S 700e-6
 /* A longer gap between two checks of a busy poll means that the thread was preempted. */
 #define PREEMPTED_S 100e-6
 
@@ -50,21 +42,15 @@ typedef struct {
     bool closing; /* `close` was called while another thread was busy */
 } Stream;
 
-/* One call of `send`, `send_file` or `receive`. */
+/* One call of `send` or `receive`. */
 typedef struct {
-    Stream *stream;
     Buffers buffers;
     FrameSums *sums;
     double wait_s, poll_s, deadline;
-    double permit_wait_s; /* how much longer it may wait for permits */
-    double yield_at;
-    bool is_send, is_background, has_permit;
     bool flag; /* `more` or `fill` */
     size_t done;
     int error;
 } Transfer;
-
-bool background_receives;
 
 static double now_s(void) {
     struct timespec now;
@@ -72,42 +58,10 @@ static double now_s(void) {
     return (double)now.tv_sec + (double)now.tv_nsec * 1e-9;
 }
 
-/* The wait extends the deadline, so that it does not count as a stall of the peer. */
-static void acquire(Transfer *transfer) {
-    double began = now_s();
-    permit_acquire(fmin(transfer->permit_wait_s, PERMIT_WAIT_S_MAX));
-    double waited_s = fmin(now_s() - began, transfer->permit_wait_s);
-    transfer->permit_wait_s -= waited_s;
-    transfer->deadline += waited_s;
-    transfer->yield_at = began + waited_s + YIELD_INTERVAL_S;
-    transfer->has_permit = true;
-}
-
-/* Returns whether the transfer had a permit. */
-static bool release(Transfer *transfer) {
-    bool had_permit = transfer->has_permit;
-    if (had_permit)
-        permit_release();
-    transfer->has_permit = false;
-    return had_permit;
-}
-
-static void begin(Transfer *transfer, size_t size) {
-    transfer->deadline = transfer->wait_s > 0 ? now_s() + transfer->wait_s : 0;
-    transfer->permit_wait_s = fmax(fmin(4 * transfer->wait_s, PERMIT_WAIT_S_MAX), transfer->wait_s);
-    if (transfer->wait_s > 0 && size >= PERMIT_BYTES_MIN)
-        acquire(transfer);
-}
-
 /* Returns false at the deadline. Python's signal handlers run later, so callers keep waits short. */
-static bool wait_ready(int fd, short events, Transfer *transfer) {
-    bool had_permit = release(transfer);
-    double left_s = transfer->deadline - now_s();
-    if (left_s <= 0 || !poll(&(struct pollfd){fd, events, 0}, 1, (int)ceil(left_s * 1e3)))
-        return false;
-    if (had_permit)
-        acquire(transfer);
-    return true;
+static bool wait_ready(int fd, short events, double deadline) {
+    double left_s = deadline - now_s();
+    return left_s > 0 && poll(&(struct pollfd){fd, events, 0}, 1, (int)ceil(left_s * 1e3));
 }
 
 static int busy_poll(int fd, double poll_s) {
@@ -148,10 +102,6 @@ static ssize_t move_plain(int fd, Transfer *transfer, bool sending, bool *draine
 static bool advance(Transfer *transfer, size_t moved) {
     buffers_advance(&transfer->buffers, moved, transfer->sums);
     transfer->done += moved;
-    if (transfer->has_permit && !transfer->is_background && now_s() >= transfer->yield_at) {
-        sched_yield();
-        transfer->yield_at = now_s() + YIELD_INTERVAL_S;
-    }
     return !transfer->buffers.left || (transfer->wait_s > 0 && now_s() >= transfer->deadline);
 }
 
@@ -168,7 +118,7 @@ static void send_all(Stream *self, Transfer *transfer) {
             transfer->error = errno;
             return;
         }
-        if ((sent < 0 || full) && !wait_ready(self->fd, POLLOUT, transfer)) {
+        if ((sent < 0 || full) && !wait_ready(self->fd, POLLOUT, transfer->deadline)) {
             transfer->error = transfer->done ? 0 : EAGAIN;
             return;
         }
@@ -179,7 +129,7 @@ static bool wait_readable(Stream *self, Transfer *transfer) {
     if (transfer->poll_s > 0 && self->poll_outcome <= ARRIVED &&
         (self->poll_outcome = busy_poll(self->fd, transfer->poll_s)) == ARRIVED)
         return now_s() < transfer->deadline;
-    return wait_ready(self->fd, POLLIN, transfer);
+    return wait_ready(self->fd, POLLIN, transfer->deadline);
 }
 
 static void receive_all(Stream *self, Transfer *transfer) {
@@ -207,13 +157,6 @@ static void receive_all(Stream *self, Transfer *transfer) {
         }
     }
     transfer->error = transfer->done ? 0 : self->receive_errno;
-}
-
-static void move_all(void *argument) {
-    Transfer *transfer = argument;
-    begin(transfer, transfer->buffers.left);
-    (transfer->is_send ? send_all : receive_all)(transfer->stream, transfer);
-    release(transfer);
 }
 
 static PyObject *raise_errno(Stream *self, int number) {
@@ -265,8 +208,7 @@ static bool to_seconds(PyObject *object, double *seconds) {
 static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool sending) {
     if (count < 1 || count > 6 - sending)
         return PyErr_Format(PyExc_TypeError, "expected 1 to %d arguments", 6 - sending);
-    Transfer transfer = {
-        .stream = self, .is_send = sending, .flag = count > 4 && args[4] == Py_True};
+    Transfer transfer = {.flag = count > 4 && args[4] == Py_True};
     size_t skip = count > 1 ? PyLong_AsSize_t(args[1]) : 0;
     if (PyErr_Occurred() || (count > 3 && !to_seconds(args[3], &transfer.wait_s)) ||
         (count > 5 && !to_seconds(args[5], &transfer.poll_s)) ||
@@ -277,13 +219,12 @@ static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool
         PyErr_SetString(PyExc_ValueError, "no bytes to transfer");
     } else if (sums_acquire(count > 2 ? args[2] : Py_None, &transfer.sums) && enter(self)) {
         buffers_advance(&transfer.buffers, skip, NULL);
-        transfer.is_background = (sending || background_receives) && transfer.wait_s > 0 &&
-                                 transfer.buffers.left >= BACKGROUND_BYTES_MIN;
         Py_BEGIN_ALLOW_THREADS
-        if (transfer.is_background)
-            run_in_background(move_all, &transfer);
+        transfer.deadline = transfer.wait_s > 0 ? now_s() + transfer.wait_s : 0;
+        if (sending)
+            send_all(self, &transfer);
         else
-            move_all(&transfer);
+            receive_all(self, &transfer);
         Py_END_ALLOW_THREADS
         if (leave(self))
             result = transfer.error ? raise_errno(self, transfer.error)
@@ -314,14 +255,12 @@ static PyObject *stream_send_file(Stream *self, PyObject *args) {
         return NULL;
     off_t offset = (off_t)start;
     Py_BEGIN_ALLOW_THREADS
-    Transfer transfer = {.wait_s = fmin(wait_s, WAIT_S_MAX)};
-    begin(&transfer, (size_t)size);
+    double deadline = now_s() + fmin(wait_s, WAIT_S_MAX);
     do {
         ssize_t sent = sendfile(self->fd, file, &offset, (size_t)(size - (offset - start)));
         if (!sent || (sent < 0 && errno != EAGAIN && errno != EINTR))
             error = sent ? errno : EIO;
-    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, &transfer));
-    release(&transfer);
+    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, deadline));
     Py_END_ALLOW_THREADS
     if (!leave(self))
         return NULL;

@@ -11,7 +11,6 @@ import select
 import socket
 import ssl
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
@@ -284,40 +283,30 @@ def test_a_file_range_is_sent_in_parts_or_whole_and_never_around_tls(kind, tmp_p
     assert into == DATA[5:-2]
 
 
-@needs_native
-def test_the_native_cpu_clock_is_that_of_the_thread():
-    def read():
-        return time.thread_time_ns(), native.extension.thread_time_ns(), time.thread_time_ns()
-
-    with ThreadPoolExecutor(1) as pool:  # this thread may have sent in the background
-        before, native_ns, after = pool.submit(read).result()
-    assert before <= native_ns <= after
-
-
-def thread_niceness():
+def thread_priorities():
     found = set()
     for task in psutil.Process().threads():
         with contextlib.suppress(ProcessLookupError):
-            found.add(os.getpriority(os.PRIO_PROCESS, task.id))
+            found.add((os.sched_getscheduler(task.id), os.getpriority(os.PRIO_PROCESS, task.id)))
     return found
 
 
 @needs_native
 @TLS
-@pytest.mark.parametrize("is_node", [False, True])
 @pytest.mark.parametrize("direction", ["send", "receive"])
-def test_only_a_clients_large_receives_keep_their_priority(direction, is_node, encrypted):
-    """The peer moves half of the bytes, so the transfer is running while priorities are read."""
-    data, own = random.Random(0).randbytes(6 << 20), os.nice(0)
+def test_large_transfers_keep_the_priority_of_the_process(direction, encrypted):
+    """At a lower priority they get little CPU on an engine's busy host.
+
+    The peer moves half of the bytes, so the transfer is running while priorities are read.
+    """
+    data = random.Random(0).randbytes(6 << 20)
     target, is_send = memoryview(bytearray(len(data))), direction == "send"
     tls = (material("client"), node()) if encrypted else ()
 
     def transfer(stream):
         if is_send:
-            moved = stream.send([data], 0, None, 60.0)
-        else:
-            moved = stream.receive([target], 0, None, 60.0, True)
-        return moved, os.nice(0), native.extension.thread_time_ns() - time.thread_time_ns()
+            return stream.send([data], 0, None, 60.0)
+        return stream.receive([target], 0, None, 60.0, True)
 
     def serve(stream, start):
         half = slice(start, start + len(data) // 2)
@@ -327,22 +316,16 @@ def test_only_a_clients_large_receives_keep_their_priority(direction, is_node, e
             stream.send([data[half]], 0, None, 60.0)
 
     with connected(open_stream, open_stream, *tls) as (near, far), ThreadPoolExecutor(1) as pool:
-        native.extension.set_background_receives(is_node)
-        try:
-            running = pool.submit(transfer, near)
-            serve(far, 0)
-            niceness = thread_niceness()
-            serve(far, len(data) // 2)
-        finally:
-            native.extension.set_background_receives(False)
-        moved, callers_niceness, delegated_ns = running.result()
-    assert (moved, callers_niceness, bytes(target)) == (len(data), own, data)
-    assert niceness == ({own, min(own + 10, 19)} if is_send or is_node else {own})
-    assert (delegated_ns > 0) == (is_send or is_node)
+        running = pool.submit(transfer, near)
+        serve(far, 0)
+        priorities = thread_priorities()
+        serve(far, len(data) // 2)
+        assert running.result() == len(data)
+    assert bytes(target) == data
+    assert priorities == {(os.sched_getscheduler(0), os.nice(0))}
 
 
 def test_more_large_transfers_than_cpus_all_complete():
-    """Both ends share this process's permits, and each has to wait for the other."""
     data, count = random.Random(0).randbytes(3 << 20), 8
 
     def move(transfer, view):

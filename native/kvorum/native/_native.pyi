@@ -7,12 +7,6 @@ import numpy.typing as npt
 CRC_INSTRUCTIONS: str
 TLS_LIBRARY: str
 
-# `time.thread_time_ns` without the GIL, plus the time of this thread's background transfers.
-def thread_time_ns() -> int: ...
-
-# Whether this process's large receives run at a lower priority, as large sends always do.
-def set_background_receives(enabled: bool, /) -> None: ...
-
 # See `kvorum.native.accelerated`.
 class Accelerated:
     def __init__(

@@ -93,13 +93,8 @@ async def _serve(
         loop.add_signal_handler(number, node.shut_down)
     loop.add_signal_handler(signal.SIGHUP, node.reload)
 
-    def on_serving(name: str, address: str) -> None:
-        runtime.batch_schedule_other_threads()
-        if ready is not None:
-            ready(name, address)
-
     try:
-        await node.serve(on_serving)
+        await node.serve(ready)
     finally:
         for number in _SIGNALS:
             loop.remove_signal_handler(number)

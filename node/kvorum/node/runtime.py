@@ -1,4 +1,4 @@
-"""Event loop, descriptor limit, scheduling and malloc setup for a node's two processes.
+"""Event loop, descriptor limit and malloc setup for a node's two processes.
 
 uvloop is preferred because each gRPC message costs several loop iterations.
 
@@ -19,13 +19,10 @@ import gc
 import logging
 import os
 import resource
-import threading
 from collections.abc import Coroutine, Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
-from kvorum.v1.bulk.stream import use_batch_scheduling
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8
@@ -68,18 +65,6 @@ def descriptor_limit() -> int:
     """Return the number of files that this process may have open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return _DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
-
-
-def batch_schedule_other_threads() -> None:
-    """Apply `use_batch_scheduling` to the other threads, and so to those that they start.
-
-    gRPC wakes its threads with the GIL held. One that took the event loop's CPU would stall the
-    whole process until the loop is scheduled again.
-    """
-    with contextlib.suppress(OSError):  # no /proc
-        for task in Path("/proc/self/task").iterdir():
-            if int(task.name) != threading.get_native_id():
-                use_batch_scheduling(int(task.name))
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:

@@ -79,16 +79,3 @@ def test_the_soft_limit_on_descriptors_is_raised() -> None:
         assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == min(hard, 1 << 20)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
-def test_other_threads_get_batch_scheduling_and_the_caller_does_not():
-    script = """
-import os, threading
-from kvorum.node.runtime import batch_schedule_other_threads
-thread = threading.Thread(target=threading.Event().wait, daemon=True)
-thread.start()
-batch_schedule_other_threads()
-print(os.sched_getscheduler(0), os.sched_getscheduler(thread.native_id))
-"""
-    output = subprocess.check_output([sys.executable, "-c", script], text=True)
-    assert list(map(int, output.split())) == [os.SCHED_OTHER, os.SCHED_BATCH]

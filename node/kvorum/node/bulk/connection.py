@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from time import perf_counter
+from time import perf_counter, thread_time_ns
 from typing import Final
 
 from kvorum.core.errors import (
@@ -34,7 +34,6 @@ from kvorum.node.bulk.io_threads import (
     TRANSFER_S,
     Result,
     take,
-    thread_time_ns,
 )
 from kvorum.node.bulk.outbox import STEP_BYTES, Outbox, OutgoingFrame
 from kvorum.node.bulk.put import DiscardReceiver, PayloadReceiver, PutReceiver, fill

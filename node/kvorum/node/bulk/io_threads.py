@@ -9,24 +9,18 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
-from time import monotonic
+from time import monotonic, thread_time_ns
 from typing import Final, TypeAlias
 
-from kvorum import native
 from kvorum.core import limits
 from kvorum.node.bulk.outbox import Counters
-from kvorum.v1.bulk.stream import use_batch_scheduling
 
 Result: TypeAlias = "SimpleQueue[int | Exception]"
 """Receives a transfer's byte count or error. A `Future` would do the same in Python code."""
-
-thread_time_ns: Final = native.extension.thread_time_ns if native.ENABLED else time.thread_time_ns
-"""Linux often preempts a thread that reads its CPU clock, so the C function releases the GIL."""
 
 TRANSFER_BYTES_MIN: Final = 512 << 10
 """A handoff costs the event loop about as much as transferring a quarter of this."""
@@ -133,7 +127,6 @@ class IoThreads:
         return result
 
     def _work(self) -> None:
-        use_batch_scheduling()
         while os.read(self._work_out, 1):
             self._run(*self._waiting.popleft())
             os.write(self._done_in, b".")

@@ -30,7 +30,6 @@ from kvorum.placement import split_address
 from kvorum.system.proxy import peer_proxy
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
 from kvorum.v1.bulk.calls import Method
-from kvorum.v1.bulk.stream import use_batch_scheduling
 from kvorum.v1.frames import Frame, serialize
 
 _LOG: Final = logging.getLogger(__name__)
@@ -72,7 +71,7 @@ class PeerBulk:
         self._metadata = metadata
         self._tls = tls
         self._pool = ConnectionPool(name, TRANSFER_THREADS_MAX, _renew_now)
-        self._executor = IoExecutor(use_batch_scheduling)
+        self._executor = IoExecutor()
         self._renewal: asyncio.Task[None] | None = None
         self._is_closed = self._has_tried = False
         self._pulls_paused_until = self._expires_at = 0.0

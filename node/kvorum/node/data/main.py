@@ -18,7 +18,6 @@ from typing import Final, cast
 
 import numpy.ma  # noqa: F401  # otherwise the first `np.unique` imports it, a 15 ms stall
 
-from kvorum import native
 from kvorum.core.errors import InternalError, KvorumError
 from kvorum.node import runtime
 from kvorum.node.arena import Arena
@@ -56,8 +55,6 @@ def main(arguments: Sequence[str]) -> int:
     logging.basicConfig(format=LOG_FORMAT, level=settings.log_level)
     if settings.json_logs:
         use_json_logs(settings.name, "data")
-    if native.ENABLED:
-        native.extension.set_background_receives(True)  # only a client's are urgent
     boot = (NUMBERS[Boot], identity)
     clock = Clock(time.time_ns, time.monotonic_ns)
     try:

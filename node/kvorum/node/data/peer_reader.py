@@ -18,7 +18,6 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.ipc.messages import PullSource
 from kvorum.system.proxy import peer_proxy
 from kvorum.system.tls_files import TlsFiles
-from kvorum.v1.bulk.stream import use_batch_scheduling
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""
@@ -31,7 +30,7 @@ class PeerReader:
 
     def __init__(self, tls_files: Callable[[], TlsFiles | None]) -> None:
         self._tls_files = tls_files
-        self._executor = IoExecutor(use_batch_scheduling)
+        self._executor = IoExecutor()
         self._pools: dict[str, tuple[ConnectionPool, asyncio.TimerHandle]] = {}
 
     @cached_property

@@ -37,7 +37,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.forwarded_put import AREA, ForwardedPut
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
-from kvorum.node.ipc.codec import ERROR, FrameReader, frame, write
+from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
@@ -250,7 +250,7 @@ class RemoteDriver(asyncio.Protocol):
         """Send an event without waiting; a rejection is logged as a bug."""
         if self._transport is not None:
             number = NUMBERS[type(event)]
-            write(self._transport, frame(number, 0, request_codec(number).encode(event)))
+            self._transport.write(frame(number, 0, request_codec(number).encode(event)))
 
     def view(self, extent: Extent) -> memoryview:
         """Return the bytes of an extent, without a copy."""
@@ -415,7 +415,7 @@ class RemoteDriver(asyncio.Protocol):
         self._last += 1
         future = asyncio.get_running_loop().create_future()
         call = self._calls[self._last] = _Call(request, number, future, self._tick)
-        write(transport, message)
+        transport.write(message)
         return call
 
     async def _reply(self, call: _Call) -> Any:  # noqa: ANN401  # the request's reply type

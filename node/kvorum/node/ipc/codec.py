@@ -8,10 +8,7 @@ A frame has a 13-byte little-endian header: body length (u32), `MessageKind` or 
 
 from __future__ import annotations
 
-import asyncio
 import collections.abc
-import contextlib
-import os
 import socket
 import sys
 import types
@@ -193,15 +190,6 @@ def frame(kind: int, identity: int, body: bytes) -> bytes:
             limit=f"{BODY_BYTES_MAX} bytes",
         )
     return _HEAD.pack(len(body), kind, identity) + body
-
-
-def write(transport: asyncio.WriteTransport, data: bytes) -> None:
-    """Write without the GIL if possible: uvloop keeps it, and the reader may take this CPU."""
-    if not transport.get_write_buffer_size() and not transport.is_closing():
-        with contextlib.suppress(OSError):  # the transport retries or reports it
-            data = data[os.write(transport.get_extra_info("socket").fileno(), data) :]
-    if data:
-        transport.write(data)
 
 
 def receive_frame(connection: socket.socket) -> tuple[int, int, bytes]:

@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.ipc.calls import CallInput
-from kvorum.node.ipc.codec import ERROR, FrameReader, frame, write
+from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.messages import (
     CODECS,
     REQUESTS,
@@ -218,7 +218,7 @@ class IpcServer(asyncio.Protocol):
         out, self._out = self._out, []
         if out and self._transport is not None:
             packed = [one if isinstance(one, bytes) else _packed(one) for one in out]
-            write(self._transport, b"".join(packed))
+            self._transport.write(b"".join(packed))
 
 
 def _packed(effect: _SentEffect) -> bytes:

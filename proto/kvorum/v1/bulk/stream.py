@@ -33,7 +33,6 @@ class Stream(Protocol):
     A transfer takes runs of which the first `skip` bytes are already done, and adds the bytes
     that it moves to `sums`. It returns their number after at most `wait_s`, and raises
     `BlockingIOError` if there are none. Any other `OSError` means that the connection is broken.
-    In C, a large transfer may also wait up to 80 ms for a CPU; see `native/src/permits.c`.
     """
 
     @property
@@ -239,13 +238,6 @@ class PythonStream:
     def close(self) -> None:
         """See `Stream`."""
         self.socket.close()
-
-
-def use_batch_scheduling(thread_id: int = 0) -> None:
-    """Keep a thread, by default this one, from preempting its waker, which may have the GIL."""
-    with contextlib.suppress(AttributeError, OSError):  # Linux only
-        if os.sched_getscheduler(thread_id) == os.SCHED_OTHER:
-            os.sched_setscheduler(thread_id, os.SCHED_BATCH, os.sched_param(0))
 
 
 def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:

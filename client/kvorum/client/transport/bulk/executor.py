@@ -100,13 +100,10 @@ class _NodeLookups:
 
 
 class IoExecutor:
-    """Thread pools that run blocking bulk I/O for the event loop.
+    """Thread pools that run blocking bulk I/O for the event loop."""
 
-    Each transfer thread first calls `initializer`.
-    """
-
-    def __init__(self, initializer: Callable[[], None] | None = None) -> None:
-        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, "kvorum-bulk", initializer)
+    def __init__(self) -> None:
+        self._transfers = ThreadPoolExecutor(TRANSFER_THREADS_MAX, thread_name_prefix="kvorum-bulk")
         self._lookups = ThreadPoolExecutor(LOOKUP_THREADS_MAX, thread_name_prefix="kvorum-lookup")
         self._nodes = WeakValueDictionary[str, _NodeLookups]()
         self._closed = False

@@ -20,7 +20,6 @@ from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
 from kvorum.core.pacing.stripe_width import StripeWidth
-from kvorum.v1.bulk.stream import use_batch_scheduling
 
 Move: TypeAlias = "Callable[[Connection, slice], bool]"
 """Transfers a window's items on a connection; returns whether further windows should start."""
@@ -165,7 +164,6 @@ class StripedTransfer:
 
     def _start_stripe(self, more: int) -> None:
         def stripe() -> None:
-            use_batch_scheduling()
             deadline, stall_s = self._timeouts.deadline, self._timeouts.stall_s
             conn = self._pool.acquire(deadline, stall_s, is_stripe=True)
             if conn is None:
