@@ -33,6 +33,8 @@ SELECTION = (
     "tests/integration/cli/test_files.py::test_get_returns_the_bytes_of_a_stored_file",
     "tests/integration/cli/test_up.py::test_bad_flags_are_refused",
     "tests/integration/client/test_codecs.py",
+    # These assert the transport, because a broken one falls back to gRPC.
+    "tests/integration/client/test_environments.py",
     "tests/integration/node/test_tls.py",
     "tests/integration/test_cold_stores.py::test_store_satisfies_the_cold_store_contract",
 )

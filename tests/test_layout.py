@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.support.reduced_python import MISSING_NAMES
+
 ROOT = Path(__file__).parents[1]
 SOURCE_ROOTS = sorted(path.parent.name for path in ROOT.glob("*/kvorum") if path.is_dir())
 PORTIONS = {
@@ -118,3 +120,15 @@ def test_exported_names_exist_and_are_unique(name: str) -> None:
     exported: list[str] = getattr(module, "__all__", [])
     assert [public for public in exported if not hasattr(module, public)] == []
     assert len(set(exported)) == len(exported)
+
+
+def test_the_source_checks_for_names_that_some_python_builds_lack():
+    unchecked = []
+    for path in ROOT.glob("*/kvorum/**/*.py"):
+        text = path.read_text()
+        for module, names in MISSING_NAMES.items():
+            for name in names:
+                is_used = f"{module}.{name}" in text
+                if is_used and f'hasattr({module}, "{name}")' not in text:
+                    unchecked.append(f"{relative(path)}: {module}.{name}")
+    assert unchecked == []

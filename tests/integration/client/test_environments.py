@@ -1,10 +1,12 @@
 """Entering a client, several tenants on one host, proxy variables and reduced Python builds."""
 
 import ctypes
+import itertools
 import os
 import select
 import socket
 import ssl
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -14,9 +16,12 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
 from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
+from kvorum.node.bulk import channel
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
-from tests.integration.support.values import OPAQUE
+from tests.integration.support.reduced_python import remove_missing_names
+from tests.integration.support.settling import eventually
+from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
 SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)
 OPTIONS = {"namespace": "n", "fingerprint": OPAQUE}
@@ -36,7 +41,7 @@ def store_and_view(client):
 def tls(tmp_path):
     """Write `ca`, `cert` and `key`; the CA bundle has a non-ASCII comment."""
     authority = trustme.CA()
-    issued = authority.issue_cert("127.0.0.1", "kvorum-a-0")
+    issued = authority.issue_cert("127.0.0.1", "kvorum-a-0", "kvorum-b-0")
     files = {
         "ca": "# Zürich\n".encode() + authority.cert_pem.bytes(),
         "cert": issued.cert_chain_pems[0].bytes(),
@@ -102,6 +107,59 @@ def test_proxy_variables_are_ignored(monkeypatch):
         ):
             store_and_view(client)
         assert not select.select([proxy], [], [], 0)[0]
+
+
+@pytest.mark.parametrize(
+    "encrypted", [pytest.param(False, marks=pytest.mark.slow), True], ids=["plain", "tls"]
+)
+def test_payload_takes_each_bulk_transport_on_a_reduced_python(
+    monkeypatch, tmp_path, tls, encrypted
+):
+    """A broken transport falls back to gRPC, so the right bytes alone would not show it."""
+    remove_missing_names(monkeypatch, tmp_path)
+    flags = {f"tls-{name}": str(tmp_path / name) for name in ("ca", "cert", "key") if encrypted}
+    options = {"zone": "a", "tls": tls if encrypted else None, **OPTIONS}
+    block = draw_bytes(5 << 20, 1)
+    seeds = itertools.count()
+
+    def transports_of_a_new_block(client):
+        tokens = draw_tokens(16, next(seeds))
+        before = Counter(client.stats.stored_bytes_by_transport)
+        assert client.store(tokens, [block])
+        stored = Counter(client.stats.stored_bytes_by_transport) - before
+        fetched = client.fetch(client.lookup(tokens, budget_s=30))
+        assert bytes(fetched.blocks[0]) == block
+        return {*stored, *fetched.bytes_by_transport}
+
+    def check(client, transport):
+        def peer_has_pulled():
+            transports_of_a_new_block(client)
+            return client.status()[0].counters["bulk_call_bytes_out"] >= len(block)
+
+        client.connect(30)
+        # Clients and peers use gRPC until their bulk connections are open.
+        eventually(
+            lambda: transports_of_a_new_block(client),
+            transport,
+            holds=lambda used: used == {transport},
+        )
+        eventually(peer_has_pulled, "a second copy over the bulk plane")
+
+    with LocalCluster(replace(SMALL, zones=2, memory_bytes=128 << 20, node_flags=flags)) as cluster:
+        # TLS covers only TCP.
+        for transport in ["tcp"] if encrypted else ["tcp", "unix", "shm"]:
+            settings = ClientSettings(transport=transport)
+            with Client(cluster.endpoints, settings=settings, **options) as client:
+                check(client, transport)
+
+
+def test_the_limit_on_unsent_bytes_is_set_or_skipped(monkeypatch):
+    linux_option, unknown_option = 25, 9_999
+    with socket.socket() as sock:
+        channel.limit_unsent_bytes(sock, 4_096)
+        monkeypatch.setattr(channel, "_TCP_NOTSENT_LOWAT", unknown_option)
+        channel.limit_unsent_bytes(sock, 8_192)
+        assert sock.getsockopt(socket.IPPROTO_TCP, linux_option) == 4_096
 
 
 def test_an_arena_is_sealed_without_os_memfd_create(monkeypatch):

@@ -23,6 +23,8 @@ from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from kvorum.v1.bulk.stream import Stream
 
 _POLL_HANGUP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)  # POLLRDHUP is Linux-only
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""The number is from linux/tcp.h. conda-forge builds Python with headers that predate it."""
 _HANGUP_CHECK_S: Final = 0.02
 """Interval between hang-up checks; far shorter than any client's write timeout."""
 BUFFER_BYTES: Final = 32 << 10
@@ -31,6 +33,13 @@ _HEADER_BYTES: Final = bulk.HEADER_BYTES
 
 Run = tuple[int, int]
 """Offset and size of bytes in the arena."""
+
+
+def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
+    """Limit the bytes that a TCP socket queues before it has sent them, if the kernel can."""
+    # The limit only saves socket memory, so a kernel without it must not cost the connection.
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
 class Channel:
@@ -65,7 +74,7 @@ class Channel:
     def widen_send_queue(self) -> None:
         """Allow more unsent bytes, which saves wake-ups. Only for pulls, since members are few."""
         if (sock := self._stream.socket).family != socket.AF_UNIX:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _PULL_UNSENT_BYTES)
+            limit_unsent_bytes(sock, _PULL_UNSENT_BYTES)
 
     def handshake(self) -> bool:
         """Continue the TLS handshake; return whether it is complete.

@@ -21,7 +21,7 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.calls import CallRelay
-from kvorum.node.bulk.channel import Channel
+from kvorum.node.bulk.channel import Channel, limit_unsent_bytes
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import Promote, ServerContext
 from kvorum.node.bulk.io_threads import started_pool, usable_cpus
@@ -403,7 +403,7 @@ class BulkServer:
             _log_peer(connection)
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            limit_unsent_bytes(connection, UNSENT_BYTES_MAX)
         if self.tls is not None and not is_unix:
             channel = Channel(open_stream(connection, self.tls.current()), self._arena, copies=True)
         elif is_unix:
