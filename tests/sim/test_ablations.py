@@ -1,8 +1,8 @@
 """Every fix is needed: some seed passes with it and fails without it.
 
 Method: run the engine without one fix over seeds of the fault profile that exposes the defect,
-until one fails. Each number is the seed that failed when the table was written. Any change to the
-engine changes what a seed does, so later seeds are tried too.
+until one shows the expected violation, so that a patch that only crashes does not count. Any change
+to the engine changes what a seed does, so other seeds are tried after the recorded one.
 """
 
 import pytest
@@ -14,38 +14,38 @@ from tests.sim.fault_profiles import FAULT_PROFILES
 TRIED = 25
 
 FAILING = {
-    "h1-commit-by-snapshot": 4,
-    "h2-truncate-matching": 34,
-    "h3-snapshot-backwards": 34,
-    "h4-restart-takes-suffix": 6,
-    "h5-silent-to-stale": 13,
-    "h6-no-pre-vote": 9,
-    "h6-no-stickiness": 9,
-    "h6-no-quorum-check": 4,
-    "h7-apply-raises": 21,
-    "h8-answer-by-index": 4,
-    "h9-no-backtracking": 4,
-    "h10-unconfirmed-reads": 4,
-    "h10-reads-before-first-commit": 4,
-    "h11-counts-itself-early": 46,
-    "commits-earlier-terms": 3,
-    "wal-no-sync": 6,
-    "ack-before-durable": 26,
-    "vote-before-durable": 287,
-    "torn-tail-stays": 7,
-    "recovery-no-rewrite": 10_460,
-    "recovery-no-sync": 2,
-    "segment-no-folder-sync": 77,
-    "snapshot-no-sync": 6,
-    "snapshot-no-folder-sync": 6,
-    "received-no-sync": 106,
-    "no-fail-stop": 38,
-    "no-checksum": 138,
-    "any-incarnation": 128,
-    "joining-votes": 8,
-    "readmitted-unheard": 488,
+    "h1-commit-by-snapshot": (34, "divergence"),
+    "h2-truncate-matching": (34, "already-applied log entries"),
+    "h3-snapshot-backwards": (34, "snapshot-backwards"),
+    "h4-restart-takes-suffix": (6, "divergence"),
+    "h5-silent-to-stale": (13, "left-behind"),
+    "h6-no-pre-vote": (9, "needless-election"),
+    "h6-no-stickiness": (9, "needless-election"),
+    "h6-no-quorum-check": (4, "leads-alone"),
+    "h7-apply-raises": (81, "a command that no replica can apply"),
+    "h8-answer-by-index": (4, "unpack requires a buffer"),  # another command's result
+    "h9-no-backtracking": (4, "no-progress"),
+    "h10-unconfirmed-reads": (24, "not-linearizable"),
+    "h10-reads-before-first-commit": (4, "not-linearizable"),
+    "h11-counts-itself-early": (46, "lost-write"),
+    "commits-earlier-terms": (3, "divergence"),
+    "wal-no-sync": (6, "lost-write"),
+    "ack-before-durable": (6, "would truncate committed entry"),
+    "vote-before-durable": (287, "term-backwards"),
+    "torn-tail-stays": (7, "acknowledged entries are lost"),
+    "recovery-no-rewrite": (10_460, "term-backwards"),
+    "recovery-no-sync": (2, "has no valid header"),
+    "segment-no-folder-sync": (77, "term-backwards"),
+    "snapshot-no-sync": (6, "its state is lost"),
+    "snapshot-no-folder-sync": (16, "there is no snapshot"),
+    "received-no-sync": (106, "its state is lost"),
+    "no-fail-stop": (38, "no-progress"),
+    "no-checksum": (78, "applied-again"),
+    "any-incarnation": (128, "divergence"),
+    "joining-votes": (8, "no-progress"),
+    "readmitted-unheard": (488, "stuck"),
 }
-"""For each fix, a seed that fails without it."""
+"""For each fix, a seed that fails without it, and the violation's kind or a part of its text."""
 VOTERS = {"readmitted-unheard": 5}
 """Fixes that need more than three voters: with one down, three cannot readmit another."""
 
@@ -56,10 +56,14 @@ def test_every_ablation_has_a_failing_seed_entry() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("fix", "first"), FAILING.items(), ids=FAILING)
-def test_some_seed_fails_without_the_fix(fix: str, first: int) -> None:
+@pytest.mark.parametrize("fix", FAILING)
+def test_some_seed_fails_without_the_fix_and_passes_with_it(fix: str) -> None:
+    first, expected = FAILING[fix]
+    voters = VOTERS.get(fix, 3)
     step = len(FAULT_PROFILES) + 1
     for seed in dict.fromkeys([first, *range(first % step, TRIED * step, step)]):
-        if simulate(seed, Choice(voters=VOTERS.get(fix, 3), ablate=fix)).violations:
+        violations = simulate(seed, Choice(voters=voters, ablate=fix)).violations
+        if any(expected in f"{violation.kind}: {violation.text}" for violation in violations):
+            assert not simulate(seed, Choice(voters=voters)).violations
             return
-    pytest.fail(f"{TRIED} seeds hold without {fix}")
+    pytest.fail(f"none of {TRIED} seeds shows {expected!r} without {fix}")

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,26 +15,51 @@ MODULES = sorted(path.stem for path in ROOT.glob("bench/*.py"))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", MODULES)
-def test_module_imports(module):
+def test_module_imports_without_running_its_benchmark(module, capfd):
     pytest.importorskip("transformers")
-    assert importlib.import_module(f"bench.{module}").__doc__
+    capfd.readouterr()
+    importlib.import_module(f"bench.{module}")
+    assert capfd.readouterr().out == ""
+
+
+POSITIVE = r"(?=[\d,.]*[1-9])[\d,.]+"
+RESULTS = {
+    "analyze --requests 100": [rf"100 {POSITIVE} KiB( {POSITIVE}){{5}} MiB"],
+    "autoscaler 8": [rf"with all calls: median {POSITIVE} ms, worst {POSITIVE} ms of CPU"],
+    "cold --gib 0.02 --folder {folder}": [
+        "blocks 20",
+        f"write_gb_s {POSITIVE}",
+        f"read_gb_s {POSITIVE}",
+    ],
+    "comparison --blocks 20000": [
+        f"unlike 0 sketch_bytes {POSITIVE} merkle_bytes 8",
+        f"unlike 10,000 sketch_bytes {POSITIVE} merkle_bytes {POSITIVE}",
+    ],
+    "index --keys 2000": [
+        "keys 2000",
+        f"allocated_bytes_per_key {POSITIVE}",
+        f"write_full_us_per_item {POSITIVE}",
+    ],
+    "lookups --shards 1 --count 5": [
+        rf"{tokens} tokens p50 {POSITIVE} ms p99 {POSITIVE} ms .*'whole': [1-5].*"
+        for tokens in (1_024, 8_192, 32_768, 131_072)
+    ],
+    "machines --manifests 2000": [
+        "manifests 2,000",
+        f"snapshot_bytes {POSITIVE}",
+        "digests_equal 1",
+    ],
+    "manifests --blocks 11000 --folder {folder}": ["blocks 10,752.00", f"restart_s {POSITIVE}"],
+    "memory --memory 64MiB --times 2": [
+        rf"wrote 1\d\d\.\d MiB in {POSITIVE} blocks into an arena of 64.0 MiB, 0 refused",
+        "resident memory: .*: OK",
+    ],
+}
+"""For each command, patterns of lines which show that it did its work."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "command",
-    [
-        "analyze --requests 100",
-        "autoscaler 8",
-        "cold --gib 0.02 --folder {folder}",
-        "comparison --blocks 20000",
-        "index --keys 2000",
-        "lookups --shards 1 --count 5",
-        "machines --manifests 2000",
-        "manifests --blocks 11000 --folder {folder}",
-        "memory --memory 64MiB --times 2",
-    ],
-)
+@pytest.mark.parametrize("command", RESULTS)
 def test_program_prints_a_result(command, tmp_path):
     module, *flags = (word.format(folder=tmp_path) for word in command.split())
     done = subprocess.run(
@@ -45,7 +71,9 @@ def test_program_prints_a_result(command, tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert any(character.isdigit() for character in done.stdout)
+    lines = [" ".join(line.split()) for line in done.stdout.splitlines()]
+    for pattern in RESULTS[command]:
+        assert any(re.fullmatch(pattern, line) for line in lines), f"{pattern}\n{done.stdout}"
 
 
 @pytest.mark.slow

@@ -63,9 +63,14 @@ class HeldBlocks:
             is_absent = info.miss is not None
             if (count >= HELD_BLOCKS_MAX and key not in held) or (is_absent and size > room):
                 continue
-            room, count = room - size * is_absent, count + (key not in held)
-            held.setdefault(key, is_absent)
-            (response.wanted_keys if is_absent else response.present_keys).append(key)
+            if key not in held:
+                held[key] = is_absent
+                count += 1
+            if is_absent:
+                room -= size
+                response.wanted_keys.append(key)
+            else:
+                response.present_keys.append(key)
         return response
 
     async def blocks_of(self, peer: str, namespace: NamespaceId) -> list[Replicate]:

@@ -15,7 +15,7 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.data import invalidations
 from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import ApplyNamespace, Lookup, Miss
+from kvorum.node.engine.events import ApplyNamespace, Lookup, Miss, Policy
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.lifecycle import NodeIdentity
@@ -26,21 +26,29 @@ from tests.unit.node.service.test_replication_stream import stored
 from tests.unit.node.test_mirror import DIGEST, Core
 
 MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))
+REMOTE_MEMBERS = tuple(
+    Member(f"b-{shard}", "b", shard, f"127.0.0.2:{shard + 1}") for shard in range(3)
+)
 
 
-def owned_by(shard, epoch=1):
-    return ClusterMap("test", epoch, MEMBERS, SlotMap((shard,) * limits.SLOTS))
+def owned_by(shard, epoch=1, members=MEMBERS):
+    return ClusterMap("test", epoch, members, SlotMap((shard,) * limits.SLOTS))
 
 
 class Node(DirectDriver):
     """The member of shard 1, which owns no slot."""
 
-    def __init__(self, owner):
+    def __init__(self, owner, remote_owner=None, policy=None):
         self.engine = Engine(EngineSettings(capacity_bytes=MIB))
         super().__init__(Driver(self.engine, Arena(MIB), Clock()))
-        self._driver.apply(ApplyNamespace(owner.namespace(SPACE)))
-        self.slots = ServedSlots(1, owned_by(0), lambda _: asyncio.sleep(0))
-        channels = SimpleNamespace(open=lambda _: owner, metadata=(), bulk=lambda _: None)
+        record = owner.namespace(SPACE)
+        self._driver.apply(ApplyNamespace(replace(record, policy=policy or record.policy)))
+        members = MEMBERS + REMOTE_MEMBERS if remote_owner else MEMBERS
+        self.slots = ServedSlots(1, owned_by(0, members=members), lambda _: asyncio.sleep(0))
+        owners = {"a": owner, "b": remote_owner}
+        channels = SimpleNamespace(
+            open=lambda member: owners[member.zone], metadata=(), bulk=lambda _: None
+        )
         identity = NodeIdentity(MEMBERS[1], 1, bytes(32))
         self.mirror = HotMirror(identity, self.slots, self, channels, 1 << 30)
         self._driver.on_effect = self.mirror.offer
@@ -60,12 +68,16 @@ def lookup(item):
     return Lookup(SPACE, DIGEST, (item.block.key,), (False,), 0)
 
 
-@pytest.fixture
-async def mirrored(monkeypatch):
-    """Yield an owner, a node, and a block of which the node has a copy."""
+@pytest.fixture(autouse=True)
+def direct_calls(monkeypatch):
     monkeypatch.setattr(mirror.edge_pb2_grpc, "EdgeServiceStub", lambda owner: owner)
     monkeypatch.setattr(mirror, "fill_frames", lambda owner: owner.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
+
+
+@pytest.fixture
+async def mirrored():
+    """Yield an owner, a node, and a block of which the node has a copy."""
     owner = Core()
     node, item = Node(owner), await stored(owner.fake_node, b"payload")
     assert item.block.slot == slot_of(item.block.key)
@@ -96,6 +108,29 @@ async def test_only_assigned_slots_are_copied(mirrored):
     await node.mirror.assign([])
     await eventually_async(lambda: not node.mirror.followed)
     assert not node.blocks
+
+
+@pytest.mark.parametrize(
+    ("policy", "crosses_zones"),
+    [
+        (Policy(2), True),
+        (Policy(1, at_writer=True), False),
+        (Policy(1, at_writer=True, local=True), False),
+    ],
+    ids=["spread", "writer", "local"],
+)
+async def test_only_a_spread_namespace_is_filled_from_other_zones(policy, crosses_zones):
+    owner, remote_owner = Core(), Core()
+    node = Node(owner, remote_owner, policy)
+    item = await stored(remote_owner.fake_node, b"payload")
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(node.mirror.run())
+        await node.mirror.assign([item.block.slot])
+        await eventually_async(lambda: node.mirror.followed == 2)
+        # A second request to this zone's owner shows that the first has tried all its sources.
+        await eventually_async(lambda: node.miss(item) is None or owner.fills >= 2)
+        task.cancel()
+    assert (remote_owner.fills, node.blocks) == ((1, 1) if crosses_zones else (0, 0))
 
 
 async def test_no_copy_is_served_after_the_lease(mirrored):

@@ -167,10 +167,12 @@ async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
     await opened.store.close()
     [path] = tmp_path.glob("*.seg")
     whole = path.read_bytes()
+    intact_counts = []
     for position in range(0, len(whole), 509):
         path.write_bytes(whole)
         flip(path, position)
         again = await open_cold_store(tmp_path)
+        intact = 0
         for handle in again.offered:
             number = handles.index(handle)
             try:
@@ -178,9 +180,14 @@ async def test_no_flipped_bit_of_a_file_is_ever_served(tmp_path: Path) -> None:
             except KvorumError:
                 continue
             assert data == payload(number * 1_000, 9_000)
+            intact += 1
+        intact_counts.append(intact)
         await again.store.close()
         for stale in [*tmp_path.glob("*.dead"), *tmp_path.glob("*.seg")]:
             stale.unlink()
+    # One flipped bit costs at most its own record, and always does if it is in a payload.
+    assert min(intact_counts) == 2
+    assert intact_counts.count(2) >= 3 * (9_000 // 509)
 
 
 async def test_torn_segment_keeps_its_complete_records(tmp_path: Path) -> None:
