@@ -1,6 +1,7 @@
-"""Prints the connector classes that can be imported, with stubs in place of the engines."""
+"""Prints what engines and gateways load by name, with stubs in place of their packages."""
 
 import importlib
+import inspect
 import sys
 from importlib.machinery import ModuleSpec
 from unittest.mock import MagicMock
@@ -19,6 +20,7 @@ class StubImporter:
     def find_spec(self, name, *_):
         is_stub = name.partition(".")[0] in {
             "huggingface_hub",
+            "litellm",
             "lmcache",
             "sglang",
             "torch",
@@ -40,3 +42,8 @@ if __name__ == "__main__":
         module_name, _, class_name = path.partition(":")
         if isinstance(getattr(importlib.import_module(module_name), class_name, None), type):
             sys.stdout.write(f"{path}\n")
+    gateway = importlib.import_module("kvorum.client.prompts.chat.litellm")
+    keywords = " ".join(f"{name}=" for name in inspect.signature(gateway.KvorumHook).parameters)
+    sys.stdout.write(f"{gateway.__name__}:KvorumHook {keywords}\n")
+    if isinstance(gateway.hook, gateway.KvorumHook):
+        sys.stdout.write(f"{gateway.__name__}:hook\n")

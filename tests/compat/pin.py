@@ -28,7 +28,7 @@ import numpy as np
 
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues
-from tests.compat import stored_features, surface
+from tests.compat import stored_0_2, stored_0_3, surface
 from tests.compat import stored_state as state
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
 
@@ -96,9 +96,22 @@ COMMANDS = [
     "certs drop-ca prod",
     "analyze requests.jsonl",
     "chaos list",
+    "doctor --zone a",
+    "plan config.json",
+    "prices --gpu-price 3 --cluster cluster.toml",
+    "prices --reset --cluster cluster.toml",
     "drain c --cluster cluster.toml",
 ]
 """Run in this order. Keep every entry: the tests compare all releases with one run."""
+_MODEL_CONFIG = {
+    "model_type": "llama",
+    "hidden_size": 4096,
+    "intermediate_size": 14336,
+    "num_attention_heads": 32,
+    "num_hidden_layers": 32,
+    "num_key_value_heads": 8,
+    "vocab_size": 128256,
+}
 # Snapshots normally take 10,000 entries or more; this changes when they are written, not how.
 _EARLY_SNAPSHOTS = """
 from functools import partialmethod
@@ -111,7 +124,7 @@ for cls in EmbeddedSettings, EtcdSettings:
 
 def _populate(cluster):
     if cluster.variant in {"embedded", "log"}:
-        for writer in stored_features.WRITERS:
+        for writer in (*stored_0_2.WRITERS, *stored_0_3.WRITERS):
             writer(cluster)
     history = str(cluster.directory / "history.jsonl")
     for tier, codec in state.NAMESPACES:
@@ -173,6 +186,7 @@ def _write_state(target, release, root):
     requests = [{"prompt": f"Time: {second}\n" + "Returns are free. " * 50} for second in (1, 2, 2)]
     (cli.directory / "requests.jsonl").write_text("\n".join(map(json.dumps, requests)))
     (cli.directory / "trace.csv").write_text("".join(f"{60 * n},{n % 7}\n" for n in range(30)))
+    (cli.directory / "config.json").write_text(json.dumps(_MODEL_CONFIG))
     for name in state.VARIANTS[:-1]:
         _write_variant(clusters[name])
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:

@@ -27,6 +27,7 @@ VARIANTS = ("embedded", "etcd", "remote", "log", "restored")
 # ephemeral range, and each release and variant has its own loopback address.
 PORTS = {"a": 17411, "b": 17412, "c": 17413}
 ADMIN_TOKEN = "a" * 16
+FILE_PRICE = 0.015
 TIMEOUT_S = 30
 NAMESPACES = [(tier, codec) for tier in ("strong", "eventual") for codec in ("raw", "lossless")]
 VALUES = {"inline": 100, "payload": 20_000}
@@ -37,7 +38,7 @@ FINGERPRINT = Fingerprint(
     cp_size=1, block_tokens=16, codec_class="lossless",
 )  # fmt: skip
 _MAIN = "from kvorum.cli.main import main; main()"
-_OFFLINE = ("version", "check", "init", "certs", "analyze", "chaos", "autoscale simulate")
+_OFFLINE = ("version", "check", "init", "certs", "analyze", "chaos", "plan", "autoscale simulate")
 
 
 def value(name):
@@ -70,7 +71,10 @@ class Cluster:
         return [f"{self.host}:{port}" for port in PORTS.values()]
 
     def write_cluster_file(self):
-        text = 'format = 1\n[cluster]\nname = "compat"\nepoch = 1\n[secrets]\n'
+        text = 'format = 1\n[cluster]\nname = "compat"\nepoch = 1\n'
+        if self.variant == "restored":  # the others keep the default placement
+            text += f"cross_zone_price = {FILE_PRICE}\n"
+        text += "[secrets]\n"
         text += f'key_secret = "{"0" * 64}"\npeer_token = "{"p" * 16}"\n'
         text += f'admin_token = "{ADMIN_TOKEN}"\n'
         for name, address in zip(PORTS, self.endpoints, strict=True):

@@ -24,6 +24,7 @@ import kvorum.cli
 from kvorum.autoscaler import settings as autoscaler_settings
 from kvorum.cli.main import group
 from kvorum.client import metrics as client_metrics
+from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
@@ -50,8 +51,12 @@ DOCUMENTED_MODULES = (
 )
 PACKAGES = (
     "autoscaler", "cli", "client", "consensus", "core", "native", "node", "offload", "placement",
-    "v1",
+    "system", "v1",
 )  # fmt: skip
+SPECIAL_METHODS = {
+    "__aenter__", "__aexit__", "__aiter__", "__bool__", "__call__", "__contains__", "__enter__",
+    "__exit__", "__getitem__", "__iter__", "__len__",
+}  # fmt: skip
 NEEDS_ENGINE = ("kvorum.client.engines.vllm",)
 
 
@@ -79,7 +84,7 @@ def members(value):
     for base in getattr(value, "__mro__", ()):
         if base.__module__.startswith("kvorum"):
             names.update(vars(base), inspect.get_annotations(base))
-    return {name for name in names if name[0] != "_"}
+    return {name for name in names if name[0] != "_" or name in SPECIAL_METHODS}
 
 
 def describe_name(path):
@@ -141,7 +146,7 @@ def describe_commands(command=group, path="kvorum"):
 
 
 def describe_settings():
-    """Return the keys of the settings files, the connectors' options and the variables."""
+    """Return the keys of the settings files, connectors' options, requests and variables."""
     lines = {f"node/{field.name}": [] for field in dataclasses.fields(NodeConfig)}
     sections = {"": autoscaler_settings.AutoscalerSettings, **autoscaler_settings.SECTIONS}
     for section, cls in sections.items():
@@ -158,6 +163,8 @@ def describe_settings():
         if '"KVORUM_' in (text := path.read_text()):
             strings = (n.value for n in ast.walk(ast.parse(text)) if isinstance(n, ast.Constant))
             lines |= {f"env/{s}": [] for s in strings if re.fullmatch(r"KVORUM_\w+", str(s))}
+    request = msgspec.json.schema(RequestParams)
+    lines |= _describe_schema(request, "request", request, required=True)
     schema = msgspec.json.schema(ClusterDocument, schema_hook=lambda _: {"title": "any"})
     return lines | dict(_describe_schema(schema, "cluster-file", schema, required=True))
 
@@ -210,7 +217,7 @@ def describe_connectors():
     """Return the classes that engines load by name. The stubs need a process of their own."""
     command = [sys.executable, Path(__file__).with_name("connectors.py")]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return {name: [] for name in output.split()}
+    return {name: properties for name, *properties in map(str.split, output.splitlines())}
 
 
 SNAPSHOTS = {

@@ -9,7 +9,7 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_features as features
+from tests.compat import stored_0_2, stored_0_3
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.support.release import RELEASES
@@ -17,6 +17,8 @@ from tests.integration.support.settling import eventually
 
 HERE = Path(__file__).parent
 SINCE_0_2 = list(RELEASES)[1:]
+FORMATS = {"0.1.0": (), "0.2.0": (stored_0_2,), "0.3.0": (stored_0_2, stored_0_3)}
+"""The modules whose writers ran with each release."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
@@ -73,20 +75,24 @@ def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, rele
     cluster = extract(tmp_path, release, variant)
     assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "embedded")
     if release in SINCE_0_2:
-        features.check_cluster_state(cluster.directory)
+        stored_0_2.check_cluster_state(cluster.directory)
     with cluster.running():
         assert_blocks_and_named_values(cluster)
-        for check in features.CHECKS if release in SINCE_0_2 else ():
-            with subtests.test(check.__name__):
-                check(cluster)
+        for formats in FORMATS[release]:
+            for check in formats.CHECKS:
+                with subtests.test(check.__name__):
+                    check(cluster)
 
 
 @pytest.mark.parametrize("release", SINCE_0_2)
 def test_backup_is_restored_into_a_new_cluster(tmp_path, release):
     with extract(tmp_path, release, "restored").running() as cluster:
+        if stored_0_3 in FORMATS[release]:
+            stored_0_3.check_cluster_file_price(cluster)
         cluster.run_json("restore backup --cluster cluster.toml", check=True)
-        for check in features.STRONG_CHECKS:
-            check(cluster)
+        for formats in FORMATS[release]:
+            for check in formats.STRONG_CHECKS:
+                check(cluster)
         with cluster.connected("strong", "raw") as client:
             for name in state.VALUES:
                 assert NamedValues(client).get(name).value == state.value(name)

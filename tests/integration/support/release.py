@@ -2,13 +2,14 @@
 
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-RELEASES = {"0.1.0": "e729f89", "0.2.0": "ed3f8ebd"}
+RELEASES = {"0.1.0": "e729f89", "0.2.0": "ed3f8ebd", "0.3.0": "c9ca88ff"}
 """The commit of each release, oldest first."""
 REPOSITORY = Path(__file__).parents[3]
 
@@ -18,6 +19,8 @@ import ctypes, fcntl, os
 os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING, fcntl.F_ADD_SEALS = 1, 2, 1033
 os.memfd_create = lambda name, flags=1: ctypes.CDLL(None).memfd_create(name.encode(), flags)
 """
+# Without this name, release 0.3.0 accepts no bulk connection over TCP.
+_LOWAT_SITECUSTOMIZE = "import socket; socket.TCP_NOTSENT_LOWAT = 25"
 
 
 def extract_release(tmp_path, release="0.1.0"):
@@ -37,4 +40,6 @@ def extract_release(tmp_path, release="0.1.0"):
         subprocess.run([sys.executable, build], check=os.environ.get("KVORUM_NATIVE") == "required")
     if release == "0.1.0" and not hasattr(os, "memfd_create"):
         (tmp_path / "release/core/sitecustomize.py").write_text(_MEMFD_SITECUSTOMIZE)
+    if release == "0.3.0" and not hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        (tmp_path / "release/core/sitecustomize.py").write_text(_LOWAT_SITECUSTOMIZE)
     return os.pathsep.join(str(path.parent) for path in sorted(tmp_path.glob("release/*/kvorum")))

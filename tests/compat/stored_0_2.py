@@ -51,7 +51,7 @@ KEYED = {b"small": b"value" * 100, b"two pieces": bytes(range(256)) * 33_000}
 REDIS = {b"plain": b"value", b"expiring": b"later", b"chunks": bytes(range(256)) * 5_000}
 
 
-def _administer(cluster, operation):
+def administer(cluster, operation):
     async def run():
         async with AsyncAdmin(cluster.endpoints, token=ADMIN_TOKEN, timeout_s=TIMEOUT_S) as admin:
             return await operation(admin)
@@ -67,7 +67,7 @@ def _client(cluster, token=TOKEN):
         yield client
 
 
-def _prompt_store(cluster):
+def prompt_store(cluster):
     return prompts.PromptStore(cluster.endpoints, token=TOKEN, timeout_s=TIMEOUT_S)
 
 
@@ -77,7 +77,7 @@ def write_membership(cluster):
         await admin.credentials.rotate(TENANT, PREVIOUS_TOKEN, overlap_s=0)
         await admin.credentials.rotate(TENANT, TOKEN)
 
-    _administer(cluster, write)
+    administer(cluster, write)
 
 
 def check_tenant(cluster):
@@ -112,10 +112,10 @@ def write_usage(cluster):
 
     with _client(cluster) as client:
         assert client.store(TOKENS, KV).stored == 2
-    _administer(cluster, write)
+    administer(cluster, write)
     with _client(cluster) as client:
         assert client.fetch(client.lookup(TOKENS, budget_s=TIMEOUT_S)).tokens == len(TOKENS)
-    (usage,) = _administer(cluster, lambda admin: admin.billing.usage(tenant=TENANT))
+    (usage,) = administer(cluster, lambda admin: admin.billing.usage(tenant=TENANT))
     (cluster.directory / "usage-day").write_text(usage.day.isoformat())
 
 
@@ -132,7 +132,7 @@ def check_usage(cluster):
         (hot,) = await admin.billing.hot_prefixes()
         assert (hot.tenant, hot.namespace, hot.name, hot.tokens) == (TENANT, "chat", "hot", 16)
 
-    _administer(cluster, check)
+    administer(cluster, check)
 
 
 def _contexts(pins):
@@ -140,7 +140,7 @@ def _contexts(pins):
 
 
 def write_pins_and_conversations(cluster):
-    with _prompt_store(cluster) as store, _client(cluster) as client:
+    with prompt_store(cluster) as store, _client(cluster) as client:
         pins = prompts.PinnedPrefixes(store, client)
         assert pins.pin("handbook", TOKENS[:16]) == 16
         with _contexts(pins) as contexts:
@@ -152,7 +152,7 @@ def write_pins_and_conversations(cluster):
 
 
 def check_pins_and_conversations(cluster):
-    with _prompt_store(cluster) as store, _client(cluster) as client:
+    with prompt_store(cluster) as store, _client(cluster) as client:
         pins = prompts.PinnedPrefixes(store, client)
         with _contexts(pins) as contexts:
             contexts.sync()
@@ -171,29 +171,29 @@ def _tool(store, result):
     return prompts.ToolCache(store).cached(CENTURY_S, name="order")(lambda _id, **_: result)
 
 
-def _semantic_cache(store):
+def semantic_cache(store):
     embedder = Embedder(lambda _: [3.0, 4.0, 0.0, 12.0], "constant")
     return prompts.SemanticCache(store, embedder, ttl_s=CENTURY_S)
 
 
 def write_prompt_values(cluster):
-    with _prompt_store(cluster) as store:
+    with prompt_store(cluster) as store:
         _tool(store, TOOL_RESULT)(7, day=dt.date(2026, 1, 1))
         values = prompts.DeltaValues(store)
         assert values.put("state", BASE, ttl_s=CENTURY_S) >= len(BASE)
         assert 0 < values.put("state", CHANGED, ttl_s=CENTURY_S) < len(BASE) // 4
         images = prompts.ImageFeatures(store, "encoder", levels=LEVELS)
         assert all(images.put(IMAGE, FEATURES, level) for level in LEVELS)
-        assert _semantic_cache(store).put(QUESTION, {"answer": 42}, model="model")
+        assert semantic_cache(store).put(QUESTION, {"answer": 42}, model="model")
 
 
 def check_tool_result(cluster):
-    with _prompt_store(cluster) as store:
+    with prompt_store(cluster) as store:
         assert _tool(store, "computed again")(7, day=dt.date(2026, 1, 1)) == TOOL_RESULT
 
 
 def check_prompt_values(cluster):
-    with _prompt_store(cluster) as store:
+    with prompt_store(cluster) as store:
         values = prompts.DeltaValues(store)
         assert eventually(lambda: values.get("state"), "the delta value") == CHANGED
         images = prompts.ImageFeatures(store, "encoder", levels=LEVELS)
@@ -201,7 +201,7 @@ def check_prompt_values(cluster):
             features = eventually(lambda level=level: images.get(IMAGE, level), f"the {level}")
             assert features["labels"] == FEATURES["labels"]
             np.testing.assert_array_equal(features["vector"], FEATURES["vector"], strict=True)
-        cache = _semantic_cache(store)
+        cache = semantic_cache(store)
         for text in (QUESTION, PARAPHRASE):  # only the index leads to the paraphrase
             answer = eventually(lambda text=text: cache.lookup(text, model="model").response, text)
             assert answer == {"answer": 42}
@@ -264,7 +264,7 @@ def write_autoscaler(cluster):
         await admin.edges.offload(0.25, fence=fence)
         await admin.policies.lease("compat", 0, fence=fence)
 
-    _administer(cluster, write)
+    administer(cluster, write)
 
 
 def check_autoscaler(cluster):
@@ -277,7 +277,7 @@ def check_autoscaler(cluster):
         assert await admin.tuning.get() == TUNING
         assert await admin.edges.offloaded() == 0.25
 
-    _administer(cluster, check)
+    administer(cluster, check)
 
 
 WRITERS = (
