@@ -22,7 +22,7 @@ CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs fix check proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -36,8 +36,11 @@ test: $(VENV)/dev.stamp ## Run all but the slow tests; narrow with ARGS="-k aren
 test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite, and the compatibility tests; installs torch
 	@$(call TWO_PASSES,smoke and )
 
-test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, all others; installs torch
-	@$(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and )
+test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, the slow ones; installs torch
+	@$(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
+
+test-release: $(VENV)/engines.stamp ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
+	@$(call TWO_PASSES,release and )
 
 test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
 	@$(MAKE) --silent $(VENV)/dev.stamp $(patsubst %,$(VENV)/engines/%.stamp,$(filter vllm lmcache sglang,$(ENGINES)) $(if $(filter vllm,$(ENGINES)),litellm))

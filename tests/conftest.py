@@ -12,6 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
+from kvorum.node.timers import SCALE_VARIABLE
+from tests.fork_server import ForkServers
 from tests.leaks import LeakCheck
 
 # Path prefixes of tests that run one after the other in one process, even in a parallel run.
@@ -46,6 +48,9 @@ sys.dont_write_bytecode = False
 # Idle BLAS and OpenMP threads spin, which takes CPU from the tests that run in parallel.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# Importing the client sets this. Set later, it would differ from the fork servers' environment.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
 # Where these are set pytest shows all that two values differ in: for payloads a hundred megabytes.
 for name in ("CI", "BUILD_NUMBER"):
     os.environ.pop(name, None)
@@ -63,8 +68,15 @@ class GroupScheduler(LoadFileScheduling):
         return next(groups, super()._split_scope(nodeid))
 
 
+@pytest.fixture
+def short_timers(monkeypatch):
+    """The nodes that this test starts wait 3.5 s instead of 35 after a slot has moved."""
+    monkeypatch.setenv(SCALE_VARIABLE, "0.1")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LeakCheck())
+    config.pluginmanager.register(ForkServers())
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:

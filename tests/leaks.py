@@ -15,15 +15,18 @@ import pytest
 
 THREAD_EXIT_S = 5.0
 """Time for a thread that was told to stop to do so."""
+LASTING_PROCESSES = ("multiprocessing.resource_tracker", "fork_server.py")
 
 
 def running():
     """Return the threads and child processes of this process."""
-    try:  # much cheaper than listing all processes
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        return set(threading.enumerate())
-    return {*threading.enumerate(), *psutil.Process().children()}
+    found = set(threading.enumerate())
+    for pid in psutil.pids():
+        # Fails unless it is a child, and is much cheaper than reading each process's parent.
+        with contextlib.suppress(OSError, psutil.NoSuchProcess):
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            found.add(psutil.Process(pid))
+    return found
 
 
 def belongs_to_a_library(thread):
@@ -44,8 +47,8 @@ def describe(resource):
         resource.join(THREAD_EXIT_S)
         return f"thread {resource.name}" if resource.is_alive() else None
     with contextlib.suppress(psutil.NoSuchProcess):
-        command = " ".join(resource.cmdline())
-        if command and "multiprocessing.resource_tracker" not in command:
+        command = " ".join(resource.cmdline()).strip()
+        if command and not any(name in command for name in LASTING_PROCESSES):
             return f"process {resource.pid}: {command}"
     return None
 

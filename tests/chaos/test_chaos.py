@@ -30,6 +30,7 @@ needs_root = pytest.mark.skipif(bool(why := missing()), reason=why or "nothing i
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(900)
+@pytest.mark.release
 async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> None:
     outcome = await run(tmp_path, duration_s=60.0, seed=20_261_201)
     found = outcome.as_json()

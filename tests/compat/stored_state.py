@@ -100,7 +100,8 @@ class Cluster:
                     flags += f" --resp-port {self.resp_port}"
                 if etcd:
                     flags += f" --consensus etcd --etcd-endpoints {etcd}"
-                command = [sys.executable, "-c", prelude + _MAIN, *flags.split()]
+                program = ["-c", prelude + _MAIN] if prelude else ["-m", "kvorum.cli.main"]
+                command = [sys.executable, *program, *flags.split()]
                 node = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
                 nodes.append(stack.enter_context(node))
                 stack.callback(node.terminate)

@@ -46,6 +46,7 @@ def test_raw_numpy_example_round_trips_kv(cluster: LocalCluster) -> None:
     assert lines[-1] == "every byte is what was stored"
 
 
+@pytest.mark.release
 def test_transformers_example_hits_and_repeats_its_answers(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -66,6 +67,7 @@ def test_transformers_example_hits_and_repeats_its_answers(
 @pytest.mark.parametrize(
     ("example", "pinned"), [("customer_service.py", 1_664), ("compliance_review.py", 1_024)]
 )
+@pytest.mark.release
 def test_prompt_layer_examples_hit_on_their_own_cluster(example: str, pinned: int) -> None:
     pytest.importorskip("transformers")
     command = [sys.executable, str(EXAMPLES / example), "--requests", "2", "--json"]

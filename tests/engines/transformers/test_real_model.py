@@ -19,7 +19,7 @@ from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
 from tests.engines.transformers.conftest import OpenClient  # noqa: E402
 from tests.engines.transformers.tiny import Capture, continue_generation, generator_of, prefill  # noqa: E402
 
-pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.release]
 
 BLOCK_TOKENS = 128
 SHARED = 4 * BLOCK_TOKENS

@@ -10,7 +10,7 @@ import pytest
 from kvorum.cli.demo.autoscale.runner import run_demo
 from tests.integration.cli.commands import command, environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900), pytest.mark.release]
 
 
 def test_the_demo_passes_all_levels_without_a_failure(tmp_path):

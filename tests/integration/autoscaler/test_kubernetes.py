@@ -159,6 +159,7 @@ async def test_the_autoscaler_only_writes_the_size(admin, monkeypatch):
     assert api.current.spec.shards == 4
 
 
+@pytest.mark.usefixtures("short_timers")
 async def test_a_scale_in_retires_the_nodes_before_it_lowers_the_replicas(admin):
     api = FakeKubernetes("a", 2, chartShards=1)
     await reconcile(api, admin, lambda _: api.sets["kvorum-a"].replicas == 1)

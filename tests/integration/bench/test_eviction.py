@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from bench.eviction import FRACTIONS, main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 BLOCK_TOKENS = 4
 CHAINS = 50

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 MODULES = sorted(path.stem for path in ROOT.glob("bench/*.py"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", MODULES)
 def test_module_imports_without_running_its_benchmark(module, capfd):
     pytest.importorskip("transformers")
@@ -58,8 +59,8 @@ RESULTS = {
 """For each command, patterns of lines which show that it did its work."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", RESULTS)
+@pytest.mark.release
 def test_program_prints_a_result(command, tmp_path):
     module, *flags = (word.format(folder=tmp_path) for word in command.split())
     done = subprocess.run(
@@ -76,7 +77,7 @@ def test_program_prints_a_result(command, tmp_path):
         assert any(re.fullmatch(pattern, line) for line in lines), f"{pattern}\n{done.stdout}"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_semantic_lookups_have_the_outcomes_that_they_are_reported_as():
     command = [sys.executable, "-m", "bench.semantic", "lookup", "--entries", "300", "--json"]
     printed = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout

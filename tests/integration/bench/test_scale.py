@@ -10,7 +10,7 @@ from bench.scale.costs import Cost, Costs, Measured
 from bench.scale.model import check, moved, row
 from bench.scale.zone import outage
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 COSTS = Costs(
     lookup=Cost(0.0002, 0.0002),

@@ -7,7 +7,7 @@ import pytest
 
 from bench.zones import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 def test_placement_rows_report_hit_ratio_and_cross_zone_traffic(tmp_path, capsys):

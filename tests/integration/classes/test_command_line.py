@@ -104,6 +104,7 @@ def test_a_put_that_is_killed_leaves_the_old_file(
 
 
 @pytest.mark.parametrize("count", [1, 40])
+@pytest.mark.fresh_processes
 def test_fresh_processes_agree_on_a_token_list(
     cluster: LocalCluster, name: str, seed: int, tmp_path: Path, count: int
 ) -> None:

@@ -20,7 +20,7 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 from tests.integration.support.wire import Block, Scope, Wire, put_messages, request_context
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 ARENA = 32 * MIB
 OVERHEAD = 150 * MIB
@@ -79,6 +79,7 @@ def pin_until_refused(wire: Wire, scope: Scope, seed: int, payload: bytes) -> li
     raise AssertionError("more than the arena was pinned")
 
 
+@pytest.mark.release
 def test_memory_stays_bounded_while_writing_twenty_times_the_arena(
     small: LocalCluster, name: str, seed: int
 ) -> None:

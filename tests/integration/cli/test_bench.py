@@ -16,7 +16,7 @@ from kvorum.cli.errors import ExitCode
 from tests.integration.cli.commands import environment
 from tests.integration.support.settling import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 ROOT = Path(__file__).parents[3]
 

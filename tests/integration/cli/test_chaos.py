@@ -59,6 +59,7 @@ def test_faults_on_an_existing_cluster_require_permit_faults(
 @pytest.mark.parametrize(
     "scenario", ["resize", "address-change", "leader-disk-low", "cluster-restart"]
 )
+@pytest.mark.release
 def test_operational_faults_lose_nothing(scenario: str, tmp_path: Path) -> None:
     measured = run_on_local_cluster(SCENARIOS[scenario], RunPlan(6.0, 1, tmp_path), 1).measured
     assert all(measured[name] for name in CHECKED), measured

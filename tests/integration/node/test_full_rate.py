@@ -13,7 +13,7 @@ from kvorum.core.layout import BlockLayout
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(240), pytest.mark.release]
 
 MODEL = MODELS["llama-3-8b"]
 OPTIONS = {"zone": "a", "settings": ClientSettings(transport="tcp")}

@@ -35,6 +35,7 @@ async def watch(pid: int, peaks: list[int]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 async def test_memory_stays_bounded_while_32_workers_write_twenty_times_the_arena(
     tmp_path: Path,
 ) -> None:

@@ -173,14 +173,9 @@ def test_large_blocks_are_pulled_and_pulls_go_through_the_peer_proxy(tmp_path):
             eventually(lambda: rig.is_local(client, "b", number), "the copy after healing")
 
 
-def short_grace(_, command):
-    code = "from kvorum.cli.main import main; from kvorum.node.migration import eventual\n"
-    code += "eventual.GRACE_S = 0.5; main()"
-    return [command[0], "-c", code, *command[command.index("node") :]]
-
-
+@pytest.mark.usefixtures("short_timers")
 def test_a_migration_uses_the_bulk_plane(tmp_path):
-    with running(tmp_path, zones=1, shards=2, spare_shards=1, wrap=short_grace) as rig:
+    with running(tmp_path, zones=1, shards=2, spare_shards=1) as rig:
         token = ClusterFile.parse(rig.cluster.cluster_file.read_text()).admin_token
 
         async def migrate():

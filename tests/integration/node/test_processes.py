@@ -19,7 +19,7 @@ from kvorum.node.clock import Clock
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import CALL_S, MIB, Caller, config, local_file, part, running
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 MEMORY = 64 * MIB
 

@@ -10,6 +10,7 @@ import pytest
 from kvorum.cli.commands.health import wait_for
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import IncarnationError
+from kvorum.v1.replication_pb2 import HelloRequest
 from tests.integration.support.clusters import MIB, proxied_cluster
 from tests.integration.support.proxy import Cut, Direction
 from tests.integration.support.settling import eventually
@@ -29,7 +30,9 @@ async def test_nodes_and_admin_clients_leave_the_wrong_node(tmp_path):
     with proxied_cluster(tmp_path, zones=3, memory_bytes=16 * MIB) as cluster:
         proxy = cluster.proxies[C]
         own_port, proxy.target_port = proxy.target_port, cluster.proxies[B].target_port
-        proxy.arm(Cut(Direction.TO_NODE, cluster.endpoints[0].encode()))  # in A's heartbeats
+        # With its field's tag, because Raft entries have A's address too.
+        heartbeat_of_a = HelloRequest(address=cluster.endpoints[0]).SerializeToString()
+        proxy.arm(Cut(Direction.TO_NODE, heartbeat_of_a))
         await asyncio.to_thread(eventually, lambda: proxy.trips, "a connection breaks")
         proxy.heal()
         mismatch = f"{B} responded at the address of {C}"

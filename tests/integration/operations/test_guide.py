@@ -40,6 +40,7 @@ def test_every_section_with_commands_is_run():
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
+@pytest.mark.usefixtures("short_timers")
 def test_live_changes_fail_no_request_and_lose_no_write(shell):
     shell.run("cp -r prod before")
     pids = shell.run("cat *.pid")

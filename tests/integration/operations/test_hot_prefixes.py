@@ -1,4 +1,4 @@
-"""Hot prefixes on a real cluster of three shards, with the default settings of its nodes."""
+"""Hot prefixes on a real cluster of three shards, with default settings and shorter timers."""
 
 import random
 import secrets
@@ -17,6 +17,7 @@ from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
+from kvorum.node.timers import SCALE_VARIABLE
 from tests.integration.node.rig import OPAQUE
 from tests.integration.support.settling import eventually
 
@@ -25,6 +26,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.alone]
 FINGERPRINT = replace(OPAQUE, block_tokens=256)
 SEGMENT = limits.SEGMENT_TOKENS // FINGERPRINT.block_tokens
 COLD_PROMPTS = 30
+
+
+@pytest.fixture(scope="module", autouse=True)
+def shorter_timers():
+    """Not as short as `short_timers`: a mirror needs many reads within one half-life."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(SCALE_VARIABLE, "0.4")
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -315,6 +315,7 @@ def test_a_full_peer_evicts_nothing_for_a_draining_member():
         eventually(lambda: 10 <= sum(hits(a, number) for number in range(100)) <= 16, "hits")
 
 
+@pytest.mark.usefixtures("short_timers")
 def test_blocks_stay_in_their_zone_when_slots_move(kvorum):
     with priced(shards=2, spare_shards=1) as cluster, clients(cluster) as all_zones:
         owners = {number: all_zones[number % 3] for number in range(30)}

@@ -54,6 +54,7 @@ def refusal(*flags):
     return ended.stderr
 
 
+@pytest.mark.usefixtures("short_timers")
 def test_a_node_joins_without_a_cluster_file_and_is_retired(single, tmp_path):
     (tmp_path / "peer.token").write_text(file_of(single).peer_token + "\n")
     (tmp_path / "wrong.token").write_text("x" * 32)

@@ -3,6 +3,7 @@
 Method: real node processes. After each operation the arenas are overwritten, and the prefixes read.
 """
 
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -16,9 +17,10 @@ from tests.integration.support.values import TENSORS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-BLOCKS = 160
+FINGERPRINT = replace(TENSORS, block_tokens=128)
+BLOCKS = 20
 """More than one segment, so that a prompt is in two slots."""
-BLOCK_BYTES = 4096
+BLOCK_BYTES = 32 << 10
 SEEDS = count(1_000)
 
 
@@ -26,14 +28,14 @@ def connect(cluster, replicas=2):
     return Client(
         cluster.endpoints,
         namespace="pins",
-        fingerprint=TENSORS,
+        fingerprint=FINGERPRINT,
         policy=NamespacePolicy(replicas=replicas),
         settings=NO_HEDGING,
     )
 
 
 def pinned_prompts(client, seeds):
-    prompts = [Prompt.draw(BLOCKS, seed) for seed in seeds]
+    prompts = [Prompt.draw(BLOCKS, seed, fingerprint=FINGERPRINT) for seed in seeds]
     for prompt in prompts:
         store(client, prompt)
         assert client.pin(prompt.tokens) == BLOCKS
@@ -57,7 +59,7 @@ def check_under_pressure(client, kept, lost):
     """Store other prompts until `lost` have been evicted; `kept` must then be whole."""
     for _ in range(40):
         for _ in range(20):
-            prompt = Prompt.draw(BLOCKS, next(SEEDS))
+            prompt = Prompt.draw(BLOCKS, next(SEEDS), fingerprint=FINGERPRINT)
             client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
         if all(any(stat.reason for stat in client.stat(one.tokens)) for one in lost):
             break
@@ -92,7 +94,7 @@ def test_pins_outlive_a_rolling_restart(tmp_path, replicas):
 
 
 def stored(client):
-    prompt = Prompt.draw(BLOCKS, next(SEEDS))
+    prompt = Prompt.draw(BLOCKS, next(SEEDS), fingerprint=FINGERPRINT)
     store(client, prompt)
     return prompt
 
@@ -112,6 +114,7 @@ def test_a_replica_that_was_paused_gets_the_pins_and_unpins_that_it_missed(tmp_p
         check_under_pressure(client, kept, [unpinned])
 
 
+@pytest.mark.usefixtures("short_timers")
 def test_pins_move_to_a_new_shard_and_back_with_the_changes_made_meanwhile(tmp_path):
     with started(tmp_path, zones=2) as cluster, connect(cluster) as client:
         kept = pinned_prompts(client, range(6))
@@ -119,7 +122,7 @@ def test_pins_move_to_a_new_shard_and_back_with_the_changes_made_meanwhile(tmp_p
         for plan in ({"add": [shard]}, {"remove": [shard]}):
             late = [stored(client) for _ in range(3)]
             administer(
-                cluster, lambda it, plan=plan: it.shards.rebalance(**plan, bytes_per_s=50_000)
+                cluster, lambda it, plan=plan: it.shards.rebalance(**plan, bytes_per_s=250_000)
             )
             eventually(
                 lambda: {batch.step for batch in moves(cluster).batches},

@@ -20,7 +20,7 @@ from tests.integration.support.release import RELEASES, REPOSITORY, extract_rele
 @pytest.mark.parametrize(
     ("release", "adds_shards"),
     [
-        *(pytest.param(release, True, id=release) for release in OLDER),
+        *(pytest.param(release, True, marks=pytest.mark.release, id=release) for release in OLDER),
         # Nine nodes would take too long for the smoke tests.
         pytest.param(NEWEST, False, marks=pytest.mark.smoke, id=NEWEST),
     ],

@@ -66,6 +66,7 @@ def test_a_full_strong_level_still_returns_the_computed_value(store):
 
 @pytest.mark.slow
 @pytest.mark.engine
+@pytest.mark.release
 def test_the_example_reuses_features_across_the_forms_of_an_image(cluster):
     pytest.importorskip("transformers")
     pytest.importorskip("PIL")

@@ -199,6 +199,7 @@ def test_a_dead_cluster_is_a_miss_but_fails_a_delete():
 
 @pytest.mark.slow
 @pytest.mark.engine
+@pytest.mark.release
 def test_default_model_matches_in_english_and_chinese(store):
     pytest.importorskip("sentence_transformers")
     cache = SemanticCache(store)

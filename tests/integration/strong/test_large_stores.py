@@ -39,7 +39,7 @@ def connected(cluster, zone="a", transport="tcp", fingerprint=OPAQUE, quota_byte
     """Yield a client after some small stores, during which the bulk sessions open."""
     with Client(
         cluster.endpoints,
-        namespace="strong",
+        namespace=options.pop("namespace", "strong"),
         fingerprint=fingerprint,
         policy=NamespacePolicy(tier="strong", quota_bytes=quota_bytes),
         zone=zone,
@@ -127,28 +127,6 @@ def test_a_node_with_a_full_store_still_coordinates(tmp_path):
         assert read(client, tokens) == blocks
 
 
-def test_a_quota_keeps_the_beginning_of_a_prompt(tmp_path):
-    tokens, blocks = [1] * OPAQUE.block_tokens * 10, [bytes(16 * MIB)] * 10
-    with cluster_in(tmp_path) as cluster, connected(cluster, quota_bytes=100 * MIB) as client:
-        errors = [
-            block.error and type(block.error) for block in client.store(tokens, blocks).blocks
-        ]
-        assert errors == [None] * 6 + [QuotaError] * 4
-
-
-def test_the_parts_of_two_ranks_form_one_block(tmp_path):
-    (tokens, first), (_, second) = prompt(1), prompt(2)
-    options = {"fingerprint": replace(OPAQUE, tp_size=2), "writer": "engine"}
-    with (
-        cluster_in(tmp_path) as cluster,
-        connected(cluster, part=0, **options) as rank_0,
-        connected(cluster, part=1, **options) as rank_1,
-    ):
-        assert rank_0.store(tokens, first).staged == len(SIZES)
-        assert rank_1.store(tokens, second).stored == len(SIZES)
-        assert (read(rank_0, tokens), read(rank_1, tokens)) == (first, second)
-
-
 def test_a_peer_without_a_bulk_plane_gets_the_payload_in_messages(tmp_path):
     def wrap(name, command):
         return [*command, "--bulk=false"] if name == "kvorum-b-0" else command
@@ -179,3 +157,31 @@ def test_a_peer_of_an_older_release_completes_the_quorum_and_serves_a_repair(tmp
         with connected(cluster, "c") as client:
             eventually(lambda: client.status()[2].counters["strong_payloads_fetched"] >= len(SIZES))
             assert read(client, tokens) == blocks
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    """For the tests without faults. They come last, so that it does not run beside the others."""
+    with cluster_in(tmp_path_factory.mktemp("shared")) as cluster:
+        yield cluster
+
+
+def test_a_quota_keeps_the_beginning_of_a_prompt(shared):
+    tokens, blocks = [1] * OPAQUE.block_tokens * 10, [bytes(16 * MIB)] * 10
+    with connected(shared, quota_bytes=100 * MIB) as client:
+        errors = [
+            block.error and type(block.error) for block in client.store(tokens, blocks).blocks
+        ]
+        assert errors == [None] * 6 + [QuotaError] * 4
+
+
+def test_the_parts_of_two_ranks_form_one_block(shared):
+    (tokens, first), (_, second) = prompt(1), prompt(2)
+    options = {"fingerprint": replace(OPAQUE, tp_size=2), "writer": "engine", "namespace": "ranks"}
+    with (
+        connected(shared, part=0, **options) as rank_0,
+        connected(shared, part=1, **options) as rank_1,
+    ):
+        assert rank_0.store(tokens, first).staged == len(SIZES)
+        assert rank_1.store(tokens, second).stored == len(SIZES)
+        assert (read(rank_0, tokens), read(rank_1, tokens)) == (first, second)

@@ -276,8 +276,8 @@ class Engine:
             Invalidate: migration.invalidate,
             SetHotSlots: self._state.hot_misses.set_hot,
             SetMirroredSlots: self._state.hot_misses.set_mirrored,
-            GetReadLoad: lambda _: self._state.slot_reads.load(
-                self._state.rows, self._clock.now_ms
+            GetReadLoad: lambda event: self._state.slot_reads.load(
+                self._state.rows, self._clock.now_ms, event.half_life_ms
             ),
             events.GetReuse: lambda _: self._state.reuse.sample(),
             events.SetSampledSlots: lambda event: self._state.reuse.set_owned(event.slots),

@@ -17,7 +17,6 @@ from kvorum.node.engine.index.table import LIVE, BlockTable
 
 HALF_LIFE_MS: Final = 60_000
 """Half-life of the read counts, which therefore cover about the last two minutes."""
-_LOAD_HALF_LIFE_MS: Final = 10_000
 _HALVINGS_MAX: Final = 32
 _ONE: Final = np.uint32(1)  # seven times as fast as an operand of another dtype
 MISSED_MAX: Final = 8_192
@@ -65,13 +64,15 @@ class SlotReadCounter:
         """Return the slots that are read most, each with its count, the hottest first."""
         return _greatest(self._counts.astype(np.int64))
 
-    def load(self, table: BlockTable, now_ms: int) -> tuple[int, tuple[tuple[int, int, int], ...]]:
+    def load(
+        self, table: BlockTable, now_ms: int, half_life_ms: int
+    ) -> tuple[int, tuple[tuple[int, int, int], ...]]:
         """Handle `GetReadLoad`. These counts decay smoothly, so that nodes can be compared."""
-        self._load *= 0.5 ** ((now_ms - self._load_ms) / _LOAD_HALF_LIFE_MS)
+        self._load *= 0.5 ** ((now_ms - self._load_ms) / half_life_ms)
         self._load += self._counts - self._counted
         self._counted, self._load_ms = self._counts.copy(), now_ms
         rows = np.flatnonzero(table.all_hits >= USES_MIN)
-        is_recent = table.all_used_ms[rows] >= now_ms - _LOAD_HALF_LIFE_MS
+        is_recent = table.all_used_ms[rows] >= now_ms - half_life_ms
         slots = table.all_slot[rows[is_recent & (table.all_flags[rows] & LIVE > 0)]]
         blocks, reads = np.bincount(slots, minlength=limits.SLOTS), self._load.astype(np.int64)
         return int(reads.sum()), tuple((at, n, int(blocks[at])) for at, n in _greatest(reads))

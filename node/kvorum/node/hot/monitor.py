@@ -20,6 +20,7 @@ from kvorum.node.engine.events import SetHotSlots
 from kvorum.node.engine.events.cluster import GetReadLoad
 from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.timers import scaled_s
 from kvorum.placement import Member
 from kvorum.placement.mirrors import MirrorPlan, ReadLoad, SlotLoad, mirror_shards, plan_mirrors
 from kvorum.v1 import replication_pb2, replication_pb2_grpc
@@ -29,6 +30,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 MEASURE_S: Final = 2.0
 """Interval at which a node measures its reads and reports them."""
+_LOAD_HALF_LIFE_S: Final = 10.0
+"""Half-life of the read counts in a report."""
 _FRESH_S: Final = 10.0
 """How long a report or a plan is used."""
 _COLLECT_ROUNDS: Final = 2
@@ -70,7 +73,7 @@ class HotSlotMonitor:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._mirror.run(), name="mirror")
             while True:
-                await asyncio.sleep(MEASURE_S)
+                await asyncio.sleep(scaled_s(MEASURE_S))
                 try:
                     await self._measure()
                     await self._apply(await self._plan())
@@ -95,7 +98,8 @@ class HotSlotMonitor:
             return {}
         if self._lifecycle.draining:
             return hot.mirrors
-        reads, slots = await self._driver.apply(GetReadLoad())
+        half_life_ms = round(1000 * scaled_s(_LOAD_HALF_LIFE_S))
+        reads, slots = await self._driver.apply(GetReadLoad(half_life_ms))
         load, now_s = ReadLoad(reads, tuple(map(SlotLoad._make, slots))), time.monotonic()
         hot.loads = {name: one for name, one in hot.loads.items() if now_s - one[0] < _FRESH_S}
         if planner is not None:

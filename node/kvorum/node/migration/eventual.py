@@ -10,6 +10,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.cluster.channels import request_context, rpc_errors
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration.context import MigrationContext
+from kvorum.node.timers import scaled_s
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
 from kvorum.v1 import shard_pb2, shard_pb2_grpc
@@ -111,7 +112,7 @@ class EventualMigrator:
                 await self._wait_applied(
                     [member for member in self._served_slots.map.members if self._is_up(member)]
                 )
-                await asyncio.sleep(GRACE_S)
+                await asyncio.sleep(scaled_s(GRACE_S))
             case Action.DROP:
                 await self._drop(order, target if order.step is MoveStep.CANCEL else source)
             case _:

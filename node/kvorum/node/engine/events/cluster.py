@@ -268,6 +268,8 @@ class SetMirroredSlots(Event[None]):
 class GetReadLoad(Event[tuple[int, tuple[tuple[int, int, int], ...]]]):
     """Return the recent block reads, and (slot, reads, much-used blocks) of the most read slots."""
 
+    half_life_ms: int
+
 
 class Block(NamedTuple):
     """Identifies a block."""

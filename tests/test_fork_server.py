@@ -1,0 +1,37 @@
+"""Nodes are forked unless a test needs fresh processes, and look the same from outside."""
+
+import os
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from tests.integration.cli.commands import gone
+
+
+@pytest.mark.parametrize(
+    ("variable", "is_forked"),
+    [
+        ("UNRELATED", True),
+        pytest.param("UNRELATED", False, marks=[pytest.mark.slow, pytest.mark.fresh_processes]),
+        pytest.param("PYTHONHASHSEED", False, marks=pytest.mark.slow),
+    ],
+)
+def test_a_node_is_a_child_with_its_own_command_line_and_group(monkeypatch, variable, is_forked):
+    monkeypatch.setenv(variable, "12345")
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=16 << 20)) as cluster:
+        node = cluster.process("kvorum-a-0")
+        control = psutil.Process(node.pid)
+        (data,) = control.children()
+        assert control.ppid() == os.getpid()
+        assert "--name=kvorum-a-0" in control.cmdline()
+        assert "kvorum.node.data" in data.cmdline()
+        assert os.getpgid(control.pid) == os.getpgid(data.pid) == control.pid
+        # Only a fork of the server has gRPC in its data process.
+        assert ("cygrpc" in Path(f"/proc/{data.pid}/maps").read_text()) == is_forked
+
+        node.kill()
+        assert node.returncode == -signal.SIGKILL
+        assert gone(data.pid)
