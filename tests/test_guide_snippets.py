@@ -13,7 +13,7 @@ from kvorum.cli import LocalCluster
 from kvorum.cli.local.ports import free_ports
 from tests.integration.prompts.fake_vllm import FakeVllm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.release]
 
 ROOT = Path(__file__).parents[1]
 SNIPPETS = {

@@ -96,6 +96,7 @@ def test_usage_continues_when_every_slot_leaves_shard_0():
         assert billed(cluster, "chat") == times(2)
 
 
+@pytest.mark.release
 def test_billing_starts_once_shard_0_is_upgraded(tmp_path, caplog):
     """Nodes of the release halt at an unknown command, so none may be proposed before."""
     flag = "test -e {0}/{1}.new || export PYTHONPATH=" + extract_release(tmp_path) + '; exec "$@"'

@@ -157,7 +157,14 @@ def test_a_late_response_does_not_send_a_fetch_to_another_zone(cluster, is_copie
     with clients(cluster, replace(LOCAL, prefer_latency=True)) as (a, b, _):
         store(a, 1)
         assert not is_copied or hits(b, 1)
-        hit, operations = b.lookup(prompt(1)), b.core.operations
+        # On a busy machine, another zone may answer a lookup before this zone does.
+        holder = "kvorum-b-0" if is_copied else "kvorum-a-0"
+        hit = eventually(
+            lambda: b.lookup(prompt(1)),
+            f"a hit at {holder}",
+            holds=lambda hit: [block.nodes for block in hit.blocks] == [(holder,)] * 2,
+        )
+        operations = b.core.operations
         operations.health.of("kvorum-b-0").breaker.record_timeout()
         ranked = operations.planner.fetch_candidates(operations.meta, hit.blocks, ())
         assert not is_copied or ranked == [["kvorum-b-0"]] * 2
@@ -282,6 +289,7 @@ def test_a_missed_delete_is_found_by_the_audit():
         eventually(lambda: zones(c, 1) == {""}, "the delete")
 
 
+@pytest.mark.release
 def test_local_placement_waits_until_no_member_runs_an_earlier_release(tmp_path):
     released = f"PYTHONPATH={extract_release(tmp_path, '0.2.0')}"
 

@@ -81,6 +81,7 @@ def test_redis_benchmark_runs_without_errors(cluster, flags):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster):
     """Twice the arenas' capacity for two copies, in the value sizes of LMCache."""
     noise = random.Random(0).randbytes(32 * MIB)

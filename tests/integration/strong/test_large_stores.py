@@ -140,7 +140,12 @@ def test_a_peer_without_a_bulk_plane_gets_the_payload_in_messages(tmp_path):
             assert read(client, tokens) == blocks
 
 
-@pytest.mark.parametrize("release", RELEASES)
+*OLDER, NEWEST = RELEASES
+
+
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(older, marks=pytest.mark.release) for older in OLDER), NEWEST]
+)
 def test_a_peer_of_an_older_release_completes_the_quorum_and_serves_a_repair(tmp_path, release):
     path = extract_release(tmp_path, release)
 
