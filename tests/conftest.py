@@ -20,7 +20,7 @@ from tests.leaks import LeakCheck
 SERIAL_GROUPS = {
     "share clusters": ("tests/integration/classes/",),
     "share a billing cluster": ("tests/integration/billing/",),
-    "share a cluster and the import of transformers": (
+    "share the import of transformers": (
         "tests/integration/prompts/",
         "tests/unit/cli/demo/test_model.py",
         "tests/unit/client/engines/test_",

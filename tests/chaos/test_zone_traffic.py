@@ -31,6 +31,7 @@ def sent_bytes(command=(), prefix="kv"):
 @pytest.mark.parametrize(
     ("tier", "transport"), [("eventual", "tcp"), ("strong", "tcp"), ("eventual", "grpc")]
 )
+@pytest.mark.release
 def test_cross_zone_byte_count_agrees_with_the_kernel(tmp_path, tier, transport):
     """The client has a host and a zone of its own, so all that any host sends crosses zones."""
     settings = ClientSettings(transport=transport, lookup_budget_s=5.0)

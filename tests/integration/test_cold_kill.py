@@ -74,6 +74,7 @@ async def check(folder: Path, expected: dict[int, int], dead: set[int]) -> None:
     await opened.store.close()
 
 
+@pytest.mark.release
 async def test_after_fifty_kills_only_whole_blocks_are_served(tmp_path: Path) -> None:
     """Goal: after any kill, no durable block is lost and no dropped block reappears."""
     folder, seed = tmp_path / "cold", random.randrange(1 << 30)

@@ -143,5 +143,6 @@ async def test_a_node_that_is_killed_while_it_writes_serves_only_whole_blocks(
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.release
 async def test_a_node_survives_many_kills(tmp_path: Path) -> None:
     await kill_often(tmp_path, rounds=6, seed=20_261_201)

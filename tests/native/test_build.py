@@ -31,6 +31,7 @@ def version(**variables):
     ("compiler", "data_path"),
     [("cc", "native"), ("no-such-compiler", "python"), ("false", "python")],
 )
+@pytest.mark.release
 def test_a_wheel_builds_and_reports_its_data_path(tmp_path, compiler, data_path):
     if data_path == "native" and not native.ENABLED:
         pytest.skip(native.DESCRIPTION)
@@ -52,6 +53,7 @@ def test_a_wheel_builds_and_reports_its_data_path(tmp_path, compiler, data_path)
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_required_module_fails_the_build(tmp_path):
     build = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, HERE.parent]
     env = os.environ | {"CC": "false", "KVORUM_NATIVE": "required"}
@@ -65,6 +67,7 @@ def test_a_variable_selects_python():
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_python_data_path_passes_the_transport_tests():
     suites = ["tests/unit/node/bulk", "tests/unit/client/transport/bulk", "tests/unit/v1"]
     command = [sys.executable, "-m", "pytest", "-q", "-x", "-m", "not slow", *suites]

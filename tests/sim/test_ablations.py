@@ -57,6 +57,7 @@ def test_every_ablation_has_a_failing_seed_entry() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("fix", FAILING)
+@pytest.mark.release
 def test_some_seed_fails_without_the_fix_and_passes_with_it(fix: str) -> None:
     first, expected = FAILING[fix]
     voters = VOTERS.get(fix, 3)

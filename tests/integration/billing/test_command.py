@@ -151,6 +151,7 @@ def test_tenants_see_only_their_own_usage_and_cannot_change_settings(here, monke
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_guides_commands_work_with_tls(tmp_path):
     guide = (Path(__file__).parents[3] / "docs/guides/billing.md").read_text(encoding="utf-8")
     prices, hot_pool = (

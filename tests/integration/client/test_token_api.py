@@ -105,6 +105,7 @@ def node_modules(tmp_path_factory):
         ("single", Tier.EVENTUAL, 2, 80),
     ],
 )
+@pytest.mark.release
 def test_the_nodejs_example_exchanges_kv_with_python(
     node_modules, request, nodes, tier, blocks, head_size
 ):

@@ -228,6 +228,7 @@ def charged_bytes(pid):
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 @pytest.mark.fresh_processes
+@pytest.mark.release
 def test_a_node_stays_within_its_memory_limit_with_every_consumer_at_its_limit(tmp_path):
     """The limit is that of the chart's smallest pod, which is far below the formula's bound."""
     flags = {"memory": "127MiB", "staging-max": "0", "memory-limit": "544MiB"}

@@ -41,6 +41,7 @@ def test_every_section_with_commands_is_run():
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("short_timers")
+@pytest.mark.release
 def test_live_changes_fail_no_request_and_lose_no_write(shell):
     shell.run("cp -r prod before")
     pids = shell.run("cat *.pid")
@@ -68,6 +69,7 @@ def test_live_changes_fail_no_request_and_lose_no_write(shell):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@pytest.mark.release
 def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
     """One client keeps running throughout, with a copy of its first credentials."""
     prompts = [Prompt.draw(2, number) for number in range(100)]

@@ -114,6 +114,7 @@ def spread_out(
         {"zones": [None] * 3},
     ],
 )
+@pytest.mark.release
 def test_no_node_serves_over_one_and_a_half_times_the_mean(cluster, options):
     with spread_out(cluster, **options) as workload:
         assert counters(workload.clients[0], "mirrored_slots").total() >= 3

@@ -10,9 +10,12 @@ from tests.integration.prompts.blocks import open_client
 TIMEOUT_S = 20.0  # these tests must not see a miss because the machine is busy
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster():
-    """Three zones, shared by the tests that do not disturb it."""
+    """Three zones, shared by a file's tests that do not disturb it.
+
+    Each test adds namespaces, and each namespace costs the nodes CPU, so it is not kept longer.
+    """
     with LocalCluster(LocalSettings(memory_bytes=256 << 20)) as running:
         yield running
 

@@ -66,6 +66,7 @@ def test_redis_cli_works(cluster):
 @needs_redis
 @pytest.mark.parametrize("flags", [("-c", 10), ("-c", 4, "-P", 16, "-3")])
 @pytest.mark.slow
+@pytest.mark.release
 def test_redis_benchmark_runs_without_errors(cluster, flags):
     arguments = ("-t", "ping,set,get,mset", "-n", 128, "-r", 50, "--csv", *flags)
     rows = csv.DictReader(
@@ -82,6 +83,7 @@ def test_redis_benchmark_runs_without_errors(cluster, flags):
 
 @pytest.mark.slow
 @pytest.mark.alone
+@pytest.mark.release
 def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster):
     """Twice the arenas' capacity for two copies, in the value sizes of LMCache."""
     noise = random.Random(0).randbytes(32 * MIB)

@@ -216,6 +216,7 @@ def _mutated(one: Operation, operations: list[Operation], data: st.DataObject) -
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_hundred_thousand_operations_are_checked() -> None:
     keys = {
         f"k{number}": made(number, 1_000, 8, plain=number % 2 == 0, lost=0.02, silent=0.0)
