@@ -32,6 +32,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.vllm import releases
 from kvorum.client.prompts.chains import ChainOps
 from kvorum.core import limits
 from tests.engines.vllm.models import tokens
@@ -81,6 +82,8 @@ class Engine:
     """One engine with a GPU's defaults: a layout with strided views, and two steps in flight."""
 
     def __init__(self, model, endpoint, kinds):
+        self.model = torch.nn.LayerNorm(1)
+        self.model_executor = types.SimpleNamespace(collective_rpc=self.collective_rpc)
         transfer = kvorum_config(endpoints=endpoint, break_even=False, request_params=True)
         config = configs.VllmConfig(
             model_config=configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
@@ -108,6 +111,9 @@ class Engine:
         self.scheduler = AsyncScheduler(config, planned, StructuredOutputManager(config), BLOCK)
         formats = {(0, 0): self.worker.get_handshake_metadata()}
         self.scheduler.connector.set_xfer_handshake_metadata_pp_aware(formats)
+
+    def collective_rpc(self, method, _timeout=None, args=(), _kwargs=None):
+        return [method(types.SimpleNamespace(get_model=lambda: self.model), *args)]
 
     def serve(self, prompt, params=None):
         """Run a request, its saves and its pins, close the engine, and return the cached tokens."""
@@ -164,7 +170,8 @@ class Engine:
             assert not begin or table[begin // BLOCK - 1], "the last cached page is missing"
             for name in group.layer_names:
                 for at, page_id in enumerate(table[: -(-end // BLOCK)]):
-                    stamp = zlib.crc32(repr((name, prompt[: (at + 1) * BLOCK])).encode()) % 127 + 1
+                    inputs = name, prompt[: (at + 1) * BLOCK], self.model.weight.item()
+                    stamp = zlib.crc32(repr(inputs).encode()) % 127 + 1
                     page = self.pages[name][page_id]
                     if page_id and at >= begin // BLOCK:  # page 0 is vLLM's null block
                         page.fill_(stamp)
@@ -179,9 +186,16 @@ def check(model, endpoint, kinds):
     def serve(prompt, params=None):
         return Engine(model, endpoint, kinds).serve(prompt, params)
 
+    def serve_updated(prompt):
+        engine = Engine(model, endpoint, kinds)
+        engine.collective_rpc(lambda worker: worker.get_model().weight.data.neg_())
+        assert engine.scheduler.reset_prefix_cache()
+        return engine.serve(prompt)
+
     run = secrets.token_hex()
     prompt = tokens(700, run)
     restored = [serve(prompt), serve(prompt)]
+    updated = [serve_updated(prompt), serve_updated(prompt)]
     with (
         mock.patch.object(Client, "fetch", fail),
         mock.patch.object(KeyedStore, "get", fail),
@@ -190,7 +204,7 @@ def check(model, endpoint, kinds):
     shared = [serve(tokens(600, f"{run} system") + tokens(400, f"{run} {at}")) for at in range(3)]
     serve(tokens(600, f"{run} pin") + tokens(400, 1), {"pin_tokens": 600})
     pinned = serve(tokens(600, f"{run} pin") + tokens(400, 2))
-    return restored == [0, 640] and failed == 0 and shared[2] == pinned == 512
+    return restored == updated == [0, 640] and failed == 0 and shared[2] == pinned == 512
 
 
 def main():
@@ -199,6 +213,8 @@ def main():
     parallel_state._TP = parallel_state._PP = types.SimpleNamespace(
         rank_in_group=0, world_size=1, is_last_rank=True, broadcast_object=lambda value, **_: value
     )
+    with mock.patch.object(vllm, "__version__", "dev"):  # as a later release is checked
+        releases.check()
     kv_cache_utils.init_none_hash(sha256)
     result = {
         name: check(model, endpoint, kinds)

@@ -2,7 +2,7 @@
 
 import contextlib
 import gc
-import random
+import secrets
 from typing import NamedTuple
 from unittest import mock
 
@@ -89,7 +89,7 @@ class Engine:
         return self.generate_all([prompt], **options)[0]
 
     def recompute(self, prompt, **options):
-        output = self.generate(prompt, cache_salt=random.randbytes(8).hex(), **options)
+        output = self.generate(prompt, cache_salt=secrets.token_hex(8), **options)
         assert output.cached_tokens == 0
         return output
 

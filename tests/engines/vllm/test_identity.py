@@ -1,5 +1,6 @@
 """Which releases of vLLM start, and what the fingerprint depends on."""
 
+import hashlib
 import json
 import shutil
 from types import SimpleNamespace
@@ -90,6 +91,37 @@ def test_equal_weights_have_one_digest_wherever_they_are(tmp_path, monkeypatch):
 def test_local_files_do_not_identify_weights_that_are_streamed(tmp_path, source):
     with pytest.raises(FingerprintError, match="weights_revision"):
         digest(write(tmp_path, {"model.safetensors": "unused"}), **source)
+
+
+def test_hub_weights_are_not_read_and_are_those_of_the_resolved_commit(tmp_path, monkeypatch):
+    repository = tmp_path / "models--org--name"
+    for commit in ("old", "new"):  # as Xet downloads leave them
+        blob = repository / "blobs" / hashlib.sha256(commit.encode()).hexdigest()
+        write(tmp_path, {f"blobs/00/{commit}": commit})
+        write(repository, {"refs/main": commit, f"snapshots/{commit}/config.json": "{}"})
+        blob.parent.mkdir(exist_ok=True)
+        blob.symlink_to(f"../../blobs/00/{commit}")
+        link = repository / f"snapshots/{commit}/model.safetensors"
+        link.symlink_to(f"../../blobs/{blob.name}")
+    expected = digest(write(tmp_path / "plain", {"model.safetensors": "old"}))
+    monkeypatch.delattr(hashlib, "file_digest")
+    loaded = huggingface_hub.ResolvedRevision("old", repo_id="org/name")
+
+    assert digest("org/name", revision=loaded, download_dir=str(tmp_path)) == expected
+    assert digest("org/name", download_dir=str(tmp_path)) != expected
+
+
+def test_an_untyped_index_has_the_fp8_variant_unless_it_is_the_usual_one(monkeypatch):
+    layers, tensors = {"index": SimpleNamespace()}, {"index": torch.zeros(1, dtype=torch.uint8)}
+    assert identity._layer_encodings(layers, tensors) == []
+    monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
+    assert identity._layer_encodings(layers, tensors) == ["uint8 torch.float8_e4m3fnuz"]
+
+
+def test_renamed_scales_are_reported_and_still_count(caplog):
+    layers = [SimpleNamespace(kv_cache_dtype="fp8", key_scale=torch.tensor(x)) for x in (1.0, 0.5)]
+    assert len({identity._encoding(layer) for layer in layers}) == 2
+    assert "lacks _k_scale or _v_scale" in caplog.text
 
 
 class TestFingerprint:

@@ -295,10 +295,3 @@ def test_a_fetch_slower_than_the_prefill_is_skipped(engine, monkeypatch):
     assert engine.generate(prompt).cached_tokens == 0
     assert not any(engine.billed() - billed)
     assert metric("kvorum_client_skipped_fetch_tokens_total") - before == 256
-
-
-def test_a_reset_for_new_weights_stops_using_earlier_blocks(engine):
-    prompt = tokens(300, "reset")
-    engine.assert_restores(prompt, 256)
-    assert engine.llm.reset_prefix_cache(reset_connector=True)
-    engine.assert_restores(prompt, 256)

@@ -203,12 +203,6 @@ class TestRequests:
             engine.scheduler.break_even.observe_fetch(288, 3_600.0)
         assert engine.generate(prompt).cached_tokens == 0
 
-    def test_a_reset_for_new_weights_stops_using_earlier_rows(self, engine):
-        prompt = tokens(300, "reset")
-        engine.assert_restores(prompt, 288)
-        assert engine.llm.reset_prefix_cache(reset_connector=True)
-        engine.assert_restores(prompt, 288)
-
 
 @pytest.mark.parametrize("prefix_caching", [True, False])
 def test_a_sliding_window_in_every_layer(cluster, tmp_path, prefix_caching):

@@ -1,8 +1,9 @@
-"""What the connectors of both routes share: the handshake, the start and the accounting."""
+"""What the connectors of both routes share: the handshake, the start and changes of weights."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
@@ -18,6 +19,9 @@ from kvorum.client.engines.vllm import identity, routes
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
 from kvorum.client.engines.vllm.planner import Planner
 from kvorum.client.engines.vllm.requests import RequestActions
+from kvorum.client.engines.vllm.weight_updates import WeightMonitor, WeightsId
+from kvorum.client.engines.vllm.weights import digest
+from kvorum.core.errors import KvorumError
 
 _LOG: Final = init_logger("vllm.kvorum")  # vLLM prints only its own loggers at the info level
 
@@ -32,6 +36,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     """
 
     _options: routes.Options
+    _monitor: WeightMonitor
     _scheduler: SchedulerSide | None = None
     _format: PageFormat | None = None
     """A worker's format, until it has been sent."""
@@ -55,6 +60,12 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     # The scheduler's methods.
 
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        """Identify the weights while the engine starts, before anything can update them."""
+        super().bind_kv_cache_manager(kv_cache_manager)
+        revision = self._options.weights_revision
+        self._monitor = WeightMonitor(self._vllm_config, kv_cache_manager, revision)
+
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Formats) -> None:
         """Derive the fingerprint from the workers' page formats, and connect."""
         if self._scheduler or not all(isinstance(page, PageFormat) for page in metadata.values()):
@@ -65,12 +76,10 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             reason = "vLLM turns prefix caching off for batch invariance"
         keys = identity.RequestKeys(self._vllm_config, reason)
         self._scheduler, details = self._open(metadata, keys)
-        side, options = self._scheduler, self._options
+        side = self._scheduler
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
-        if options.request_params:
-            store = options.settings.open_store()
-            limits = PinLimits(options.pin_ttl_max_s, options.pin_bytes_max)
-            side.actions = RequestActions(store, side.client, side.block_keys(), limits)
+        self._start_actions(side)
+        self._monitor.listener = self
         namespace = side.client.namespace
         _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
         if reason:
@@ -94,12 +103,56 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         return not self._scheduler or bool(super().has_pending_push_work())
 
     def reset_cache(self) -> bool:
-        """Stop using the stored KV: vLLM calls this when its weights may have changed."""
-        _LOG.warning("cache reset: this engine shares no KV with others until it restarts")
-        if self._scheduler:
-            self._scheduler.isolate()
+        """Keep the stored KV, which stays valid for the weights that computed it."""
         super().reset_cache()
-        return self._scheduler is not None
+        return True
+
+    def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
+        """Internal: see `WeightsListener`. Only the direct route holds pages."""
+
+    def bypass(self, reason: str) -> None:
+        """Internal: see `WeightsListener`."""
+        if self._scheduler:
+            self._scheduler.suspend(reason)
+        _LOG.warning("every request bypasses Kvorum: %s", reason)
+
+    def use_weights(self, weights: WeightsId) -> None:
+        """Internal: see `WeightsListener`."""
+        if (side := self._scheduler) is None:
+            return
+        side.suspend("the weights have changed")
+        variant = weights.variant
+        is_other = weights.revision != side.client.fingerprint.weights_revision
+        try:
+            if is_other and self._options.settings.namespace:  # which holds one fingerprint
+                variant = digest(weights.revision, variant)
+            elif is_other:
+                self._change_namespace(side, weights.revision)
+            self._start_actions(side)
+        except KvorumError as error:
+            self.bypass(f"the namespace of the new weights cannot be opened: {error}")
+            return
+        side.resume(variant)
+        if weights.is_private:
+            _LOG.warning("Kvorum cannot verify the weights: this engine shares no KV with others")
+        else:
+            message = "Kvorum detected other weights: namespace=%s variant=%s"
+            _LOG.info(message, side.client.namespace, variant[:16] or "none")
+
+    def _change_namespace(self, side: SchedulerSide, revision: str) -> None:
+        earlier = side.client
+        if side.actions:
+            side.actions.close()  # its queued work belongs to the earlier namespace
+            side.actions = None
+        side.connect(replace(earlier.fingerprint, weights_revision=revision))
+        earlier.close()
+
+    def _start_actions(self, side: SchedulerSide) -> None:
+        options = self._options
+        if options.request_params and side.actions is None:
+            store = options.settings.open_store()
+            limits = PinLimits(options.pin_ttl_max_s, options.pin_bytes_max)
+            side.actions = RequestActions(store, side.client, side.block_keys(), limits)
 
     # The workers' methods.
 

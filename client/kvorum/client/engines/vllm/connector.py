@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
@@ -65,7 +66,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
     def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[Scheduler, str]:
         config, settings = self._vllm_config, self._process_settings(0)
         session = identity.session_of(
-            config, self._page_tokens, formats, settings, self._options.weights_revision
+            config, self._page_tokens, formats, settings, self._monitor.revision
         )
         block_tokens = session.fingerprint.block_tokens
         page_bytes = max(page.page_bytes for page in formats.values())
@@ -89,6 +90,11 @@ class KvorumConnector(RouteConnector[Scheduler]):
         scheduler.shares_pages = config.cache_config.enable_prefix_caching
         scheduler.drops_last_page = draft is not None and draft.use_eagle()
         return scheduler, f"route=direct block_tokens={block_tokens}"
+
+    def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
+        """Internal: finish the saves. Few callers notice that a reset has failed."""
+        if self._scheduler:
+            self._scheduler.release_pages(call_workers)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
@@ -194,4 +200,6 @@ class KvorumConnector(RouteConnector[Scheduler]):
             rank = pp_rank * self._vllm_config.parallel_config.tensor_parallel_size + tp_rank
             settings = self._process_settings(1 + rank)
             self._worker = Worker(settings, self._kv, transfers.session, self._page_tokens, ranks)
+        if self._worker is not None and transfers.session is not None:
+            self._worker.use(transfers.session.fingerprint)
         return self._worker, transfers

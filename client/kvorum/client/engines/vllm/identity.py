@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import logging
 import math
 import secrets
 import socket
@@ -17,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Final
 
+import torch
 import vllm
 import vllm.envs
 from vllm.platforms import current_platform
@@ -30,6 +33,8 @@ from kvorum.client.engines.vllm.weights import digest
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
 
+_LOG: Final = logging.getLogger(__name__)
+
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 _MODEL_OPTIONS: Final = (
     "dtype",
@@ -40,6 +45,7 @@ _MODEL_OPTIONS: Final = (
 )
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
 _PLAIN_DTYPES: Final = ("auto", "float16", "bfloat16")
+_SCALES: Final = ("_k_scale", "_v_scale")
 _ADAPTERS_MAX: Final = 4_096
 _LIST_S: Final = 5.0
 
@@ -53,7 +59,7 @@ def page_format(
         (
             name,
             modules[name].get_attn_backend().get_name(),
-            getattr(modules[name], "isa", None),  # CPU kernels pack pages by instruction set
+            _instruction_set(modules[name]),
             str(tensor.dtype),
             tuple(tensor.shape[1:]),
         )
@@ -63,12 +69,31 @@ def page_format(
         device=next(iter(tensors.values())).device.type,
         layout=kv_cache_config.kv_cache_layout,
         layers=layers,
-        encodings=[encoding for name in tensors if (encoding := _encoding(modules[name]))],
+        encodings=_layer_encodings(modules, tensors),
         page_bytes=page_bytes,
         replicas=kv_cache_config.kv_tp_replicas,
         host=socket.gethostname(),
         prefix_caching=vllm_config.cache_config.enable_prefix_caching,
     )
+
+
+def _instruction_set(layer: Any) -> str | None:
+    """CPU kernels pack pages by instruction set."""
+    if not hasattr(layer, "isa") and layer.get_attn_backend().get_name() == "CPU_ATTN":
+        _warn_missing(type(layer).__name__, "isa")
+    return getattr(layer, "isa", None)
+
+
+def _layer_encodings(modules: Mapping[str, Any], tensors: Mapping[str, Any]) -> list[str]:
+    described = {name: _encoding(modules[name]) for name in tensors}
+    encodings = [encoding for encoding in described.values() if encoding]
+    # The index of sparse attention is FP8 whatever the type of the KV is. Leaving the usual variant
+    # unnamed keeps its namespaces.
+    if any(tensors[name].dtype == torch.uint8 for name in tensors if not described[name]):
+        variant = current_platform.fp8_dtype()
+        if variant != torch.float8_e4m3fn and str(variant) not in str(encodings):
+            encodings.append(f"uint8 {variant}")
+    return encodings
 
 
 def _encoding(layer: Any) -> str:
@@ -78,10 +103,21 @@ def _encoding(layer: Any) -> str:
         return f"{layer.get_state_dtype()} {layer.get_state_shape()} {layout}"
     if (dtype := getattr(layer, "kv_cache_dtype", "auto")) in _PLAIN_DTYPES:
         return ""
-    scales = [
-        getattr(layer, name).tolist() for name in ("_k_scale", "_v_scale") if hasattr(layer, name)
-    ]
-    return f"{dtype} {current_platform.fp8_dtype()} {scales}"  # AMD's MI300 has its own FP8
+    return f"{dtype} {current_platform.fp8_dtype()} {_scales(layer)}"  # AMD's MI300 has its own FP8
+
+
+def _scales(layer: Any) -> list[object]:
+    if all(hasattr(layer, name) for name in _SCALES):
+        return [getattr(layer, name).tolist() for name in _SCALES]
+    # Some layers keep their scales in the pages, but vLLM may also have renamed them.
+    _warn_missing(type(layer).__name__, " or ".join(_SCALES))
+    values = (getattr(layer, name, None) for name in dir(layer) if "scale" in name)
+    return [value.tolist() for value in values if isinstance(value, torch.Tensor)]
+
+
+@functools.cache
+def _warn_missing(layer: str, attribute: str) -> None:
+    _LOG.warning("Kvorum's fingerprint may be incomplete: vLLM's %s lacks %s", layer, attribute)
 
 
 def session_of(
@@ -214,7 +250,8 @@ def _model_settings(vllm_config: Any) -> dict[str, Any]:
     model = vllm_config.model_config
     config = _without(model.hf_config.to_dict(), _CONFIG_IGNORED)
     settings = {name: getattr(model, name) for name in _MODEL_OPTIONS}
-    settings |= {name: getattr(model.multimodal_config, name, None) for name in _MEDIA_OPTIONS}
+    media = model.multimodal_config
+    settings |= {name: getattr(media, name) if media else None for name in _MEDIA_OPTIONS}
     settings |= {"config": config, "cache_dtype": vllm_config.cache_config.cache_dtype}
     settings["draft"] = _draft(vllm_config)
     if "long_factor" in str(config):  # LongRoPE selects its factors by the maximum length
@@ -247,6 +284,10 @@ class RequestKeys:
     """Computes what separates the KV of requests with equal tokens. Thread-safe.
 
     With a `bypass_reason`, every request bypasses the cache.
+
+    Attributes:
+        variant: identifies weights that the fingerprint does not.
+        suspended: why every request bypasses the cache for now.
     """
 
     def __init__(self, vllm_config: Any, bypass_reason: str | None = None) -> None:
@@ -259,11 +300,8 @@ class RequestKeys:
         )
         self._lock = threading.Lock()
         self._adapters: dict[int, tuple[object, str]] = {}
-        self._generation = ""
-
-    def isolate(self) -> None:
-        """Give all later requests keys that no earlier request and no other engine has."""
-        self._generation = secrets.token_hex(16)
+        self.variant = ""
+        self.suspended: str | None = None
 
     def extras(self, request: Any) -> KeyExtras:
         """Return a request's key extras. It may read an adapter's files.
@@ -272,8 +310,8 @@ class RequestKeys:
             KvorumError: the request's KV cannot be identified, so it must bypass the cache.
             OSError: the adapter's files cannot be read.
         """
-        if self._bypass_reason:
-            raise FingerprintError(self._bypass_reason)
+        if reason := self._bypass_reason or self.suspended:
+            raise FingerprintError(reason)
         if request.prompt_embeds is not None or request.resumable:
             raise FingerprintError("the request has prompt embeddings or streaming input")
         if request.mm_features and not self._hashes_media:
@@ -281,7 +319,7 @@ class RequestKeys:
         adapter = self._adapter(request.lora_request) if request.lora_request else ""
         return KeyExtras(
             cache_salt=digest(request.cache_salt) if request.cache_salt else None,
-            adapter=self._generation + adapter or None,
+            adapter=self.variant + adapter or None,
             media=[
                 MediaHash(item.mm_position.offset, item.mm_position.length, digest(item.identifier))
                 for item in request.mm_features

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from vllm import tracing
 
-from kvorum.client import Client, KeyExtras
+from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
 from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.connector.request_params import RequestParams
@@ -75,6 +75,7 @@ class RequestState(Generic[Found]):
         lookup: the latest finished lookup.
         may_load: False once the request has pages, so that a failed load is not repeated.
         is_admitted: whether the whole prompt is to be saved.
+        is_outdated: whether the weights have changed since its lookup.
         worthwhile: the break-even decision for its hit.
         local_tokens: tokens found in vLLM's own cache.
         hit_tokens: end of the tokens that were offered to vLLM.
@@ -93,6 +94,7 @@ class RequestState(Generic[Found]):
     may_load: bool = True
     may_save: bool = True
     is_admitted: bool = False
+    is_outdated: bool = False
     worthwhile: bool | None = None
     local_tokens: int = 0
     hit_tokens: int = 0
@@ -131,6 +133,7 @@ class Planner(ABC, Generic[Found]):
         self.is_traced = False
         self.break_even = BreakEven()
         self._admission = SaveAdmission()
+        self._settings = settings
         self._uses_break_even = settings.break_even
         self._keys = keys
         self._threads = futures.ThreadPoolExecutor(_LOOKUP_THREADS, "kvorum-lookup")
@@ -150,10 +153,14 @@ class Planner(ABC, Generic[Found]):
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
 
+    @abstractmethod
+    def connect(self, fingerprint: Fingerprint) -> None:
+        """Replace `client` while no transfer runs; raises `KvorumError` and then keeps it."""
+
     def state(self, request: Any) -> RequestState[Found]:
         """Return a request's state. A new or preempted request starts its lookup."""
         state = self._states.get(request.request_id)
-        if state is None or state.preemptions != request.num_preemptions:
+        if state is None or state.is_outdated or state.preemptions != request.num_preemptions:
             given = (
                 request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
             )
@@ -195,14 +202,7 @@ class Planner(ABC, Generic[Found]):
             )
         if (state := self._states.get(request.request_id)) is None:
             return None
-        is_filed = state.params.user is not None and state.params.save
-        if (
-            self.actions
-            and is_filed
-            and timing.prefill_started_s
-            and (extras := self._extras(state))
-        ):
-            self.actions.file(request, state.params, extras)
+        self._file(state, timing)
         return {"kvorum": {"error": state.error}} if state.error else None
 
     def forget(self, request_id: str) -> None:
@@ -212,12 +212,25 @@ class Planner(ABC, Generic[Found]):
                 state.pending.cancel()
             self._count_unsaved(state.complete_tokens - state.saved_tokens)
 
-    def isolate(self) -> None:
-        """Stop sharing blocks with earlier requests and other engines."""
-        self._keys.isolate()
-        for state in self._states.values():
+    @property
+    def is_suspended(self) -> bool:
+        """Whether every request bypasses the cache until `resume`."""
+        return self._keys.suspended is not None
+
+    def resume(self, variant: str) -> None:
+        """Look waiting and later requests up with the keys of a variant of the weights."""
+        self._keys.variant = variant
+        self._keys.suspended = None
+
+    def suspend(self, reason: str) -> None:
+        """Start no more transfers under the present keys."""
+        for request_id, state in self._states.items():
+            if self._poll(state):  # without a lookup it has saved nothing
+                self._file(state, self._timings.get(request_id))
             state.pending = state.lookup = None
             state.may_load = state.may_save = False
+            state.is_outdated = True
+        self._keys.suspended = reason
 
     def close(self) -> None:
         """End the lookups and close the client."""
@@ -226,6 +239,13 @@ class Planner(ABC, Generic[Found]):
         if self.actions:
             self.actions.close()
         self.client.close()
+
+    def _file(self, state: RequestState[Found], timing: Timing | None) -> None:
+        """File the blocks that a request may have saved under its user."""
+        has_run = timing is not None and timing.prefill_started_s
+        is_filed = state.params.user is not None and state.params.save
+        if self.actions and is_filed and has_run and (extras := self._extras(state)):
+            self.actions.file(state.request, state.params, extras)
 
     def _parse(self, given: object) -> tuple[RequestParams, str | None]:
         """Return a request's parameters, and why they are ignored."""
@@ -300,7 +320,8 @@ class Planner(ABC, Generic[Found]):
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
             return Lookup(found, extras, started_s)
         except (KvorumError, OSError) as error:
-            self._warn_once("request bypasses Kvorum: %s", str(error))
+            if not self.is_suspended:  # the connector has logged that
+                self._warn_once("request bypasses Kvorum: %s", str(error))
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum lookup failed")
         return None

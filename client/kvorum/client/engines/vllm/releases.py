@@ -6,6 +6,7 @@ Differences are detected by feature, not by version number, so that nightly buil
 from __future__ import annotations
 
 import importlib
+import inspect
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
@@ -22,11 +23,20 @@ _CONNECTORS: Final = "distributed.kv_transfer.kv_connector.v1"
 NEEDS: Final = {
     f"{_CONNECTORS}.base:KVConnectorBase_V1": "_kv_cache_manager get_handshake_metadata "
     "set_xfer_handshake_metadata_pp_aware build_connector_worker_meta get_finished on_new_request "
-    "get_block_ids_with_load_errors has_pending_push_work has_pending_block_frees reset_cache",
+    "get_block_ids_with_load_errors has_pending_push_work has_pending_block_frees reset_cache "
+    "bind_kv_cache_manager",
     f"{_CONNECTORS}.base:SupportsHMA": "request_finished_all_groups",
     f"{_CONNECTORS}.base:KVConnectorHandshakeMetadata": "",
     f"{_CONNECTORS}.base:KVConnectorWorkerMetadata": "aggregate",
-    "config:ModelConfig": "is_prefix_caching_supported is_hybrid model_weights",
+    "config:ModelConfig": "is_prefix_caching_supported is_hybrid is_moe model_weights",
+    "config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate",
+    "config:VllmConfig": "instance_id offload_config",
+    "model_executor.layers.attention:Attention": "kv_cache_dtype",
+    "model_executor.layers.attention:MLAAttention": "kv_cache_dtype",
+    "model_executor.layers.mamba.abstract:MambaBase": "get_state_dtype get_state_shape",
+    "v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache usage",
+    "v1.engine.core:EngineCore": "collective_rpc model_executor reset_encoder_cache",
+    "v1.engine.core:EngineCoreProc": "input_queue",
     "config:KVTransferConfig": "kv_load_failure_policy",
     "tracing:extract_trace_context": "",
     "tracing:instrument_manual": "",
@@ -53,14 +63,18 @@ TIER_NEEDS: Final = {
 
 def check(needs: Mapping[str, str] = NEEDS) -> None:
     """Raise `InvalidArgumentError` if vLLM is too old, or untested and lacks one of `needs`."""
-    match = re.match(r"(\d+)\.(\d+)\.\d", vllm.__version__)  # a build without tags is 0.1.devN
-    release = match and (int(match[1]), int(match[2]))
+    release = _release()
     if release and release < OLDEST:
         raise _unsupported("it is too old")
     if not release or release > NEWEST:
         missing = [name for path, names in needs.items() for name in _missing(path, names)]
         if missing:
             raise _unsupported(f"it lacks {', '.join(missing)}")
+
+
+def _release() -> tuple[int, int] | None:
+    match = re.match(r"(\d+)\.(\d+)\.\d", vllm.__version__)  # a build without tags is 0.1.devN
+    return (int(match[1]), int(match[2])) if match else None
 
 
 def check_implemented(*classes: Any) -> None:
@@ -84,7 +98,7 @@ def _missing(path: str, attributes: str) -> list[str]:
         cls = getattr(importlib.import_module(f"vllm.{module}"), name)
     except (ImportError, AttributeError):
         return [name]
-    assigned = getattr(getattr(cls.__init__, "__code__", None), "co_names", ())
+    assigned = getattr(getattr(inspect.unwrap(cls.__init__), "__code__", None), "co_names", ())
     present = {*dir(cls), *getattr(cls, "__dataclass_fields__", ()), *assigned}
     return [f"{name}.{attribute}" for attribute in attributes.split() if attribute not in present]
 
@@ -132,7 +146,11 @@ def skips_loads(request: Any) -> bool:
 
 def lookahead_tokens(vllm_config: Any) -> int:
     """Return the tokens after a block that vLLM includes in its hash, for a draft model's KV."""
-    return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))  # since 0.34
+    if hasattr(vllm_config, "num_hash_lookahead_tokens"):  # since 0.34
+        return int(vllm_config.num_hash_lookahead_tokens)
+    if vllm_config.speculative_config and (_release() or OLDEST) > NEWEST:
+        raise _unsupported("it lacks VllmConfig.num_hash_lookahead_tokens")
+    return 0
 
 
 def offloads_pipeline_stages() -> bool:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import numpy as np
 
-from kvorum.client import Hit, KeyExtras
+from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.identity import RequestKeys
@@ -29,6 +29,7 @@ from kvorum.client.engines.vllm.messages import (
 )
 from kvorum.client.engines.vllm.planner import BYTES_PER_S_MIN, Lookup, Planner, RequestState
 from kvorum.client.engines.vllm.requests import BlockKeys
+from kvorum.client.engines.vllm.worker import finish_saves
 from kvorum.client.prompts.chains import ChainOps
 
 _SAVE_BASE_S: Final = 10.0
@@ -50,6 +51,7 @@ class _RunningLoad:
 class _RunningSave:
     state: RequestState[Hit]
     pages: list[Any]
+    holds_pages: bool = True
     results: list[SaveResult] = field(default_factory=list)
     started_s: float = field(default_factory=time.monotonic)
 
@@ -165,10 +167,23 @@ class Scheduler(Planner[Hit]):
 
         return BlockKeys(keys, keys, self._page_bytes * self._block_pages * parts)
 
-    def isolate(self) -> None:
-        """Stop sharing blocks with earlier requests and other engines."""
-        super().isolate()
+    def connect(self, fingerprint: Fingerprint) -> None:
+        """Replace the client. The workers replace theirs in the next step."""
+        self.client = self._settings.open_client(fingerprint)
+        self._session = self._session._replace(fingerprint=fingerprint)
+
+    def suspend(self, reason: str) -> None:
+        """Start no more transfers under the present keys."""
+        super().suspend(reason)
         self._saved_pages.clear()
+
+    def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
+        """Wait for the saves, and release their pages without the step that reports them."""
+        if self._held_pages:
+            last_id = min(call_workers(finish_saves, args=(self._session.writer,)))
+            for save_id, save in self._saves.items():
+                if save_id <= last_id:
+                    self._release(save, 0.0)
 
     @property
     def is_saving(self) -> bool:
@@ -178,7 +193,9 @@ class Scheduler(Planner[Hit]):
     @property
     def holds_free_pages(self) -> bool:
         """Whether saves hold pages that no request uses."""
-        return any(save.pages[-1].ref_cnt == 1 for save in self._saves.values())
+        return any(
+            save.holds_pages and save.pages[-1].ref_cnt == 1 for save in self._saves.values()
+        )
 
     def _find(self, tokens: list[int], extras: KeyExtras) -> Hit:
         return unmetered(self.client.lookup(tokens, extras=extras))
@@ -244,9 +261,14 @@ class Scheduler(Planner[Hit]):
             save.state.may_save = False  # no lookup could reach the blocks after a missing one
             self._count_unsaved(pages * self._page_tokens)
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
-        self._mark_saved(save.pages, time.monotonic() if is_stored else 0.0)
-        self._held_pages -= pages
-        self._pool.free_blocks(reversed(save.pages))
+        self._release(save, time.monotonic() if is_stored else 0.0)
+
+    def _release(self, save: _RunningSave, stored_s: float) -> None:
+        if save.holds_pages:
+            save.holds_pages = False
+            self._mark_saved(save.pages, stored_s)
+            self._held_pages -= len(save.pages)
+            self._pool.free_blocks(reversed(save.pages))
 
     def _end_load(self, result: LoadResult) -> None:
         running = self._loads.get(result.request_id)

@@ -5,14 +5,19 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
+import safetensors
 import vllm.envs
 from huggingface_hub import constants
+from vllm.logger import init_logger
 
 from kvorum.core.errors import FingerprintError
+
+_LOG: Final = init_logger("vllm.kvorum")
 
 _OTHER_WEIGHTS: Final = (".bin", ".pt", ".pth", ".gguf")
 _SUFFIXES_BY_FORMAT: Final = {"pt": (".pt",), "npcache": (".bin",), "tensorizer": (".tensors",)}
@@ -26,7 +31,12 @@ def digest(*values: object) -> str:
 
 
 def model_digest(model: Any, load: Any) -> str:
-    """Identify the weights of a `ModelConfig` that was loaded with a `LoadConfig`.
+    """Return the digest of `model_files`."""
+    return files_digest(model_files(model, load))
+
+
+def model_files(model: Any, load: Any) -> list[Path]:
+    """Return the weight files of a `ModelConfig` that was loaded with a `LoadConfig`.
 
     Raises:
         FingerprintError: they are not in files on this machine.
@@ -45,7 +55,7 @@ def model_digest(model: Any, load: Any) -> str:
             field="weights_revision",
             hint="set weights_revision in kv_connector_extra_config to a text that identifies them",
         )
-    return files_digest(list(dict.fromkeys(file for files in found for file in files)))
+    return list(dict.fromkeys(file for files in found for file in files))
 
 
 def weight_files(
@@ -75,7 +85,11 @@ def _snapshot(name: str, revision: str | None, cache: str | None) -> Path:
         from vllm.model_executor.model_loader import weight_utils  # noqa: PLC0415  # rarely used
 
         return Path(weight_utils.maybe_download_from_modelscope(name, revision))
-    folder, commit = f"models--{name.replace('/', '--')}", str(revision or "main")
+    folder = f"models--{name.replace('/', '--')}"
+    commit = str(revision or "main")
+    # Another engine may have moved the branch since. A commit is valid only for its own repository.
+    if getattr(revision, "_repo_id", None) in (None, name):
+        commit = getattr(revision, "resolved", commit)
     repositories = [
         Path(root, folder).expanduser() for root in (cache, constants.HF_HUB_CACHE) if root
     ]
@@ -85,21 +99,64 @@ def _snapshot(name: str, revision: str | None, cache: str | None) -> Path:
     return repositories[0] / "snapshots" / commit
 
 
+def is_local(location: str) -> bool:
+    """Return whether a model is a path, as opposed to something that vLLM downloads."""
+    return Path(location).expanduser().exists()
+
+
+def changed_since(location: str, files: list[Path], time_ns: int) -> bool:
+    """Return whether a local model's files, or the path to them, were replaced after a time."""
+    if not is_local(location):
+        return False
+    paths = {path for file in files for path in (file, *file.absolute().parents)}
+    changes = [file.stat().st_ctime_ns for file in files if not _hub_digest(file)]
+    changes += [path.lstat().st_ctime_ns for path in paths if path.is_symlink()]
+    directory = files[0].parent.stat()
+    if directory.st_ctime_ns != directory.st_mtime_ns:  # renamed; a new entry would change both
+        changes.append(directory.st_ctime_ns)
+    return max(changes) > time_ns
+
+
+def tensor_names(files: list[Path]) -> set[str]:
+    """Return the names of the tensors in safetensors files; none for another format."""
+    names: set[str] = set()
+    for file in files:
+        try:
+            with safetensors.safe_open(file, "numpy") as tensors:
+                names.update(tensors.keys())
+        except (safetensors.SafetensorError, OSError):
+            return set()
+    return names
+
+
 def files_digest(files: list[Path]) -> str:
     """Return a digest of the files' contents, in order."""
     with ThreadPoolExecutor(_HASH_THREADS) as pool:
         return "sha256:" + digest(*pool.map(_file_digest, files))
 
 
+def _hub_digest(file: Path) -> str | None:
+    """Return the SHA-256 by which the Hub's cache names a large file.
+
+    That name may be in the middle of a chain of links, whose end has the file's Xet hash.
+    """
+    while file.is_symlink() and file.exists():
+        file = file.parent / file.readlink()
+        if file.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", file.name):
+            return file.name
+    return None
+
+
 def _file_digest(file: Path) -> str:
+    if recorded := _hub_digest(file):
+        return recorded
     target = file.resolve()
-    if target.parent.name == "blobs" and len(target.name) == 64:
-        return target.name  # the Hub's cache names a large file by its SHA-256
     status = target.stat()
     return _content_digest(target, (status.st_ino, status.st_size, status.st_ctime_ns))
 
 
 @functools.lru_cache(maxsize=1_024)
 def _content_digest(file: Path, _version: object) -> str:
+    _LOG.info("Kvorum is hashing weights: file=%s bytes=%d", file, file.stat().st_size)
     with file.open("rb") as data:
         return hashlib.file_digest(data, "sha256").hexdigest()

@@ -6,17 +6,19 @@ the memory. The windows of a load are fetched in parallel, and those of a save a
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import threading
 import time
+import weakref
 from collections import deque
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.client import Client
+from kvorum.client import Client, Fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
     Load,
@@ -36,6 +38,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
+_WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
+"""The workers of this process, by their session's writer."""
 
 
 @dataclass(slots=True)
@@ -51,7 +55,7 @@ class _RunningLoad:
 
 
 class Worker:
-    """The transfers of one rank. vLLM's thread calls the public methods, which never block.
+    """The transfers of one rank. vLLM's thread calls the public methods; a step never blocks.
 
     Args:
         settings: the connector's options.
@@ -88,13 +92,24 @@ class Worker:
         self._load_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
-        self._client: Future[Client] = self._saver.submit(
-            settings.open_client, fingerprint, part, session.writer
-        )
+        self._open = functools.partial(settings.open_client, part=part, writer=session.writer)
+        self._fingerprint = fingerprint
+        self._client: Future[Client] = self._saver.submit(self._open, fingerprint)
+        self._saves: set[Future[None]] = set()
+        self._last_save_id = -1
         self._local = threading.local()
         self._lock = threading.Lock()
         self._loaded: deque[tuple[LoadResult, list[int]]] = deque()
         self._saved: deque[SaveResult] = deque()
+        _WORKERS[session.writer] = self
+
+    def use(self, fingerprint: Fingerprint) -> None:
+        """Follow the scheduler, which changes the fingerprint only while no transfer runs."""
+        if fingerprint.weights_revision != self._fingerprint.weights_revision:
+            earlier = self._client
+            self._fingerprint = fingerprint
+            self._client = self._saver.submit(self._open, fingerprint)
+            self._saver.submit(_close, earlier)
 
     def start_load(self, load: Load) -> None:
         """Queue the windows of a load."""
@@ -106,10 +121,19 @@ class Worker:
 
     def start_save(self, save: Save) -> None:
         """Queue a save, unless another rank stores the same KV."""
+        self._last_save_id = save.save_id
         if self._is_writer:
-            self._saver.submit(self._run_save, save, self._kv.record_event(), time.monotonic())
+            after = self._kv.record_event()
+            running = self._saver.submit(self._run_save, save, after, time.monotonic())
+            self._saves.add(running)
+            running.add_done_callback(self._saves.discard)
         else:
             self._saved.append(SaveResult(save.save_id, is_stored=True, seconds=0.0))
+
+    def finish_saves(self) -> int:
+        """Wait for the saves until their deadlines, and return the id of the last one."""
+        wait(self._saves.copy())
+        return self._last_save_id
 
     def take_results(self) -> tuple[Results, set[int]]:
         """Return the transfers that ended since the last call, and the pages that did not load."""
@@ -123,8 +147,7 @@ class Worker:
         self._loader.shutdown(cancel_futures=True)
         self._shared.close()
         self._saver.shutdown()
-        if self._client.exception() is None:
-            self._client.result().close()
+        _close(self._client)
 
     def _buffer(self) -> StagingBuffer:
         if not hasattr(self._local, "buffer"):
@@ -206,6 +229,17 @@ class Worker:
             deadline_s=_remaining_s(deadline),
         )
         return bool(result)
+
+
+def finish_saves(_vllm_worker: object, writer: str) -> int:
+    """Run `Worker.finish_saves` in one of vLLM's workers."""
+    worker = _WORKERS.get(writer)
+    return worker.finish_saves() if worker else -1
+
+
+def _close(client: Future[Client]) -> None:
+    if client.exception() is None:
+        client.result().close()
 
 
 def _remaining_s(deadline: float) -> float:

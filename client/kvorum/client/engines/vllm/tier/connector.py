@@ -28,6 +28,7 @@ from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.tier import cpu
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
+from kvorum.client.engines.vllm.weight_updates import WeightsId
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
@@ -105,6 +106,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             routes.SHARED_MEMORY, f"vllm_offload_{self._kv_transfer_config.engine_id}.mmap"
         )
         self._copying: set[int] = set()
+        self._is_reset = False
 
     def shutdown(self) -> None:
         """Finish the saves and release the host cache."""
@@ -143,7 +145,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
                 layout.canonical_layout,
                 layout.replicated_layout,
             ),
-            self._options.weights_revision,
+            self._monitor.revision,
             is_portable=layout.canonical_layout,
         )
         row_tokens = max(group.tokens for group in groups.values())
@@ -156,6 +158,18 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
         return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
 
+    def use_weights(self, weights: WeightsId) -> None:
+        """Also empty the host cache, which a plain reset of the prefix cache keeps."""
+        self.reset_cache()
+        super().use_weights(weights)
+
+    def reset_cache(self) -> bool:
+        """Empty the host cache. vLLM allows that only once between two steps."""
+        if not self._is_reset:
+            self._is_reset = True
+            super().reset_cache()
+        return True
+
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
@@ -164,7 +178,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         if not scheduler or not scheduler.match(request, num_computed_tokens, may_load=may_load):
             return None, False
         match = super().get_num_new_matched_tokens
-        if scheduler.state(request).is_remote:
+        if scheduler.state(request).is_remote or scheduler.is_suspended:
             match = lambda *arguments: self.connector_scheduler.get_num_new_matched_tokens(  # noqa: E731
                 *arguments, max_num_new_tokens=0
             )
@@ -185,6 +199,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         if self._scheduler:
             self._scheduler.observe_step(scheduler_output)
         copies = super().build_connector_meta(scheduler_output)
+        self._is_reset = False
         self._copying.update(copies.store_jobs)
         return copies
 

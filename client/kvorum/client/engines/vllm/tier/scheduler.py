@@ -16,8 +16,8 @@ from typing import Any, Final
 from vllm.v1.kv_offload.base import get_offload_group_idx
 from vllm.v1.kv_offload.tiering.base import JobResult
 
-from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.keyed import count_pieces
+from kvorum.client import Fingerprint, KeyExtras
+from kvorum.client.engines.connector.keyed import KeyedStore, count_pieces
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.identity import RequestKeys
@@ -201,9 +201,15 @@ class TierScheduler(Planner[StoredRows]):
         super().forget(request_id)
         self._loaded.pop(request_id, None)
 
-    def isolate(self) -> None:
-        """Stop sharing rows with earlier requests and other engines."""
-        super().isolate()
+    def connect(self, fingerprint: Fingerprint) -> None:
+        """Replace the client."""
+        self._rows.store = KeyedStore(self._settings, fingerprint, self._rows.store.tokens_per_key)
+        self.client = self._rows.store.client
+
+    def suspend(self, reason: str) -> None:
+        """Start no more transfers under the present keys."""
+        super().suspend(reason)
+        self._loaded.clear()
         self._saved_slots.clear()
 
     def close(self) -> None:

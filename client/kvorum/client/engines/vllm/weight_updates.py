@@ -1,0 +1,251 @@
+"""Detects that an engine's weights have changed, and identifies the new ones.
+
+vLLM does not notify a connector of an update, and RL frameworks add their own ways to make one.
+So every call to the workers and every reset of the prefix cache counts as a possible update. Before
+the next request is scheduled, the workers then checksum the weights in their memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm.loaded_weights import checksum_weights
+from kvorum.core.errors import KvorumError
+
+_LOG: Final = logging.getLogger(__name__)
+
+_READ_ONLY_CALLS: Final = (
+    "compute_weight_checksums",
+    "flush_aux_output",
+    "get_model_inspection",
+    "has_incomplete_weight_update",
+    "release_late_interaction_query_cache",
+    "synchronize_device",
+)
+_CHECKPOINTS_MAX: Final = 8
+"""Checkpoints of one engine that get a namespace. An RL loop would otherwise create thousands."""
+
+
+class WeightsId(NamedTuple):
+    """The identity of an engine's weights.
+
+    Attributes:
+        revision: their `Fingerprint.weights_revision`.
+        variant: separates the keys of different weights that have this revision.
+        is_private: whether no other engine can have this identity.
+    """
+
+    revision: str
+    variant: str = ""
+    is_private: bool = False
+
+
+class WeightsListener(Protocol):
+    """The connector. All calls come from the scheduler's thread, between two steps."""
+
+    def use_weights(self, identity: WeightsId) -> None:
+        """Share KV under another identity. vLLM's KV cache is empty."""
+
+    def bypass(self, reason: str) -> None:
+        """Neither load nor save until `use_weights`."""
+
+    def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
+        """Release the pages that would make a reset of the prefix cache fail."""
+
+
+class WeightMonitor:
+    """Intercepts calls of the engine core and the scheduler, whose constructors are its callers.
+
+    Attributes:
+        revision: identifies the weights that the engine was started with.
+        listener: set once the connector has started.
+
+    Raises:
+        FingerprintError: there is no `revision`, and the weights are not in local files.
+    """
+
+    def __init__(self, vllm_config: Any, kv_cache_manager: Any, revision: str | None) -> None:
+        self.listener: WeightsListener | None = None
+        self._config = vllm_config
+        self._cache = kv_cache_manager
+        self._scheduler = _caller_with("schedule")
+        self._core = _caller_with("model_executor")
+        # Only an engine core in a process of its own has this queue.
+        self._is_in_process = not hasattr(self._core, "input_queue")
+        self._is_cache_empty = True
+        self._may_have_changed = False
+        self._epoch = secrets.token_hex(16)
+        """Stands for the weights that no checksum covers. Each call to the workers changes it."""
+        self._current, _ = self._checksum()
+        """The checksum that all KV in vLLM's cache belongs to; empty if that KV is mixed."""
+        self._revisions: dict[str, str] = {}
+        """The revision of each checksum whose weights came from a known checkpoint."""
+        self._tensor_names: set[str] = set()
+        self.revision = revision or self._identify_start()
+        self._revisions[self._current] = self.revision
+        _intercept(self._scheduler, "schedule", self._schedule)
+        _intercept(self._cache, "reset_prefix_cache", self._reset)
+        if self._core is None:
+            _LOG.warning("Kvorum found no engine core, and detects weight updates only by a reset")
+            return
+        _intercept(self._core, "collective_rpc", self._call_workers)
+        if self._is_in_process:
+            _intercept(self._scheduler, "add_request", self._add_request)
+
+    def _identify_start(self) -> str:
+        model = self._config.model_config
+        files = weights.model_files(model, self._config.load_config)
+        revision = weights.files_digest(files)
+        created_ns = str(self._config.instance_id)  # vLLM sets it before it loads the weights
+        if created_ns.isdigit() and weights.changed_since(model.model, files, int(created_ns)):
+            _LOG.warning(
+                "the weight files changed while vLLM started, so Kvorum uses a separate namespace"
+            )
+            return f"in memory {self._current}"
+        self._tensor_names = weights.tensor_names(files)
+        return revision
+
+    def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        # A paused or sleeping engine reports no requests. Its weights may not be readable.
+        if self._may_have_changed and self.listener and self._scheduler.has_unfinished_requests():
+            self._check(self.listener)
+        output = schedule(*args, **kwargs)
+        if self._cache.usage:
+            self._is_cache_empty = False
+        return output
+
+    def _add_request(self, add_request: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Check before each batch, because the user can write to the model without any call."""
+        if not self._scheduler.has_unfinished_requests():
+            self._may_have_changed = True
+        return add_request(*args, **kwargs)
+
+    def _reset(self, reset: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        self._may_have_changed = True
+        if self._is_in_process:  # its user may have written to the model directly
+            self._epoch = secrets.token_hex(16)
+        self._release_pages()
+        is_reset = reset(*args, **kwargs)
+        if is_reset:
+            self._is_cache_empty = True
+        return is_reset
+
+    def _release_pages(self) -> None:
+        if self.listener and self._core is not None and not self._scheduler.running:
+            self.listener.release_pages(self._core.model_executor.collective_rpc)
+
+    def _call_workers(
+        self,
+        call: Callable[..., Any],
+        method: object,
+        timeout: float | None = None,
+        args: Any = (),
+        kwargs: Any = None,
+    ) -> Any:
+        if method not in _READ_ONLY_CALLS:  # first, because a call that fails may have written too
+            self._may_have_changed = True
+            self._epoch = secrets.token_hex(16)
+        started_ns = time.time_ns()
+        results = call(method, timeout, args, kwargs)
+        if method == "reload_weights":
+            with contextlib.suppress(KvorumError, OSError, LookupError, TypeError, ValueError):
+                self._identify_reload(started_ns, *args, **(kwargs or {}))
+        return results
+
+    def _identify_reload(
+        self,
+        started_ns: int,
+        weights_iterator: object = None,
+        weights_path: str | None = None,
+        is_checkpoint_format: bool = True,
+    ) -> None:
+        """Give reloaded weights the revision of an engine that starts from the same files."""
+        is_from_files = weights_iterator is None and is_checkpoint_format
+        if not (is_from_files and self._tensor_names) or len(self._revisions) >= _CHECKPOINTS_MAX:
+            return
+        # Workers in other processes have their own copy of the configuration.
+        model, load = self._core.model_executor.collective_rpc(_weight_source)[0]
+        if not weights.is_local(model.model):
+            return  # vLLM does not record which commit of a repository it reloaded
+        files = weights.model_files(model, load)
+        if weights.tensor_names(files) != self._tensor_names:
+            return  # a partial checkpoint leaves some of the earlier weights
+        revision = weights.files_digest(files)
+        if not weights.changed_since(model.model, files, started_ns):
+            checksum, _ = self._checksum()
+            self._revisions.setdefault(checksum, revision)
+
+    def _check(self, listener: WeightsListener) -> None:
+        self._may_have_changed = False
+        if not self._current and not self._has_no_kv():
+            return
+        checksum, is_complete = self._checksum()
+        if checksum == self._current:
+            return
+        if not self._has_no_kv():
+            self._current = ""
+            listener.bypass(
+                "the weights may have changed, and vLLM still has KV of the earlier ones; "
+                "call reset_prefix_cache()"
+            )
+            return
+        self._current = checksum
+        if self._core is not None and self._config.model_config.multimodal_config:
+            self._core.reset_encoder_cache()  # KV is computed from these outputs of the old weights
+        if revision := self._revisions.get(checksum):
+            listener.use_weights(WeightsId(revision))
+        else:
+            revision = f"updated from {weights.digest(self.revision)}"
+            listener.use_weights(WeightsId(revision, checksum, is_private=not is_complete))
+
+    def _has_no_kv(self) -> bool:
+        if self._config.cache_config.enable_prefix_caching:
+            return self._is_cache_empty
+        self._release_pages()
+        return not self._cache.usage
+
+    def _checksum(self) -> tuple[str, bool]:
+        """Return the checksum of all ranks, and whether equal weights have an equal one."""
+        ranks = self._core.model_executor.collective_rpc(checksum_weights) if self._core else []
+        if not ranks or None in ranks:
+            return secrets.token_hex(32), False
+        # vLLM divides experts among data-parallel engines, and prefetching reuses layers' memory.
+        is_elsewhere = (
+            self._config.parallel_config.data_parallel_size > 1 and self._config.model_config.is_moe
+        ) or self._config.offload_config.prefetch.offload_group_size > 0
+        if is_elsewhere or not all(rank.is_complete for rank in ranks):
+            return weights.digest(ranks, self._epoch), False
+        return weights.digest(ranks), True
+
+
+def _weight_source(worker: Any) -> tuple[Any, Any]:
+    """Run in a worker, and return the configuration that it last loaded weights with."""
+    model = worker.vllm_config.model_config
+    source = SimpleNamespace(model=model.model, model_weights=model.model_weights, revision=None)
+    return source, worker.vllm_config.load_config
+
+
+def _caller_with(attribute: str) -> Any:
+    """Return the nearest calling object that has an attribute. vLLM passes none to a connector."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if hasattr(caller := frame.f_locals.get("self"), attribute):
+            return caller
+        frame = frame.f_back
+    return None
+
+
+def _intercept(target: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a method of one object by `wrapper`, whose first argument is that method."""
+    method = getattr(target, name)
+    # vLLM converts the arguments of a remote call by the method's signature.
+    setattr(target, name, functools.wraps(method)(functools.partial(wrapper, method)))
