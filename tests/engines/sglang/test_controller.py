@@ -30,6 +30,7 @@ from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
 from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.mem_cache.pool_host import HostPoolGroup, PoolEntry
 from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.runtime_context import get_context, get_parallel
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
@@ -201,3 +202,29 @@ def test_shared_kv_without_a_ranks_own_state_is_a_miss(open_rank):
     expected = {"kv": STORED_PAGES, "mamba": 0}
     eventually(lambda: look_up(second).query_pool_hit_pages == expected, "only the KV is found")
     assert look_up(second).storage_hit_count == 0
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        "begin_weight_update",
+        "load_weights_from_distributed",
+        "update_weights_from_disk",
+        "update_weights_from_ipc",
+        "update_weights_from_tensor",
+    ],
+)
+def test_a_server_neither_loads_nor_stores_after_an_update(open_rank, caplog, update):
+    controller = open_rank(0, {"kv": hicache.mha_pool})
+    back_up(controller)
+    restore(controller)
+    with pytest.raises(AttributeError):  # there is no model, but a failed update counts too
+        getattr(WeightUpdater, update)(None)
+
+    assert "bypasses Kvorum" in caplog.text
+    for outdated in (controller, open_rank(0, {"kv": hicache.mha_pool})):
+        backend = outdated.storage_backend
+        assert look_up(outdated).storage_hit_count == 0
+        assert backend.get(get_storage_hash_str(TOKENS, page_size=PAGE_TOKENS)[0]) is None
+        backend.batch_set_v1(["new"], torch.arange(PAGE_TOKENS))
+        assert backend._store.sizes(backend._pools["kv"].keys(["new"])) == [0]

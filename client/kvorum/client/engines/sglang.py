@@ -27,6 +27,7 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
 from kvorum.client.buffers.tensors import byte_view
+from kvorum.client.engines import sglang_updates
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError
@@ -103,6 +104,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         )
         fingerprint = keyed_fingerprint(config.model_name, page_format)
         self._store = KeyedStore(self._settings, fingerprint, page_tokens)
+        sglang_updates.watch(self._store.client.namespace)
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)
 
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
@@ -120,6 +122,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
 
     def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:  # noqa: ARG002
         """Return how many leading pages are present, and lease them."""
+        if self._is_outdated():
+            return 0
         return [*self._store.exists(self._pools[PoolName.KV].keys(keys)), False].index(False)
 
     def batch_exists_v2(
@@ -146,7 +150,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> dict[str, list[bool]]:
         """Load pages directly into their pools."""
-        return self._transfer(self._store.get, transfers)
+        return self._transfer(self._get, transfers)
 
     def batch_set_v2(
         self,
@@ -163,7 +167,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> list[bool]:
         """Load pages directly into the host pool."""
-        return self._store.get(self._pools[PoolName.KV].pages(keys, host_indices))
+        return self._get(self._pools[PoolName.KV].pages(keys, host_indices))
 
     def batch_set_v1(
         self,
@@ -189,7 +193,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
     ) -> list[torch.Tensor | None]:
         """Load pages into flat tensors, or into new ones; None for a miss."""
         pages = target_locations or [self.mem_pool_host.get_dummy_flat_data_page() for _ in keys]
-        found = self._store.get(self._flat_pages(keys, pages))
+        found = self._get(self._flat_pages(keys, pages))
         return [page if is_found else None for page, is_found in zip(pages, found, strict=True)]
 
     def set(
@@ -236,8 +240,16 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
         )
 
+    def _is_outdated(self) -> bool:
+        return sglang_updates.is_outdated(self._store.client.namespace)
+
+    def _get(self, pages: Sequence[Value]) -> list[bool]:
+        return [False] * len(pages) if self._is_outdated() else self._store.get(pages)
+
     def _put(self, pages: Sequence[Value]) -> list[bool]:
         """Store the missing pages: SGLang also backs up those that another server has stored."""
+        if self._is_outdated():
+            return [True] * len(pages)  # as if evicted at once; SGLang logs every failed write
         sizes = self._store.sizes([page.key for page in pages])
         missing = [page for page, size in zip(pages, sizes, strict=True) if not size]
         stored = iter(self._store.put(missing))
