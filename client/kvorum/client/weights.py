@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import weakref
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -21,21 +22,42 @@ _digests = weakref.WeakKeyDictionary[torch.nn.Module, tuple[dict[str, Hashable],
 def weights_checksum(model: torch.nn.Module) -> str:
     """Return "sha256:" and the SHA-256 of every weight's name, type, shape and bytes.
 
-    The result is cached until a weight changes. Raises `FingerprintError` if a weight is not in
-    memory, for example because it was offloaded to disk.
+    The result is cached until a weight changes. Raises `FingerprintError` if a weight is neither in
+    memory nor offloaded by accelerate.
     """
     tensors = {name: tensor.detach() for name, tensor in model.state_dict().items()}
     state = checksums(tensors)
     if model not in _digests or _digests[model][0] != state:
-        _digests[model] = (state, tensors_checksum(tensors))
+        loaded = (
+            (name, _offloaded(model, name) if tensor.is_meta else tensor)
+            for name, tensor in sorted(tensors.items())
+        )
+        _digests[model] = (state, _sha256(loaded))
     return _digests[model][1]
+
+
+def _offloaded(model: torch.nn.Module, name: str) -> torch.Tensor:
+    """Read a weight from where `device_map` put it; return its placeholder if that is unknown."""
+    path, _, attribute = name.rpartition(".")
+    placeholder = getattr(model.get_submodule(path), attribute)
+    parts = name.split(".")
+    for depth in reversed(range(len(parts))):
+        hook = getattr(model.get_submodule(".".join(parts[:depth])), "_hf_hook", None)
+        for inner in getattr(hook, "hooks", [hook]):
+            if (stored := getattr(inner, "weights_map", None)) is not None:
+                with contextlib.suppress(KeyError):
+                    return stored[".".join(parts[depth:])].to(placeholder.dtype)
+    return placeholder
 
 
 def tensors_checksum(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> str:
     """Return the SHA-256 of `prefix` and each tensor's name, type, shape and bytes."""
+    return _sha256(sorted(tensors.items()), prefix)
+
+
+def _sha256(tensors: Iterable[tuple[str, torch.Tensor]], prefix: str = "") -> str:
     digest = hashlib.sha256(prefix.encode())
-    for name in sorted(tensors):
-        tensor = tensors[name]
+    for name, tensor in tensors:
         if tensor.device.type == "meta":
             raise FingerprintError(
                 f"the weight {name} is not in memory; pass revision=",
@@ -48,7 +70,7 @@ def tensors_checksum(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> s
 
 
 def checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, Hashable]:
-    """Return a fast checksum of each tensor, to detect changes within one process.
+    """Return a fast checksum of each tensor, to detect changes.
 
     Every byte is read, because a write through `.data` or NumPy leaves no other trace.
     """

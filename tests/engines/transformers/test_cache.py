@@ -358,3 +358,24 @@ def test_metrics_count_served_cached_and_skipped_tokens(cluster, open_client, wr
     assert value("served_tokens_total", kind="output") == 9 * calls
     assert (value("cached_tokens_total"), value("skipped_fetch_tokens_total")) == (32, 32)
     assert value("time_to_first_token_seconds_count", cache="hit") == 1
+
+
+def test_an_offloaded_model_shares_with_the_same_model_in_memory(cluster, tmp_path):
+    def restored(model, **options):
+        cache = KvorumCache(model, cluster.endpoints, settings=ALWAYS_FETCH, **options)
+        prompt = make_prompt(300)[None]
+        actual = generate(model, cache, prompt)
+        assert cache.flush()
+        KvorumCache.disconnect(model)
+        torch.testing.assert_close(actual, generate(model, None, prompt), rtol=1e-4, atol=1e-5)
+        return cache.cached_tokens
+
+    make_model().save_pretrained(tmp_path)
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    model = load(tmp_path)
+    names = ["lm_head", "model.embed_tokens", "model.norm", "model.rotary_emb"]
+    places = dict.fromkeys(names, "cpu") | {"model.layers": "disk"}
+    offloaded = load(tmp_path, device_map=places, offload_folder=tmp_path / "offload")
+    assert offloaded.model.layers[0].mlp.up_proj.weight.is_meta
+    assert [restored(model), restored(offloaded)] == [0, 256]
+    assert [restored(offloaded, revision="v1"), restored(model, revision="v1")] == [0, 256]

@@ -88,6 +88,7 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         endpoints: addresses of nodes; None for the KVORUM_* variables; or an open `Client` whose
             fingerprint is `fingerprint_of` this model.
         cache_salt: only requests with the same salt share blocks.
+        revision: text that identifies the weights, such as their commit; None hashes them.
         settings: time and memory limits.
         options: the options of `ConnectorSettings`, such as `zone`, `namespace` and `token_file`.
 
@@ -105,13 +106,14 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         endpoints: str | Sequence[str] | Client | None = None,
         *,
         cache_salt: str | bytes | None = None,
+        revision: str | None = None,
         settings: GeneratorSettings | None = None,
         **options: object,
     ) -> None:
         KeyExtras(cache_salt=cache_salt)  # validates the salt
         with _lock:
             self._observer = _Observer.of(model)
-            self._connector = self._observer.connect(model, endpoints, settings, options)
+            self._connector = self._observer.connect(model, endpoints, revision, settings, options)
         super().__init__(config=base_model(model).config)
         self.layers = new_cache(model).layers
         self._model = model
@@ -150,7 +152,7 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         with _lock:
             observer = _Observer.of(model)
             connectors, observer.connectors = observer.connectors, {}
-        for (_, target, _), connector in connectors.items():
+        for (_, target, *_), connector in connectors.items():
             connector.queue.close(connector.queue.drain_timeout_s)
             if target is not connector.client:
                 connector.client.close()
@@ -247,7 +249,7 @@ class _Observer:
 
     def __init__(self, prepare: Callable[..., dict[str, Any]]) -> None:
         self.__wrapped__ = prepare  # `generate` validates its options against this signature
-        self.connectors: dict[tuple[Model, Hashable, GeneratorSettings], ModelConnector] = {}
+        self.connectors: dict[tuple[Hashable, ...], ModelConnector] = {}
 
     @classmethod
     def of(cls, model: Model) -> Self:
@@ -277,6 +279,7 @@ class _Observer:
         self,
         model: Model,
         endpoints: str | Sequence[str] | Client | None,
+        revision: str | None,
         settings: GeneratorSettings | None,
         options: Mapping[str, object],
     ) -> ModelConnector:
@@ -284,10 +287,9 @@ class _Observer:
         settings = settings or GeneratorSettings()
         target: Client | ConnectorSettings
         if isinstance(endpoints, Client):
-            if options:
-                raise InvalidArgumentError(
-                    f"{min(options)} is given together with a client", field=min(options)
-                )
+            if options or revision:
+                name = min(options, default="revision")
+                raise InvalidArgumentError(f"{name} is given together with a client", field=name)
             target = endpoints
         else:
             given = {} if endpoints is None else {"endpoints": endpoints}
@@ -295,10 +297,12 @@ class _Observer:
             settings = replace(settings, break_even=settings.break_even and target.break_even)
             if "memory_bytes" in options:
                 settings = replace(settings, store_bytes_max=target.memory_bytes)
-        key = model, target, settings
+        key = model, target, settings, revision
         if key not in self.connectors:
             client = (
-                target if isinstance(target, Client) else target.open_client(fingerprint_of(model))
+                target
+                if isinstance(target, Client)
+                else target.open_client(fingerprint_of(model, revision=revision))
             )
             self.connectors[key] = ModelConnector(model, client, settings)
             _connectors.add(self.connectors[key])
