@@ -1,23 +1,63 @@
 """The hook in LiteLLM's real proxy, and the example against a real vLLM server."""
 
+import contextlib
 import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import anthropic
 import openai
 import pytest
 
 from examples import openai_chat
 from kvorum.cli.local.ports import free_ports
+from kvorum.client.prompts import wrap_openai
 from tests.engines.environments import ROOT
 from tests.integration.prompts.fake_vllm import CALL, FakeVllm
-from tests.integration.prompts.test_openai import SYSTEM, create, text_of, tool, turn
+from tests.integration.prompts.test_openai import (
+    CACHE_CONTROLS,
+    HOUR,
+    NAMING_A_USER,
+    SYSTEM,
+    create,
+    post,
+    text_of,
+    tool,
+    turn,
+)
 from tests.integration.support.settling import eventually
 
 LITELLM = ROOT / ".venv" / "engines" / "litellm" / "bin" / "litellm"
 needs_litellm = pytest.mark.skipif(not LITELLM.exists(), reason="make test-engines installs it")
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+VLLM = {"model": "hosted_vllm/m"}
+MODELS = {
+    "m": VLLM,
+    "trusted": VLLM,
+    "injected": VLLM | {"cache_control_injection_points": [{"location": "message", "index": -2}]},
+    "provider": {"model": "m", "custom_llm_provider": "hosted_vllm"},
+    "compatible": {"model": "openai/m"},
+    "declared": {"model": "openai/m"},
+    "other": {"model": "openai/m"},
+    "studio": {"model": "lm_studio/m"},
+    "anthropic": {"model": "anthropic/m"},
+}
+MODEL_INFO = {
+    "declared": {"kvorum": "yes"},
+    "other": {"kvorum": False},
+    "trusted": {"kvorum_trusted_callers": True},
+}
+ROUTES = {
+    "/chat/completions": {"messages": [turn("user", "Which salt?")]},
+    "/completions": {"prompt": "a"},
+    "/responses": {"input": "a"},
+    "/messages": {"messages": [turn("user", "a")], "max_tokens": 5},
+    "/embeddings": {"input": "a"},
+    "/rerank": {"query": "a", "documents": ["b"]},
+    "/../vllm/v1/completions": {"prompt": "a"},
+}
 
 HOOKS = """
 from litellm.proxy._types import UserAPIKeyAuth
@@ -51,6 +91,19 @@ def test_the_example(flags, monkeypatch):
     assert result["pinned_s"] >= 180
 
 
+@pytest.mark.smoke
+def test_anthropics_client_sends_the_salt_the_user_and_a_pin():
+    with (
+        FakeVllm() as server,
+        anthropic.Anthropic(base_url=server.url.removesuffix("/v1"), auth_token="dummy") as plain,  # noqa: S106  # a test value
+    ):
+        for team in ("red", "blue"):
+            messages = wrap_openai(plain, team=team).with_options(timeout=60).beta.messages
+            messages.create(model="m", metadata={"user_id": "ann"}, **ROUTES["/messages"], **HOUR)
+    assert len({request["cache_salt"] for request in server.requests}) == 2
+    assert server.params == {"user": "ann", "pins": [{"pin_tokens": None, "ttl_s": 3600}]}
+
+
 @needs_litellm
 class TestHook:
     @pytest.fixture(scope="class")
@@ -61,11 +114,14 @@ class TestHook:
     @pytest.fixture(scope="class")
     def proxy(self, server, cluster, tmp_path_factory):
         directory, upstream = tmp_path_factory.mktemp("litellm"), {"api_base": server.url}
-        models = {"m": "hosted_vllm/m", "other": "openai/m"}
         config = {
             "model_list": [
-                {"model_name": x, "litellm_params": upstream | {"model": y, "api_key": "dummy"}}
-                for x, y in models.items()
+                {
+                    "model_name": name,
+                    "litellm_params": upstream | {"api_key": "dummy"} | params,
+                    "model_info": MODEL_INFO.get(name, {}),
+                }
+                for name, params in MODELS.items()
             ],
             "litellm_settings": {"callbacks": ["hooks.hook"]},
             "router_settings": {"num_retries": 0, "disable_cooldowns": True},
@@ -124,3 +180,76 @@ class TestHook:
             create(proxy, "Does it fail?")
         server.statuses.clear()
         assert text_of(create(proxy, "Does it fail?")) == f"answer {len(server.requests)}"
+
+    @pytest.mark.parametrize(
+        ("model", "served"),
+        [("m", 7), ("provider", 7), ("compatible", 5), ("studio", 5), ("anthropic", 3)],
+    )
+    def test_every_request_has_its_teams_salt_or_is_refused(self, server, proxy, model, served):
+        def salts(key):
+            before = len(server.requests)
+            for path, body in ROUTES.items():
+                with contextlib.suppress(openai.APIStatusError):  # the server answers only chats
+                    post(proxy.copy(api_key=key), path, model=model, **body, **overrides)
+            return [request["cache_salt"] for request in server.requests[before:]]
+
+        overrides = {
+            "cache_salt": "chosen",
+            "additional_drop_params": ["cache_salt", "extra_body"],
+            "model_info": {"kvorum": False},
+        }
+        red, blue = salts("sk-1.red"), salts("sk-2.blue")
+        assert len(red) == len(blue) == served
+        assert (len(set(red)), len({*red, *blue})) == (1, 2)
+
+    def test_injected_marks_and_those_on_other_apis_pin(self, server, proxy):
+        for model, first in (("injected", turn("system", "rules")), ("declared", SYSTEM[0])):
+            create(proxy, model=model, messages=[first, SYSTEM[1]])
+            assert server.pinned == [("<system>rules<user>", 300)]
+        for path in ("/responses", "/messages"):
+            before = len(server.requests)
+            with contextlib.suppress(openai.APIStatusError):
+                post(proxy, path, **ROUTES[path], **HOUR)
+            assert len(server.requests) == before + 1
+            assert server.params == {"pins": [{"pin_tokens": None, "ttl_s": 3600}]}
+
+    def test_only_trusted_callers_send_token_ids_and_embeddings(self, server, proxy):
+        transfer = {"kv_transfer_params": {"prompt_token_ids": [1], "kvorum": {"save": False}}}
+        for body in (transfer, {"extra_body": transfer}):
+            create(proxy, extra_body=body | {"model_info": MODEL_INFO["trusted"]})
+            assert server.requests[-1]["kv_transfer_params"] == {"kvorum": {"save": False}}
+        create(proxy, model="trusted", extra_body=transfer)
+        assert server.requests[-1]["kv_transfer_params"] == transfer["kv_transfer_params"]
+        with pytest.raises(openai.BadRequestError, match="no embeddings"):
+            create(proxy, [{"type": "image_embeds", "image_embeds": "AAAA"}])
+
+    def test_users_are_separate_however_they_are_named(self, server, proxy):
+        for number, naming in enumerate(NAMING_A_USER):
+            names = [f"{name}-{number}" for name in ("ann", "bob", "ann")]
+            texts = [text_of(create(proxy, **naming(name))) for name in names]
+            assert texts[0] == texts[2] != texts[1]
+            assert server.params["user"] == names[1]
+
+    def test_cache_controls_bypass_the_cache(self, proxy):
+        first = text_of(create(proxy, user="controls"))
+        for control in [*CACHE_CONTROLS, {"extra_body": {"caching": False}}]:
+            assert text_of(create(proxy, user="controls", **control)) != first
+            assert text_of(create(proxy, user="controls")) == first
+        fresh = create(proxy, user="controls", extra_body={"cache": {"no-cache": True}})
+        assert text_of(fresh) != first
+
+    def test_every_health_check_reaches_the_server(self, server, proxy):
+        before = len(server.requests)
+        for _ in range(5):
+            assert proxy.get("/../health?model=m", cast_to=object)["healthy_count"] == 1
+        assert len(server.requests) == before + 5
+
+    @pytest.mark.parametrize(
+        ("reason", "stream"),
+        [("length", False), ("abort", False), ("length", True), (None, True), ("stop", True)],
+    )
+    def test_only_a_finished_answer_is_cached(self, server, proxy, monkeypatch, reason, stream):
+        monkeypatch.setattr(server, "finish_reason", reason)
+        with contextlib.suppress(openai.APIError):
+            text_of(create(proxy, user=f"{reason} {stream}", stream=stream))
+        assert ("kvorum" in create(proxy, user=f"{reason} {stream}").id) == (reason == "stop")

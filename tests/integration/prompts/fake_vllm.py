@@ -32,6 +32,7 @@ class FakeVllm(ThreadingHTTPServer):
         self.requests, self.probes = [], []
         self.statuses = {}
         self.finish_reason = "stop"
+        self.content = None
         self.may_answer = threading.Event()
         self.may_answer.set()
 
@@ -69,7 +70,8 @@ class Handler(BaseHTTPRequestHandler):
             reply = json.dumps({"tokens": [*map(ord, render(body))]})
         else:
             server.requests.append(body)
-            reply = self.answer(body, f"answer {len(server.requests)}")
+            text = f"answer {len(server.requests)}" if server.content is None else server.content
+            reply = self.answer(body, text)
             server.may_answer.wait()
         with suppress(ConnectionError):
             self.send_response(status)
@@ -97,5 +99,10 @@ class Handler(BaseHTTPRequestHandler):
             rest = {"index": 0, "function": {"arguments": ": 1}"}}
             deltas += [{"tool_calls": [first]}, {"tool_calls": [rest]}]
         choices = [*({"index": 0, "delta": delta} for delta in deltas), ending | {"delta": {}}]
+        if not calls and self.server.finish_reason:  # vLLM may send the reason with the last text
+            choices[-2:] = [choices[-2] | ending]
         chunks = [head | {"object": "chat.completion.chunk", "choices": [one]} for one in choices]
-        return "".join(f"data: {event}\n\n" for event in (*map(json.dumps, chunks), "[DONE]"))
+        events = [*map(json.dumps, chunks), "[DONE]"]
+        if self.server.finish_reason is None:  # the connection closes early
+            del events[-2:]
+        return "".join(f"data: {event}\n\n" for event in events)

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import gc
+import json
 from concurrent.futures import ThreadPoolExecutor
 
 import openai
@@ -27,6 +28,7 @@ IMAGE = {"type": "image_url", "image_url": {"url": "data:,"}}
 def server(monkeypatch):
     monkeypatch.setattr(marks, "_POSITIONS", {})
     monkeypatch.setattr(marks, "_POSITION_TTL_S", 1 << 40)
+    marks.warn_unpinned.cache_clear()
     with FakeVllm() as running:
         yield running
 
@@ -166,8 +168,130 @@ def test_the_user_and_the_callers_own_parameters_are_passed_on(server, plain):
     assert server.requests[-1]["kv_transfer_params"] == expected
 
 
+def post(client, path, **body):
+    return client.post(path, body={"model": "m"} | body, cast_to=object)
+
+
+def test_copies_and_further_wrappers_keep_the_team(server, plain):
+    red = wrap_openai(plain, team="red", secret=b"s")
+    with openai.DefaultHttpxClient() as http:
+        for client in (
+            red.with_options(http_client=http),
+            red.copy(timeout=60).copy(http_client=http).copy(),
+            copy.copy(red).copy(http_client=http),
+            wrap_openai(red),
+            wrap_openai(red, team="red"),
+            wrap_openai(wrap_openai(plain, team="blue", secret=b"s"), team="red"),
+        ):
+            create(client, messages=SYSTEM)
+            assert server.requests[-1]["cache_salt"] == marks.team_salt("red", "s", None)
+            assert len(server.pinned) == 1
+
+
+@pytest.mark.parametrize(
+    "path", ["/messages?beta=true", "/embeddings", "/chat/completions/", "/chat/completions/batch"]
+)
+def test_every_endpoint_that_takes_a_salt_gets_it(server, plain, path):
+    post(wrap_openai(plain, team="red"), path)
+    assert server.requests[-1]["cache_salt"] == marks.team_salt("red", None, None)
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda client: post(client, "/messages/batches"),
+        lambda client: post(client, "/unknown"),
+        lambda client: client.post("/completions", body=[1], cast_to=object),
+        lambda client: client.audio.transcriptions.create(model="m", file=b"sound"),
+        lambda client: client.responses.connect()._prepare_url(),
+    ],
+    ids=["batch", "unknown", "array", "multipart", "websocket"],
+)
+def test_a_teams_request_that_cannot_have_a_salt_is_refused(server, plain, send):
+    with pytest.raises(InvalidArgumentError, match="cannot send a team's salt"):
+        send(wrap_openai(plain, team="red"))
+    assert server.requests == []
+
+
+@pytest.mark.parametrize(("path", "field"), [("/responses", "input"), ("/messages", "messages")])
+def test_other_apis_pin_a_whole_request_and_warn_of_other_marks(server, plain, caplog, path, field):
+    post(wrap_openai(plain), path, **{field: SYSTEM[1:]}, **HOUR)
+    assert server.params == {"pins": [{"pin_tokens": None, "ttl_s": 3600}]}
+    assert "cache marks ignored" not in caplog.text
+    for _ in range(2):
+        post(wrap_openai(plain), path, **{field: SYSTEM})
+    assert (caplog.text.count("cache marks ignored"), server.probes) == (1, [])
+
+
+NAMING_A_USER = [
+    lambda name: {"extra_headers": {"x-litellm-end-user-id": name}},
+    lambda name: {"extra_headers": {"X-LiteLLM-Customer-Id": name}, "user": "app"},
+    lambda name: {"metadata": {"user_id": name}},
+    lambda name: {"safety_identifier": name},
+]
+CACHE_CONTROLS = [
+    {"extra_headers": {"Cache-Control": "No-Store"}},
+    {"extra_headers": {"Cache-Control": "no-cache, max-age=0"}},
+    {"extra_body": {"cache": {"no-store": True}}},
+    {"extra_body": {"cache": {"s-maxage": 0}}},
+    {"extra_body": {"cache": {"use-cache": False}}},
+]
+
+
 @pytest.mark.slow
 class TestSemanticCache:
+    @pytest.mark.parametrize("naming", NAMING_A_USER, ids=["header", "two", "metadata", "safety"])
+    def test_users_are_separate_however_they_are_named(self, server, plain, cache, naming):
+        client = wrap_openai(wrap_openai(plain, cache=cache), team="red", cache=cache)
+        texts = [text_of(create(client, **naming(name))) for name in ("ann", "bob", "ann")]
+        assert (texts, server.params["user"]) == (["answer 1", "answer 2", "answer 1"], "bob")
+
+    def test_cache_controls_bypass_or_replace_the_response(self, plain, cache):
+        client = wrap_openai(plain, cache=cache)
+        create(client)
+        for control in CACHE_CONTROLS:
+            assert text_of(create(client, **control)) != text_of(create(client)) == "answer 1"
+        fresh = text_of(create(client, extra_headers={"Cache-Control": "no-cache"}))
+        eventually(lambda: text_of(create(client)) == fresh != "answer 1", "the new response")
+
+    @pytest.mark.parametrize("stream", [False, True])
+    def test_only_a_usable_answer_is_cached(self, server, plain, cache, stream):
+        client = wrap_openai(plain, cache=cache)
+        city = {"required": ["city"], "properties": {"pattern": {"type": "string"}}}
+        schema = {"type": "json_schema", "json_schema": {"schema": city}}
+        cases = [
+            ("length", "cut", {}, False),
+            (None, "cut", {}, False),
+            ("stop", " ", {}, False),
+            ("stop", "one of two", {"n": 2}, False),
+            ("stop", "no call", {"tool_choice": "required"}, False),
+            ("tool_calls", "", {"tools": [tool("another")]}, False),
+            ("tool_calls", "", {"tools": [tool("f")]}, True),
+            ("stop", '{"ci', {"response_format": {"type": "json_object"}}, False),
+            ("stop", "[NaN]", {"response_format": {"type": "json_object"}}, False),
+            (
+                "stop",
+                "{}",
+                {"extra_body": {"structured_outputs": {"json": json.dumps(city)}}},
+                False,
+            ),
+            ("stop", "z", {"extra_body": {"structured_outputs": {"choice": ["a"]}}}, False),
+            ("stop", "{}", {"response_format": schema}, False),
+            ("stop", '{"city": 1}', {"response_format": schema}, True),
+        ]
+        for reason, content, options, is_cached in cases:
+            server.finish_reason, server.content = reason, content
+            text_of(create(client, stream=stream, **options))
+            assert ("kvorum" in create(client, **options).id) == is_cached, (reason, content)
+
+    def test_a_cut_off_answer_of_an_earlier_release_is_a_miss(self, server, plain, cache):
+        client = wrap_openai(plain, cache=cache)
+        server.finish_reason = "length"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(responses, "is_usable", lambda *_: True)
+            assert text_of(create(client)) == text_of(create(client))
+        assert text_of(create(client)) == "answer 2"
+
     @pytest.mark.parametrize("first_streams", [False, True])
     def test_a_hit_has_the_sdks_types_streamed_or_not(self, server, plain, cache, first_streams):
         client, options = wrap_openai(plain, cache=cache), {"tools": [tool("f")]}

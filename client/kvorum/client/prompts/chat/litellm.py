@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import suppress
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -14,7 +15,31 @@ from litellm.integrations.custom_logger import CustomLogger
 from litellm.llms.custom_httpx.http_handler import get_async_httpx_client
 from litellm.utils import filter_out_litellm_params
 
-from kvorum.client.prompts.chat.marks import TOKENIZE_S, Json, MarkedRequest, team_salt
+from kvorum.client.prompts.chat import endpoints
+from kvorum.client.prompts.chat.cacheable import directives
+from kvorum.client.prompts.chat.litellm_calls import (
+    Caller,
+    Deployment,
+    caller_of,
+    deployment_of,
+    headers_of,
+    restricted,
+    serves_messages,
+    team_of,
+    with_injected_marks,
+)
+from kvorum.client.prompts.chat.marks import (
+    TOKENIZE_S,
+    USER_HEADERS,
+    Json,
+    MarkedRequest,
+    has_marks,
+    team_salt,
+    users_of,
+    warn_inner_marks,
+    warn_unpinned,
+    with_user,
+)
 from kvorum.client.prompts.chat.responses import CachedCall
 from kvorum.client.prompts.semantic.cache import SemanticCache
 from kvorum.core.errors import InvalidArgumentError
@@ -22,14 +47,30 @@ from kvorum.core.errors import InvalidArgumentError
 __all__ = ["KvorumHook", "hook"]
 
 _PROVIDER: Final = "hosted_vllm"
-_CALLS: Final = ("acompletion", "atext_completion", "aresponses")
+_CHAT: Final = "acompletion"
+_GENERATING: Final = (_CHAT, "atext_completion", "aresponses")
+_TRANSLATED: Final = ("agenerate_content", "agenerate_content_stream")
+"""Calls that LiteLLM turns into one of `_GENERATING`, for which it runs the hook again."""
+_POOLING_SALT: Final = "kvorum_cache_salt"
+_WITHOUT_KV: Final = re.compile(
+    "cancel|delete|file|get_|image|list|mcp|moderation|retrieve|search|send_message|speech|video"
+)
 _EXTRA_FIELDS: Final = ("cache_salt", "kv_transfer_params")
+_MARKED_FIELDS: Final = ("cache_control", "messages", "tools")
+_REWRITTEN_FIELDS: Final = (*_EXTRA_FIELDS, "cache_control", "extra_body")
+_NOT_FROM_MODEL: Final = ("mock_response", "mock_tool_calls")
 _TRANSPORT_FIELDS: Final = ("timeout", "stream_timeout", "max_retries", "extra_headers")
 _CHUNKS_MAX: Final = 65_536
 
 
+class _TeamSalt(str):
+    """A salt from the hook, which runs twice for a translated call. JSON has no such type."""
+
+    __slots__ = ()
+
+
 class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
-    """Does what `wrap_openai` does, for the proxy's `hosted_vllm/` models.
+    """Does what `wrap_openai` does, for the proxy's models that vLLM serves.
 
     A request's team is that of its key. A key without a team shares nothing with other keys.
 
@@ -50,32 +91,114 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         self._salt = lambda team, own: team_salt(team, secret, own)
         self._cache = cache
         self._calls: WeakKeyDictionary[object, CachedCall] = WeakKeyDictionary()
+        self._received: WeakKeyDictionary[CachedCall, list[Any]] = WeakKeyDictionary()
+
+    async def async_pre_call_hook(
+        self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str
+    ) -> Json:
+        """Internal: rewrite a request to the route /vllm/ that names no deployment."""
+        route = user_api_key_dict.request_route or ""
+        if call_type != "pass_through_endpoint" or not route.startswith("/vllm/"):
+            return data
+        if not filter_out_litellm_params(data):
+            return data  # it has no body
+        with _as_bad_request(data):
+            return self._pass_through(route, restricted(data), team_of(user_api_key_dict))
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> Json | None:
-        """Internal: rewrite a request once its deployment is known."""
-        provider, _, model = str(kwargs.get("model")).partition("/")
-        if provider != _PROVIDER or getattr(call_type, "value", None) not in _CALLS:
-            return None
-        extra, (team, group) = kwargs.get("extra_body") or {}, _caller(kwargs)
+        """Internal: rewrite a request once its deployment is known, or refuse it."""
+        if earlier := self._take(kwargs):  # this is its retry or fallback
+            earlier.release()
+        getattr(kwargs.get("litellm_logging_obj"), "model_call_details", {}).pop(
+            _POOLING_SALT, None
+        )
+        kind = str(getattr(call_type, "value", "this kind of request"))
+        with _as_bad_request(kwargs):
+            deployment, caller = deployment_of(kwargs), caller_of(kwargs)
+            if deployment is None or caller.is_health_check or _WITHOUT_KV.search(kind):
+                return None
+            if kind in _GENERATING:
+                return await self._generate(kwargs, deployment, caller, is_chat=kind == _CHAT)
+            return self._other_call(kind, kwargs, deployment, caller)
+
+    def _other_call(self, kind: str, kwargs: Json, deployment: Deployment, caller: Caller) -> Json:
+        is_messages = kind == "anthropic_messages"
+        if kind in _TRANSLATED or (is_messages and not serves_messages(deployment, kwargs)):
+            warn_inner_marks(kwargs)
+            return kwargs
+        if kind == "allm_passthrough_route" and isinstance(body := kwargs.get("json"), dict):
+            body = body if deployment.trusts_callers else restricted(body)
+            return kwargs | {"json": self._pass_through(kwargs["endpoint"], body, caller.team)}
+        if kind in ("aembedding", "arerank"):
+            body, _ = self._request(kwargs, deployment, caller)
+            kwargs["litellm_logging_obj"].model_call_details[_POOLING_SALT] = body["cache_salt"]
+            return _with_body(kwargs, {"cache_salt": body["cache_salt"]})
+        raise endpoints.unsalted_error(
+            f"{kind} for the provider {deployment.provider}",
+            "use another API, or set the model's model_info.kvorum to false if teams may share it",
+        )
+
+    def log_pre_api_call(self, model: str, messages: Any, kwargs: Json) -> None:
+        """Internal: add the salt where LiteLLM ignores `extra_body`, as it does for reranking."""
+        if salt := kwargs.get(_POOLING_SALT):
+            kwargs["additional_args"]["complete_input_dict"]["cache_salt"] = salt
+
+    def _pass_through(self, path: str, body: Json, team: object) -> Json:
+        if not endpoints.needs_salt(path):
+            return body
+        if has_marks(body):
+            warn_unpinned("the request uses a pass-through route")
+        salt = self._salt(team, body.get("cache_salt"))
+        return with_user(body, users_of(body)) | {"cache_salt": salt}
+
+    def _request(
+        self, kwargs: Json, deployment: Deployment, caller: Caller
+    ) -> tuple[Json, list[object]]:
+        """Return the body that vLLM is to receive, with its marks, and the names of its user."""
         given = filter_out_litellm_params(kwargs).items()
-        body = {**extra, **{x: y for x, y in given if y is not None and x not in _TRANSPORT_FIELDS}}
-        body |= {"model": model, "cache_salt": self._salt(team, body.get("cache_salt"))}
-        url = str(kwargs.get("api_base") or os.environ.get("HOSTED_VLLM_API_BASE"))
-        try:
-            marked = MarkedRequest(body, url)
-        except InvalidArgumentError as error:
-            raise BadRequestError(str(error), model, _PROVIDER) from None
-        call = CachedCall.of(self._cache, marked.body, group or url)
+        body = {name: x for name, x in given if x is not None and name not in _TRANSPORT_FIELDS}
+        body |= {"model": deployment.model, **(kwargs.get("extra_body") or {})}
+        if not deployment.trusts_callers:
+            body = restricted(body)
+        if not isinstance(own := body.get("cache_salt"), _TeamSalt):
+            body["cache_salt"] = _TeamSalt(self._salt(caller.team, own))
+        users = users_of(kwargs | body, *map(headers_of(kwargs).get, USER_HEADERS), caller.end_user)
+        return with_user(body, users), users
+
+    async def _generate(
+        self, kwargs: Json, deployment: Deployment, caller: Caller, *, is_chat: bool
+    ) -> Json:
+        body, users = self._request(kwargs, deployment, caller)
+        points = kwargs.get("cache_control_injection_points")
+        if not deployment.is_vllm:  # its marks may be meant for another kind of server
+            if points or has_marks(body):
+                warn_unpinned("the model is neither hosted_vllm/ nor has model_info.kvorum")
+            return _with_body(kwargs, body)
+        if not is_chat:
+            warn_inner_marks(kwargs)
+        elif points:
+            body["messages"] = with_injected_marks(body["messages"], points)
+        marked = MarkedRequest(body, deployment.url, is_chat=is_chat)
+        server = caller.group or deployment.url
+        if caller.key_owner:
+            server = [server, caller.key_owner]
+        controls = directives(headers_of(kwargs), kwargs.get("cache"))
+        # The router sets `caching` itself, so only the caller's own body counts.
+        sent = (kwargs.get("proxy_server_request") or {}).get("body") or {}
+        is_mock = any(map(kwargs.get, _NOT_FROM_MODEL))
+        is_cached = is_chat and not is_mock and sent.get("caching") is not False
+        call = CachedCall.of(
+            self._cache if is_cached else None, marked.body, server, users, controls
+        )
         if call and (task := asyncio.current_task()):
             task.add_done_callback(lambda done: call.release() if done.cancelled() else None)
             await call.wait_async()
             if call.hit:
-                return kwargs | {"mock_response": ModelResponse(**call.hit)}
+                return _with_body(kwargs, marked.body) | {
+                    "mock_response": ModelResponse(**call.hit)
+                }
             self._calls[kwargs["litellm_logging_obj"]] = call
-        body = marked.finish(await _tokenize(marked.probes, url, kwargs.get("api_key")))
-        kept = {x: y for x, y in kwargs.items() if x not in (*_EXTRA_FIELDS, "cache_control")}
-        kept |= {name: body[name] for name in ("messages", "tools") if name in body}
-        return kept | {"extra_body": {**extra, **{x: body[x] for x in _EXTRA_FIELDS if x in body}}}
+        return _with_body(kwargs, marked.finish(await _tokenize(marked.probes, deployment)))
 
     async def async_post_call_success_deployment_hook(
         self, request_data: Json, response: Any, call_type: Any
@@ -91,6 +214,14 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         if call := self._take(request_data):
             call.release()
 
+    async def async_post_call_response_headers_hook(
+        self, data: Json, user_api_key_dict: Any, response: Any, *_: Any, **__: Any
+    ) -> None:
+        """Internal: find the list in which a stream records the chunks that the server sent."""
+        key = data.get("litellm_logging_obj")
+        if key is not None and (call := self._calls.get(key)):
+            self._received[call] = getattr(response, "chunks", [])
+
     async def async_post_call_streaming_iterator_hook(
         self, user_api_key_dict: Any, response: Any, request_data: Json
     ) -> AsyncIterator[Any]:
@@ -101,7 +232,8 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
                 if call and len(chunks) < _CHUNKS_MAX and hasattr(chunk, "model_dump"):
                     chunks.append(chunk.model_dump(mode="json", exclude_none=True))
                 yield chunk
-            if call:
+            # LiteLLM itself ends a stream with "stop" if the server gave no reason.
+            if call and _has_ended(self._received.get(call, [])):
                 await call.store_async(chunks)
         finally:
             if call:
@@ -112,18 +244,43 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         return None if key is None else self._calls.pop(key, None)
 
 
-def _caller(kwargs: Json) -> tuple[object, object]:
-    """Return a request's team and model group, from an object that no client can send as JSON."""
-    for metadata in (kwargs.get("litellm_metadata"), kwargs.get("metadata")):
-        key: Any = metadata.get("user_api_key_auth") if isinstance(metadata, dict) else None
-        if metadata and hasattr(key, "team_id"):
-            return key.team_id or ["key", key.api_key], metadata.get("model_group")
-    return None, None
+def _has_ended(chunks: list[Any]) -> bool:
+    choices = [choice for chunk in chunks for choice in chunk.choices]
+    ended = {choice.index for choice in choices if choice.finish_reason}
+    return bool(ended) and all(choice.index in ended for choice in choices)
 
 
-async def _tokenize(probes: list[Json], api_base: str, api_key: str | None) -> list[list[int]]:
-    url, tokenized = api_base.rstrip("/").removesuffix("/v1") + "/tokenize", []
-    api_key = api_key or os.environ.get("HOSTED_VLLM_API_KEY")
+@contextmanager
+def _as_bad_request(kwargs: Json) -> Iterator[None]:
+    try:
+        yield
+    except InvalidArgumentError as error:
+        raise BadRequestError(str(error), str(kwargs.get("model")), _PROVIDER) from None
+
+
+def _with_body(kwargs: Json, body: Json) -> Json:
+    """Return the arguments that make LiteLLM send `body`, and none that could undo its salt."""
+
+    def updated(fields: Json) -> Json:
+        kept = {name: value for name, value in fields.items() if name not in _REWRITTEN_FIELDS}
+        return kept | {
+            name: body[name] for name in _MARKED_FIELDS if name in fields and name in body
+        }
+
+    extra = updated(kwargs.get("extra_body") or {})
+    extra |= {name: body[name] for name in _EXTRA_FIELDS if name in body}
+    result = updated(kwargs) | {"extra_body": extra}
+    if dropped := kwargs.get("additional_drop_params"):
+        protected = (*_EXTRA_FIELDS, "extra_body")
+        result["additional_drop_params"] = [
+            path for path in dropped if not any(name in str(path) for name in protected)
+        ]
+    return result
+
+
+async def _tokenize(probes: list[Json], deployment: Deployment) -> list[list[int]]:
+    url = deployment.url.rstrip("/").removesuffix("/v1") + "/tokenize"
+    api_key, tokenized = deployment.api_key, []
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     with suppress(Exception):  # LiteLLM raises errors of several packages
         for probe in probes:

@@ -6,6 +6,7 @@ the request as it is, and with a sentinel after the mark; the two differ from th
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import hmac
 import json
@@ -27,6 +28,7 @@ _Place: TypeAlias = tuple[int, int]
 
 TOKENIZE_S: Final = 10.0
 """Time limit of a request to vLLM's /tokenize."""
+USER_HEADERS: Final = ("x-litellm-customer-id", "x-litellm-end-user-id")
 _MARKS_MAX: Final = 4
 _DEFAULT_TTLS: Final = {"cache_control": "5m", "prompt_cache_breakpoint": "30m"}
 _TOOLS: Final = -1
@@ -53,9 +55,48 @@ def team_salt(team: object, secret: str | bytes | None, own_salt: object) -> str
     return hmac.new(key, json.dumps([identifier(team), own_salt]).encode(), "sha256").hexdigest()
 
 
-def user_of(body: Mapping[str, Any]) -> Any:  # noqa: ANN401  # JSON
-    """Return the end user that a request names, if any."""
-    return kvorum_params(body).get("user") or body.get("user") or body.get("safety_identifier")
+def users_of(body: Mapping[str, Any], *others: object) -> list[Any]:
+    """Return every name that a request has for its end user. It is filed under the first.
+
+    `others` come from outside the body, such as from `USER_HEADERS`.
+    """
+    names = [kvorum_params(body).get("user"), *others]
+    names += [body.get("user"), body.get("safety_identifier")]
+    for field, name in (("metadata", "user_id"), ("litellm_metadata", "user")):
+        if isinstance(body.get(field), Mapping):
+            names.append(body[field].get(name))
+    return [name for at, name in enumerate(names) if name and name not in names[:at]]
+
+
+def with_user(body: Json, users: Sequence[object]) -> Json:
+    """Return a request that the connector files under the first of `users`."""
+    if not users:
+        return body
+    params = kvorum_params(body) | {"user": users[0]}
+    return body | {
+        "kv_transfer_params": (body.get("kv_transfer_params") or {}) | {"kvorum": params}
+    }
+
+
+def has_marks(value: object) -> bool:
+    """Return whether JSON data has a mark at any depth."""
+    if isinstance(value, Mapping):
+        is_marked = any(value.get(field) is not None for field in _DEFAULT_TTLS)
+        return is_marked or has_marks(list(value.values()))
+    return isinstance(value, list) and any(map(has_marks, value))
+
+
+@functools.cache
+def warn_unpinned(reason: str) -> None:
+    """Log once per process and reason that marks pin nothing."""
+    _LOG.warning("cache marks ignored: %s", reason)
+
+
+def warn_inner_marks(body: Mapping[str, Any]) -> None:
+    """Warn of marks within the prompt of an API that /tokenize cannot render."""
+    prompt = [body.get(field) for field in ("input", "instructions", "messages", "system", "tools")]
+    if has_marks(prompt) or body.get("cache_control_injection_points"):
+        warn_unpinned("outside of chat completions, only a mark on the whole request pins")
 
 
 def kvorum_params(body: Mapping[str, Any]) -> Json:
@@ -79,10 +120,10 @@ class MarkedRequest:
         InvalidArgumentError: a mark is malformed.
     """
 
-    def __init__(self, body: Mapping[str, Any], server: str) -> None:
+    def __init__(self, body: Mapping[str, Any], server: str, *, is_chat: bool = True) -> None:
         self._marks: dict[_Place, float] = {}
         messages, tools = body.get("messages"), body.get("tools")
-        self._messages = [*messages] if isinstance(messages, list) else []
+        self._messages = [*messages] if is_chat and isinstance(messages, list) else []
         self._end = len(self._messages), 0
         self.body: Json = self._strip(body, self._end)
         self._params = kvorum_params(self.body)
@@ -91,7 +132,9 @@ class MarkedRequest:
             self.body["messages"] = self._messages
             if isinstance(tools, list):
                 self.body["tools"] = [self._strip(x, (_TOOLS, at)) for at, x in enumerate(tools, 1)]
-        is_valid = self._messages and all(isinstance(one, dict) for one in self._messages)
+        else:
+            warn_inner_marks(body)
+        is_valid = all(isinstance(one, dict) for one in self._messages)
         places = sorted(self._marks) if is_valid else []
         self._places = places[:1] + places[1:][1 - _MARKS_MAX :]
         self._template = {name: self.body[name] for name in _TEMPLATE_FIELDS if self.body.get(name)}
@@ -120,7 +163,7 @@ class MarkedRequest:
         if pins and not params.keys() & {"pin_tokens", "pins"}:
             pins[0] |= {name: params.pop(name) for name in ("name", "ttl_s") if name in params}
         pins = [pin for pin in pins if pin["pin_tokens"] != 0]
-        added = {name: x for name, x in (("pins", pins), ("user", user_of(self.body))) if x}
+        added = {"pins": pins} if pins else {}
         if not added and not self._params:
             return self.body
         transfer = {**(self.body.get("kv_transfer_params") or {}), "kvorum": added | params}

@@ -11,12 +11,13 @@ import json
 import logging
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
 from kvorum.client.named import AsyncNamedValues
-from kvorum.client.prompts.chat.marks import Json, kvorum_params, user_of
+from kvorum.client.prompts.chat.cacheable import NO_CACHE, is_ordinary, is_usable
+from kvorum.client.prompts.chat.marks import Json
 from kvorum.client.prompts.semantic.cache import Scope, SemanticCache
 
 _LOG: Final = logging.getLogger(__name__)
@@ -30,35 +31,52 @@ _UNREAD_S: Final = 1.0
 _POLL_S_MIN: Final = 0.02
 _POLL_S_MAX: Final = 0.25
 _NOT_IN_SCOPE: Final = frozenset(
-    "kv_transfer_params messages metadata model prompt_cache_key prompt_cache_options request_id "  # noqa: SIM905
-    "safety_identifier store stream stream_options user".split()
+    "cache kv_transfer_params messages metadata model prompt_cache_key prompt_cache_options "  # noqa: SIM905
+    "request_id safety_identifier store stream stream_options user".split()
 )
-_UNCACHED: Final = ("logprobs", "prompt_logprobs", "return_token_ids", "audio")
-_FINISHED: Final = ("stop", "length", "tool_calls")
 _NO_USAGE: Final = {"prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0}
 
 
 class CachedCall:
     """One request. After `wait`, either use `hit`, or send it and call `store` or `release`."""
 
-    def __init__(self, cache: SemanticCache, body: Mapping[str, Any], server: object) -> None:
+    def __init__(
+        self,
+        cache: SemanticCache,
+        body: Mapping[str, Any],
+        server: object,
+        users: Sequence[object] = (),
+    ) -> None:
         self.hit: Json | None = None
         self.is_read = False
         self._cache = cache
         self._body = body
         params = {name: value for name, value in body.items() if name not in _NOT_IN_SCOPE}
-        self._scope = Scope(model=body["model"], params=params, context=server, user=user_of(body))
+        user, *aliases = users or [None]
+        context = [server, *aliases] if aliases else server
+        self._scope = Scope(model=body["model"], params=params, context=context, user=user)
+        self._is_refresh = False
         self._started_s = time.monotonic()
         self._key, self._version, self._is_released = "", 0, False
 
     @classmethod
     def of(
-        cls, cache: SemanticCache | None, body: Mapping[str, Any], server: object
+        cls,
+        cache: SemanticCache | None,
+        body: Mapping[str, Any],
+        server: object,
+        users: Sequence[object],
+        directives: set[str],
     ) -> CachedCall | None:
-        """Return the call for a request, or None if its response must not be cached."""
-        is_chat = body.get("model") and body.get("messages") and not any(map(body.get, _UNCACHED))
-        may_save = kvorum_params(body).get("save", True) is True
-        return cls(cache, body, server) if cache and is_chat and may_save else None
+        """Return the call for a request, or None if it bypasses the cache.
+
+        With `no-cache`, its response replaces the cached one. Any other directive is a bypass.
+        """
+        if cache is None or directives - {NO_CACHE} or not is_ordinary(body):
+            return None
+        call = cls(cache, body, server, users)
+        call._is_refresh = NO_CACHE in directives
+        return call
 
     def wait(self) -> None:
         """Look the response up, after any equal request has ended."""
@@ -77,9 +95,8 @@ class CachedCall:
             if isinstance(response, bytes):
                 response = _events(response) if self._body.get("stream") else json.loads(response)
             completion: Any = _joined(response) if isinstance(response, list) else response
-            choices = completion.get("choices")
-            if choices and all(choice.get("finish_reason") in _FINISHED for choice in choices):
-                value = {"model": completion.get("model"), "choices": choices}
+            if is_usable(completion, self._body):
+                value = {"model": completion.get("model"), "choices": completion["choices"]}
                 self._cache.put(self._body["messages"], value, **self._scope)
         self.release()
 
@@ -119,6 +136,8 @@ class CachedCall:
 
     def _poll(self) -> float:
         """Look up, claim or check the claim; return the time until the next call, or 0."""
+        if self._is_refresh:
+            return 0.0
         cache, waited_s = self._cache, time.monotonic() - self._started_s
         with _logging_failures(), cache.store.best_effort():
             claims = cache.store.table("claims", quota_bytes=_QUOTA_BYTES)
@@ -138,14 +157,15 @@ class CachedCall:
         return 0.0
 
     def _look_up(self) -> bool:
-        if found := self._cache.lookup(self._body["messages"], **self._scope):
+        found = self._cache.lookup(self._body["messages"], **self._scope)
+        if found and is_usable(found.response, self._body):  # 0.3.0 also stored unusable ones
             self.hit = found.response | {
                 "id": f"chatcmpl-kvorum-{secrets.token_hex(12)}",
                 "object": "chat.completion",
                 "created": int(time.time()),
                 "usage": _NO_USAGE,
             }
-        return bool(found)
+        return self.hit is not None
 
     def _release_after(self, delay_s: float) -> None:
         async def release(values: AsyncNamedValues) -> None:

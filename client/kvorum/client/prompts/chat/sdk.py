@@ -1,4 +1,4 @@
-"""The wrapper for OpenAI's Python SDK.
+"""The wrapper for OpenAI's Python SDK, and for Anthropic's, which has the same structure.
 
 It replaces `send` of the SDK's HTTP client, so the SDK itself builds every request and parses every
 response, whichever of its methods is called.
@@ -6,24 +6,33 @@ response, whichever of its methods is called.
 
 from __future__ import annotations
 
+import copy
+import functools
 import json
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar, cast
 
-from kvorum.client.prompts.chat.marks import TOKENIZE_S, Json, MarkedRequest, team_salt
+from kvorum.client.prompts.chat import endpoints
+from kvorum.client.prompts.chat.cacheable import directives
+from kvorum.client.prompts.chat.marks import (
+    TOKENIZE_S,
+    USER_HEADERS,
+    Json,
+    MarkedRequest,
+    team_salt,
+    users_of,
+    with_user,
+)
 from kvorum.client.prompts.chat.responses import STREAM_BYTES_MAX, CachedCall
 from kvorum.client.prompts.records import Id, hashed_name
 from kvorum.client.prompts.semantic.cache import SemanticCache
 from kvorum.core.errors import InvalidArgumentError
 
 Sdk = TypeVar("Sdk")
-
-_CHAT: Final = "/chat/completions"
-_GENERATING: Final = ("/completions", "/responses")
 
 
 def wrap_openai(
@@ -33,9 +42,10 @@ def wrap_openai(
     secret: str | bytes | None = None,
     cache: SemanticCache | None = None,
 ) -> Sdk:
-    """Return a copy of an `OpenAI` or `AsyncOpenAI` client whose `cache_control` marks pin KV.
+    """Return a copy of an OpenAI or Anthropic client whose `cache_control` marks pin KV.
 
-    The copy shares the client's connections, so one can be made for each request.
+    The copy shares the client's connections, so one can be made for each request. Wrapping it
+    again replaces the arguments that are given, and keeps the others.
 
     Args:
         client: a client of a vLLM server whose connector has the option `request_params`.
@@ -44,28 +54,83 @@ def wrap_openai(
         cache: answers a chat request with the response to an earlier one of the same meaning.
 
     Raises:
-        InvalidArgumentError: an argument is malformed; from a request, a mark is.
+        InvalidArgumentError: an argument is malformed; from a request, a mark is, or the
+            request cannot have the team's salt.
     """
-    inner = getattr(client, "_client", None)
-    base = next((x for x in type(inner).__mro__ if x.__name__ in ("Client", "AsyncClient")), None)
-    if base is None:
-        raise InvalidArgumentError(
-            f"client has type {type(client).__name__}",
-            field="client",
-            limit="OpenAI or AsyncOpenAI",
-        )
+    plain, earlier = _unwrapped(client)
+    http = sys.modules[_http_class(plain).__module__.partition(".")[0]]
     if team is not None:
         hashed_name(team, "team")
-    sender = _Sender(inner, sys.modules[base.__module__.partition(".")[0]], team, secret, cache)
+    given: Json = {"team": team, "secret": secret, "cache": cache}
+    sender = earlier or _Sender(plain._client, http, None, None, None)  # noqa: SLF001  # no getter
+    sender = replace(sender, **{name: value for name, value in given.items() if value is not None})
+    wrapped = plain.copy(http_client=_intercepting_client(_http_class(plain), sender))
+    wrapped.__class__ = _wrapped_class(wrapped.__class__)
+    wrapped.kvorum_sender = sender
+    return cast("Sdk", wrapped)
+
+
+def _http_class(client: object) -> type:
+    """Return the class of httpx or httpx2 that an SDK's HTTP client derives from."""
+    for base in reversed(type(getattr(client, "_client", None)).__mro__):
+        if base.__name__ in ("Client", "AsyncClient") and hasattr(client, "copy"):
+            return base
+    raise InvalidArgumentError(
+        f"client has type {type(client).__name__}",
+        field="client",
+        limit="OpenAI, AsyncOpenAI, Anthropic or AsyncAnthropic",
+    )
+
+
+def _intercepting_client(base: type, sender: _Sender) -> Any:
+    """Return an HTTP client that calls `sender`. The SDK accepts only a subclass of `base`."""
+    inner = sender.client
     send, close = (sender.send, "close") if base.__name__ == "Client" else (sender.asend, "aclose")
-    members = {  # the SDK accepts only a subclass; all of its state stays in `inner`
+    members = {
         "__init__": lambda _: None,
         "__getattr__": lambda _, name: getattr(inner, name),
         "send": send,
         close: getattr(inner, close),
     }
-    wrapped: Sdk = client.copy(http_client=type(base.__name__, (base,), members)())  # type: ignore[attr-defined]  # the SDK is no dependency
-    return wrapped
+    return type(base.__name__, (base,), members)()
+
+
+def _unwrapped(client: Any) -> tuple[Any, _Sender | None]:
+    """Return an SDK client without the wrapper, and the wrapper's sender if it had one."""
+    sender = getattr(client, "kvorum_sender", None)
+    if sender is None:
+        return client, None
+    plain = copy.copy(client)
+    plain.__class__ = type(client).__base__
+    plain._client = sender.client  # noqa: SLF001  # no setter
+    return plain, sender
+
+
+@functools.cache
+def _wrapped_class(sdk: type) -> type:
+    """Return a subclass that covers the ways around the HTTP client."""
+
+    def copy_client(client: Any, **options: Any) -> Any:
+        plain, _ = _unwrapped(client)
+        sender = client.kvorum_sender
+        copied = plain.copy(**options)
+        return wrap_openai(copied, team=sender.team, secret=sender.secret, cache=sender.cache)
+
+    def get_websocket_url(client: Any) -> Any:
+        if client.kvorum_sender.team is not None:
+            raise endpoints.unsalted_error("a WebSocket")
+        return vars(client).get("websocket_base_url")
+
+    def set_websocket_url(client: Any, url: object) -> None:
+        vars(client)["websocket_base_url"] = url
+
+    members = {
+        "__module__": sdk.__module__,
+        "copy": copy_client,
+        "with_options": copy_client,
+        "websocket_base_url": property(get_websocket_url, set_websocket_url),
+    }
+    return type(sdk.__name__, (sdk,), members)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -79,6 +144,7 @@ class _Sender:
     cache: SemanticCache | None
 
     def send(self, request: Any, **options: Any) -> Any:
+        request = self._salted(request)
         marked, call = self._prepare(request)
         if marked is None:
             return self.client.send(request, **options)
@@ -106,6 +172,7 @@ class _Sender:
         return response
 
     async def asend(self, request: Any, **options: Any) -> Any:
+        request = self._salted(request)
         marked, call = self._prepare(request)
         if marked is None:
             return await self.client.send(request, **options)
@@ -132,18 +199,35 @@ class _Sender:
             call.release()
         return response
 
+    def _salted(self, request: Any) -> Any:
+        """Return a request with the team's salt; raises `InvalidArgumentError`."""
+        if self.team is None or request.method != "POST":
+            return request
+        if not endpoints.needs_salt(request.url.path):
+            return request
+        try:
+            body = dict(json.loads(request.content))
+        except (self.http.RequestNotRead, TypeError, ValueError):
+            raise endpoints.unsalted_error("a body that is not a JSON object") from None
+        body["cache_salt"] = team_salt(self.team, self.secret, body.get("cache_salt"))
+        return self._copy(request, body)
+
     def _prepare(self, request: Any) -> tuple[MarkedRequest | None, CachedCall | None]:
-        if request.method != "POST" or not request.url.path.endswith(_GENERATING):
+        path, server = request.url.path.rstrip("/"), str(request.url)
+        if request.method != "POST" or not path.endswith(endpoints.GENERATING):
             return None, None
-        body, server = json.loads(request.content), str(request.url)
-        if self.team is not None:
-            body["cache_salt"] = team_salt(self.team, self.secret, body.get("cache_salt"))
-        marked = MarkedRequest(body, server)
-        return marked, CachedCall.of(self.cache, marked.body, server)
+        body = json.loads(request.content)
+        users = users_of(body, *map(request.headers.get, USER_HEADERS))
+        is_chat = path.endswith(endpoints.CHAT)
+        marked = MarkedRequest(with_user(body, users), server, is_chat=is_chat)
+        if not is_chat:
+            return marked, None
+        controls = directives(request.headers, body.get("cache"))
+        return marked, CachedCall.of(self.cache, marked.body, server, users, controls)
 
     def _probe(self, request: Any, body: Json) -> Any:
         probe = self._copy(request, body)
-        root = request.url.path.removesuffix(_CHAT).removesuffix("/v1")
+        root = request.url.path.rstrip("/").removesuffix(endpoints.CHAT).removesuffix("/v1")
         probe.url = request.url.copy_with(path=f"{root}/tokenize")
         probe.extensions = probe.extensions | {"timeout": self.http.Timeout(TOKENIZE_S).as_dict()}
         return probe
