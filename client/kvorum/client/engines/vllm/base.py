@@ -75,8 +75,17 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
         keys = identity.RequestKeys(self._vllm_config, reason)
+        release, settings = self._options.compatible_release, self._options.settings
+        earlier = release and identity.stored_fingerprints(
+            self._vllm_config, settings, self._monitor.revision, release
+        )
         self._scheduler, details = self._open(metadata, keys)
         side = self._scheduler
+        if earlier and side.client.fingerprint not in earlier:
+            message = "Kvorum cannot use the KV of vLLM %s: its pages or settings differ"
+            _LOG.warning(message, release)
+        elif release and not earlier:
+            _LOG.warning("Kvorum found no KV of vLLM %s for these weights", release)
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
         self._start_actions(side)
         self._monitor.listener = self

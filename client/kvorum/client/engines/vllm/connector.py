@@ -65,8 +65,9 @@ class KvorumConnector(RouteConnector[Scheduler]):
 
     def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[Scheduler, str]:
         config, settings = self._vllm_config, self._process_settings(0)
+        revision, release = self._monitor.revision, self._options.compatible_release
         session = identity.session_of(
-            config, self._page_tokens, formats, settings, self._monitor.revision
+            config, self._page_tokens, formats, settings, revision, release=release
         )
         block_tokens = session.fingerprint.block_tokens
         page_bytes = max(page.page_bytes for page in formats.values())

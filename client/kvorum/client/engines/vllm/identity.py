@@ -120,14 +120,16 @@ def _warn_missing(layer: str, attribute: str) -> None:
     _LOG.warning("Kvorum's fingerprint may be incomplete: vLLM's %s lacks %s", layer, attribute)
 
 
-def session_of(
+def session_of(  # noqa: PLR0913  # all determine the fingerprint
     vllm_config: Any,
     page_tokens: int,
     formats: Formats,
     settings: ConnectorSettings,
     weights_revision: str | None,
+    *,
+    release: str | None = None,
 ) -> Session:
-    """Build the session of the direct route.
+    """Build the session of the direct route. `release` stands for vLLM's own.
 
     Raises:
         KvorumError: the weights cannot be identified, or a page is too large.
@@ -147,7 +149,7 @@ def session_of(
         layers=model.get_total_num_hidden_layers(),
         kv_heads=model.get_total_num_kv_heads(),
         head_size=model.get_head_size(),
-        rope=_release_and(computation, pages, *encodings),
+        rope=_release_and(release, computation, pages, *encodings),
         tp_size=parallel.tensor_parallel_size // replicas,
         pp_size=parallel.pipeline_parallel_size,
         cp_size=1,
@@ -158,21 +160,24 @@ def session_of(
     # unless they could mix two kinds of FP8.
     draft = vllm_config.speculative_config
     computation["draft"] = draft and (draft.method, draft.model)
-    earlier = replace(fingerprint, rope=_release_and(computation, pages))
+    earlier = replace(fingerprint, rope=_release_and(release, computation, pages))
     may_keep = earlier != fingerprint and "fnuz" not in str(encodings)
-    if may_keep and earlier in stored_fingerprints(vllm_config, settings, weights_revision):
+    if may_keep and earlier in stored_fingerprints(
+        vllm_config, settings, weights_revision, release
+    ):
         fingerprint = earlier
     hosts = {ranks: page.host for ranks, page in formats.items()}
     return Session(fingerprint, secrets.token_hex(8), replicas, hosts)
 
 
-def tier_fingerprint(
+def tier_fingerprint(  # noqa: PLR0913  # all determine the fingerprint
     vllm_config: Any,
     formats: Formats,
     rows: object,
     weights_revision: str | None,
     *,
     is_portable: bool,
+    release: str | None = None,
 ) -> Fingerprint:
     """Return the fingerprint of the tier route. `rows` describes the rows of vLLM's host cache.
 
@@ -184,7 +189,7 @@ def tier_fingerprint(
     return replace(
         keyed_fingerprint(vllm_config.model_config.architecture, "vllm rows"),
         weights_revision=_weights(vllm_config, weights_revision),
-        rope=_release_and(_model_settings(vllm_config), pages, rows, *_encodings(formats)),
+        rope=_release_and(release, _model_settings(vllm_config), pages, rows, *_encodings(formats)),
     )
 
 
@@ -194,9 +199,9 @@ def is_direct(fingerprint: Fingerprint) -> bool:
 
 
 def stored_fingerprints(
-    vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None
+    vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None, release: str | None
 ) -> list[Fingerprint]:
-    """Return those that the cluster has for these weights and this vLLM; none if it is down."""
+    """Return those that the cluster has for these weights and this release; none if it is down."""
 
     async def list_namespaces() -> list[Fingerprint]:
         async with settings.open_admin(_LIST_S) as admin:
@@ -205,7 +210,7 @@ def stored_fingerprints(
                 for namespace in await admin.namespaces()
                 if settings.namespace in (None, namespace.name)
                 and namespace.fingerprint.model == vllm_config.model_config.architecture
-                and namespace.fingerprint.rope.startswith(f"vllm {vllm.__version__} ")
+                and namespace.fingerprint.rope.startswith(f"vllm {release or vllm.__version__} ")
             ]
 
     # In a thread, because the caller's may be running an event loop.
@@ -220,8 +225,8 @@ def _weights(vllm_config: Any, revision: str | None) -> str:
     return revision or weights.model_digest(vllm_config.model_config, vllm_config.load_config)
 
 
-def _release_and(*values: object) -> str:
-    return f"vllm {vllm.__version__} {digest(*values)}"
+def _release_and(release: str | None, *values: object) -> str:
+    return f"vllm {release or vllm.__version__} {digest(*values)}"
 
 
 def _encodings(formats: Formats) -> list[list[str]]:

@@ -8,6 +8,7 @@ It serves one group of full attention. The *tier* route is a secondary tier of v
 from __future__ import annotations
 
 import copy
+import re
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -47,6 +48,7 @@ class Options:
     settings: ConnectorSettings
     route: str
     weights_revision: str | None
+    compatible_release: str | None
     cpu_bytes_to_use: int | None
     canonical_layout: bool
     request_params: bool
@@ -64,6 +66,7 @@ class Options:
                 f"unknown Kvorum route {shown(route)}", field="route", limit="auto, direct or tier"
             )
         revision = str(options.pop("weights_revision", None) or "") or None
+        release = _parse_release(options.pop("compatible_release", None))
         size = options.pop("cpu_bytes_to_use", None)
         canonical = str(options.pop("canonical_layout", None) or False)
         if is_canonical := parse_boolean(canonical, "canonical_layout"):
@@ -78,12 +81,28 @@ class Options:
             ConnectorSettings.parse(options, others=[field.name for field in fields(cls)[1:]]),
             route,
             revision,
+            release,
             parse_size(str(size), "cpu_bytes_to_use") if size else None,
             is_canonical,
             parse_boolean(enabled, "request_params"),
             _PIN_TTL_S if ttl in (None, "") else parse_duration(str(ttl), "pin_ttl_max_s"),
             _PIN_BYTES if pinned in (None, "") else parse_size(str(pinned), "pin_bytes_max"),
         )
+
+
+def _parse_release(given: object) -> str | None:
+    """Return a release as `vllm.__version__` spells it."""
+    if given in (None, ""):
+        return None
+    # A number is refused, because JSON reads 0.40 as 0.4.
+    match = isinstance(given, str) and re.fullmatch(r"v?(\d+\.\d+)(\.\d[\w.+]*)?", given.strip())
+    if not match:
+        raise InvalidArgumentError(
+            f"invalid vLLM release {shown(given)}",
+            field="compatible_release",
+            limit='text such as "0.31.0"',
+        )
+    return match[1] + (match[2] or ".0")
 
 
 def prepare(vllm_config: Any) -> bool:
@@ -110,7 +129,9 @@ def prepare(vllm_config: Any) -> bool:
 
 def _is_stored_directly(vllm_config: Any, options: Options) -> bool:
     """Return whether only the direct route has stored this model's KV, and perhaps pinned it."""
-    stored = identity.stored_fingerprints(vllm_config, options.settings, options.weights_revision)
+    stored = identity.stored_fingerprints(
+        vllm_config, options.settings, options.weights_revision, options.compatible_release
+    )
     return bool(stored) and all(map(identity.is_direct, stored))
 
 

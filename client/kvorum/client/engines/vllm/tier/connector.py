@@ -147,6 +147,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             ),
             self._monitor.revision,
             is_portable=layout.canonical_layout,
+            release=self._options.compatible_release,
         )
         row_tokens = max(group.tokens for group in groups.values())
         store = KeyedStore(settings, fingerprint, row_tokens)
