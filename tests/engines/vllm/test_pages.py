@@ -1,8 +1,13 @@
 """Copies through a staging buffer, on the views that vLLM builds for GPU backends."""
 
+import ctypes
+import gc
 import itertools
+import mmap
 import os
+import weakref
 
+import numpy as np
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -18,6 +23,7 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from kvorum.client.engines.vllm import shared_windows
 from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
+from tests.engines.vllm import deferred_cuda
 
 pytestmark = pytest.mark.smoke
 
@@ -29,6 +35,17 @@ MODELS = {
     "fp8 with scales": [FullAttentionSpec(**HEADS, dtype=torch.uint8, state_content_bytes=36)],
     "latent and index": [MLAAttentionSpec(**LATENT, head_size=size) for size in (80, 20)],
 }
+REAL_MODELS = {
+    "Llama 70B at TP 8": [
+        (FullAttentionSpec(block_size=16, num_kv_heads=1, head_size=128, dtype=torch.bfloat16), 80)
+    ],
+    "DeepSeek V3.2": [
+        (MLAAttentionSpec(**LATENT | {"block_size": 64}, head_size=size), 61) for size in (132, 656)
+    ],
+}
+"""Each kind of layer, with their number."""
+RESERVED_BYTES = 64 << 20
+"""Addresses for one layer. The layers of a real model then span more than 32 bits."""
 
 
 def random_layers(specs, layout, kernel_tokens=32):
@@ -42,6 +59,29 @@ def random_layers(specs, layout, kernel_tokens=32):
         )
         memory = torch.randint(-128, 128, (size,), dtype=torch.int8)
         layers += create_kv_cache_views(memory, spec, PAGES, layout, tensor, kernel_tokens)
+    return layers
+
+
+def extensible_layers(kinds):
+    """Return layers as in vLLM's extensible cache: each has its own storage, in one address range.
+
+    Any access to the rest of a layer's addresses is a segmentation fault, as it is on a GPU.
+    """
+    specs = [spec for spec, count in kinds for _ in range(count)]
+    reservation = mmap.mmap(-1, len(specs) * RESERVED_BYTES, flags=mmap.MAP_PRIVATE, prot=0)
+    layers = []
+    for at, spec in enumerate(specs):
+        size = PAGES * spec.page_size_bytes
+        address = np.frombuffer(reservation, np.int8, size, at * RESERVED_BYTES).ctypes.data
+        access = mmap.PROT_READ | mmap.PROT_WRITE
+        assert not ctypes.CDLL(None).mprotect(ctypes.c_void_p(address), size, access)
+        segment = (ctypes.c_int8 * size).from_address(address)
+        segment.reservation = reservation
+        memory = torch.frombuffer(segment, dtype=torch.int64).random_().view(torch.int8)
+        tensor = KVCacheTensor(
+            size=size, layers=[str(at)], layer_stride=size, block_stride=spec.page_size_bytes
+        )
+        layers += create_kv_cache_views(memory, spec, PAGES, KVCacheLayout.LBNHC, tensor)
     return layers
 
 
@@ -85,21 +125,96 @@ def test_every_layout_is_stored_as_layers_of_pages_and_restored(model, on_device
     assert checked >= len(KVCacheLayout)
 
 
-def test_a_window_takes_one_transfer_and_one_indexed_copy():
-    class Copies(TorchDispatchMode):
-        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-            if "copy" in str(function) or "index" in str(function):
-                calls.append(function.overloadpacket.__name__)
-            return function(*args, **(kwargs or {}))
+class Calls(TorchDispatchMode):
+    """Records the name of each call into torch."""
 
-    buffer, calls = (
-        buffer_of(random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), on_device=True),
-        [],
-    )
-    with Copies():
+    def __init__(self):
+        super().__init__()
+        self.names = []
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.names.append(function.overloadpacket.__name__)
+        return function(*args, **(kwargs or {}))
+
+
+def test_a_window_takes_one_transfer_and_one_indexed_copy():
+    buffer = buffer_of(random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), on_device=True)
+    with Calls() as calls:
         buffer.gather(range(12), None)
         buffer.scatter(range(12), 0, None)
-    assert calls == ["index", "copy_", "copy_", "index_put_"]
+    copies = [name for name in calls.names if "copy" in name or "index" in name]
+    assert copies == ["index", "copy_", "copy_", "index_put_"]
+    assert "lift_fresh" not in calls.names  # `torch.tensor`, which spins on a GPU's stream
+
+
+@pytest.mark.parametrize("model", REAL_MODELS)
+def test_the_extensible_cache_takes_one_indexed_copy_per_kind_of_layer(model):
+    kinds, saved, loaded = REAL_MODELS[model], [15, 0, 7], [1, 14, 2]
+    layers = extensible_layers(kinds)
+    expected, buffer = [by_page(layer) for layer in layers], buffer_of(layers, on_device=True)
+    with Calls() as calls:
+        buffer.gather(saved, None)
+        buffer.scatter(loaded, 0, None)
+    assert calls.names.count("index") == calls.names.count("index_put_") == len(kinds)
+    assert len(calls.names) < 60
+    assert bytes(buffer.blocks[0]) == b"".join(layer[saved].numpy().tobytes() for layer in expected)
+    for layer, pages in zip(layers, expected, strict=True):
+        pages[loaded] = pages[saved]
+        assert torch.equal(by_page(layer), pages)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 3, 4), (4, 3, 2, 1), (0, 2, 4, 1, 3), (2,)])
+def test_unevenly_spaced_layers_are_stored_in_the_order_given(order):
+    spaced = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
+    layers, saved = [spaced[at] for at in order], [15, 0, 7]
+    buffer = buffer_of(layers, on_device=True)
+    buffer.gather(saved, None)
+    stored = b"".join(by_page(layer)[saved].numpy().tobytes() for layer in layers)
+    assert bytes(buffer.blocks[0]) == stored
+
+
+def test_the_memory_of_layers_lives_as_long_as_their_stack():
+    arrays = [np.zeros((PAGES, 8)) for _ in range(LAYERS)]
+    arrays.sort(key=lambda array: array.ctypes.data)
+    references = [weakref.ref(array) for array in arrays]
+    kv = PagedKv(map(torch.from_numpy, arrays), PAGES)
+    del arrays
+    gc.collect()
+    assert len(kv.stacks) < LAYERS
+    assert all(reference() is not None for reference in references)
+
+
+def copy_between_forward_passes(monkeypatch, **options):
+    """Save and load pages that a busy stream still writes; return the GPU and if they are right."""
+    layers = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
+    computed = [torch.rand_like(layer[1:7]) for layer in layers]
+    gpu, kv = deferred_cuda.Gpu(monkeypatch, **options), PagedKv(layers, PAGES)
+    kv.uses_device_buffer, kv._stream = True, gpu.new_stream()
+    saver, loader = StagingBuffer(kv, 2, 3), StagingBuffer(kv, 2, 3)
+    with gpu:
+        for layer, values in zip(layers, computed, strict=True):
+            layer[1:7].copy_(values)
+        saver.gather(range(1, 7), kv.record_event())
+        loader.memory[:] = saver.memory
+        for layer in layers:
+            layer[8:14].zero_()  # the last step of the request that had these pages
+        loader.scatter(range(8, 14), 0, kv.record_event())
+    gpu.finish_forward_passes()
+    return gpu, all(map(torch.equal, (layer[8:14] for layer in layers), computed))
+
+
+@pytest.mark.parametrize("hip", [None, "7.0"])
+def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch, hip):
+    monkeypatch.setattr(torch.version, "hip", hip)
+    gpu, is_right = copy_between_forward_passes(monkeypatch)
+    assert is_right
+    assert gpu.waits == ["sleep"] * 4
+
+
+@pytest.mark.parametrize("skipped_wait", range(4))
+def test_deferred_streams_expose_each_missing_wait(monkeypatch, skipped_wait):
+    _, is_right = copy_between_forward_passes(monkeypatch, skipped_wait=skipped_wait)
+    assert not is_right
 
 
 @pytest.mark.parametrize(("free_bytes_min", "fetches"), [(0, 1), (1 << 62, 3)])

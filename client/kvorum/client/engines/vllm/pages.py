@@ -3,6 +3,9 @@
 In the buffer a block is [layer, page, the page's elements]. On a GPU, a window of blocks takes one
 DMA between pinned memory and a device buffer, and one indexed copy over all layers, because each
 call into torch competes with the engine's thread for the GIL. A CPU needs only the indexed copy.
+
+Threads wait for a GPU only on blocking events. Every other wait spins a core: on a default event,
+on a stream, and inside a copy from memory that is not pinned.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ class PagedKv:
     """The KV tensors of one worker.
 
     Attributes:
-        stacks: views of [layer, page, ...] as integers. vLLM puts all layers in one allocation, so
-            there is one stack unless they differ in shape.
+        stacks: views of [layer, page, ...] as integers. vLLM spaces layers evenly in one address
+            range, so there is one stack unless they differ in shape.
         uses_device_buffer: whether indexed copies cannot reach host memory.
 
     Raises:
@@ -31,13 +34,14 @@ class PagedKv:
 
     def __init__(self, tensors: Iterable[torch.Tensor], pages: int) -> None:
         distinct = {tensor.data_ptr(): tensor for tensor in tensors}  # layers may share their KV
-        self.stacks: list[torch.Tensor] = []
+        self._runs: list[list[torch.Tensor]] = []  # they own the memory of the stacks
         for tensor in distinct.values():
             layer = _by_page(tensor, pages)
-            if self.stacks and (longer := _extended(self.stacks[-1], layer)) is not None:
-                self.stacks[-1] = longer
+            if self._runs and _continues(self._runs[-1], layer):
+                self._runs[-1].append(layer)
             else:
-                self.stacks.append(layer[None])
+                self._runs.append([layer])
+        self.stacks = [_stack(run) for run in self._runs]
         self.device = self.stacks[0].device
         self.page_bytes = sum(stack[:, 0].nbytes for stack in self.stacks)
         self.uses_device_buffer = self.device.type == "cuda"
@@ -46,10 +50,12 @@ class PagedKv:
         self._device_buffer: torch.Tensor | None = None
 
     def record_event(self) -> Any:
-        """Return an event that marks the end of the forward passes launched so far, on a GPU."""
+        """Return an event that follows the work launched so far on the current stream, on a GPU."""
         if self._stream is None:
             return None
-        return torch.cuda.current_stream(self.device).record_event()
+        # ROCm blocks only if that is the event's one flag, and disabled timing is another.
+        event = torch.cuda.Event(blocking=True, enable_timing=torch.version.hip is not None)
+        return torch.cuda.current_stream(self.device).record_event(event)
 
     @contextlib.contextmanager
     def on_device(self, host: torch.Tensor, after: Any) -> Iterator[torch.Tensor]:
@@ -62,13 +68,14 @@ class PagedKv:
             if not self.uses_device_buffer:
                 yield host
                 return
+            if self._stream is not None:
+                stack.enter_context(torch.cuda.device(self.device))  # a new thread is on device 0
+                stack.enter_context(torch.cuda.stream(self._stream))
             if after is not None:
                 after.synchronize()
             stack.enter_context(self._lock)
             if self._stream is not None:
-                stack.enter_context(torch.cuda.device(self.device))
-                stack.enter_context(torch.cuda.stream(self._stream))
-                stack.callback(self._stream.synchronize)
+                stack.callback(lambda: self.record_event().synchronize())
             if self._device_buffer is None or len(self._device_buffer) < len(host):
                 self._device_buffer = torch.empty_like(host, device=self.device)
             yield self._device_buffer[: len(host)]
@@ -89,16 +96,34 @@ def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
         return by_page.view(torch.uint8)
 
 
-def _extended(stack: torch.Tensor, layer: torch.Tensor) -> torch.Tensor | None:
-    """Return a view of `stack` and then `layer`, if their spacing in one allocation allows it."""
+def _continues(run: Sequence[torch.Tensor], layer: torch.Tensor) -> bool:
+    """Return whether `layer` is like the layers of `run`, and follows them at their spacing."""
     last, following = (
-        (view.untyped_storage().data_ptr(), view.dtype, view.shape, view.stride())
-        for view in (stack[-1], layer)
+        (view.device, view.dtype, view.shape, view.stride()) for view in (run[-1], layer)
     )
-    step = layer.storage_offset() - stack[-1].storage_offset()
-    if last != following or step <= 0 or (len(stack) > 1 and step != stack.stride(0)):
-        return None
-    return stack.as_strided((len(stack) + 1, *layer.shape), (step, *layer.stride()))
+    step_bytes = layer.data_ptr() - run[-1].data_ptr()
+    if last != following or step_bytes <= 0 or step_bytes % layer.itemsize:
+        return False
+    return len(run) == 1 or step_bytes == run[1].data_ptr() - run[0].data_ptr()
+
+
+def _stack(run: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return one view of evenly spaced layers, which does not keep their memory alive.
+
+    In vLLM's extensible cache each layer has its own storage, and the addresses between layers are
+    not mapped. The view's storage spans those gaps, but none of its elements is in one. So it may
+    be indexed, but the storage must never be copied, saved or shared.
+    """
+    first, last = run[0], run[-1]
+    if len(run) == 1:
+        return first[None]
+    end = last.untyped_storage().data_ptr() + last.untyped_storage().nbytes()
+    # torch's CUDA graphs use this too. Its public equivalents differ by device and vendor.
+    storage = torch._C._construct_storage_from_data_pointer(  # noqa: SLF001
+        first.data_ptr(), first.device, end - first.data_ptr()
+    )
+    step = (run[1].data_ptr() - first.data_ptr()) // first.itemsize
+    return first.new_empty(0).set_(storage, 0, (len(run), *first.shape), (step, *first.stride()))
 
 
 class StagingBuffer:
@@ -116,6 +141,9 @@ class StagingBuffer:
         with torch.cuda.device(kv.device) if is_cuda else contextlib.nullcontext():
             shape = (blocks, block_pages * kv.page_bytes)
             self._host = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_cuda)
+            self._pages = torch.empty(
+                blocks * block_pages, dtype=torch.int64, device="cpu", pin_memory=is_cuda
+            )
         self.memory: memoryview = self._host.numpy().reshape(-1).data
         self.blocks: list[memoryview] = [row.data for row in self._host.numpy()]
 
@@ -123,7 +151,7 @@ class StagingBuffer:
         """Copy the pages of whole blocks into the buffer, once the event `after` has passed."""
         host = self._host[: len(pages) // self._block_pages]
         with self._kv.on_device(host, after) as window:
-            index = torch.tensor(pages, device=window.device).view(len(host), -1)
+            index = self._index(pages).view(len(host), -1)
             for stack, staged in self._stacks(window):
                 torch.ops.aten.index.Tensor_out(stack, [None, index], out=staged)
             if window is not host:
@@ -137,7 +165,7 @@ class StagingBuffer:
         head = min(-skipped % size, len(pages))
         tail = len(pages) - (len(pages) - head) % size
         with self._kv.on_device(host, after) as window:
-            index = torch.tensor(pages, device=window.device)
+            index = self._index(pages)
             if window is not host:
                 window.copy_(host, non_blocking=True)
             for stack, staged in self._stacks(window):
@@ -146,6 +174,12 @@ class StagingBuffer:
                         block, page = divmod(skipped + begin, size)
                         rows = index[begin:end].view(-1, width)
                         stack[:, rows] = staged[:, block : block + len(rows), page : page + width]
+
+    def _index(self, pages: Sequence[int]) -> torch.Tensor:
+        """Return `pages` on the device; `torch.tensor` would wait for the stream."""
+        index = self._pages[: len(pages)]
+        index.numpy()[:] = pages
+        return index.to(self._kv.device, non_blocking=True)
 
     def _stacks(self, window: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield each stack with its part of a window, as [layer, block, page, ...]."""
