@@ -28,6 +28,9 @@ DTYPES: Final[dict[str, torch.dtype]] = {
 """The element types that a cache may have, by their names in a fingerprint."""
 
 _PROBE_TOKENS: Final = 2
+_PINNED_BYTES_MAX: Final = 128 << 20
+"""The largest pinned buffer, which holds one window of a store. torch rounds a pinned buffer up to
+a power of two and never frees it, so its unused sizes add up to less than twice this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,10 +120,12 @@ class CacheShape:
     def buffer(self, tokens: int) -> torch.Tensor:
         """Return uninitialized host memory [layers, 2, kv_heads, tokens, head_size].
 
-        It is pinned if layers live on a GPU.
+        It is pinned if layers live on a GPU and it is small. The driver copies a larger one through
+        its own pinned memory.
         """
         shape = (self.layers, 2, self.kv_heads, tokens, self.head_size)
-        pinned = any(device.type == "cuda" for device in self.devices)
+        is_on_gpu = any(device.type == "cuda" for device in self.devices)
+        pinned = is_on_gpu and tokens * self.token_bytes <= _PINNED_BYTES_MAX
         return torch.empty(shape, dtype=DTYPES[self.kv_dtype], pin_memory=pinned)
 
 

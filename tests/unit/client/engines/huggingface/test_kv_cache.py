@@ -151,6 +151,32 @@ def test_filling_in_shares_memory_and_the_forward_pass_does_not_write_to_it(
     assert torch.equal(kv, copy)
 
 
+def test_pinned_memory_is_bounded_for_prefixes_of_any_length(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Model torch's pinned allocator, which keeps a buffer for each power of two that it served."""
+    kept_bytes, empty = set(), torch.empty
+
+    def allocate(size: tuple[int, ...], *, dtype: Any, pin_memory: bool) -> Any:
+        tensor = empty(size, dtype=dtype, device="meta")
+        if pin_memory:
+            kept_bytes.add(1 << (tensor.nbytes - 1).bit_length())
+        return tensor
+
+    llama_70b = CacheShape(
+        layers=80,
+        kv_heads=8,
+        head_size=128,
+        kv_dtype="bfloat16",
+        tokens_max=None,
+        devices=(torch.device("cuda", 0),) * 80,
+    )
+    monkeypatch.setattr(torch, "empty", allocate)
+    for tokens in range(128, 131_072, 128):
+        assert llama_70b.buffer(tokens).nbytes == tokens * llama_70b.token_bytes
+    assert 0 < sum(kept_bytes) < 256 << 20
+
+
 def test_nbytes_sums_keys_and_values_of_all_layers() -> None:
     layers = [(torch.zeros(1, 2, 3, 4), torch.zeros(1, 2, 3, 4))] * 2
     assert kv_cache.nbytes(layers) == 2 * 2 * 24 * 4
