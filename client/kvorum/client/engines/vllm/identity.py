@@ -120,7 +120,7 @@ def _warn_missing(layer: str, attribute: str) -> None:
     _LOG.warning("Kvorum's fingerprint may be incomplete: vLLM's %s lacks %s", layer, attribute)
 
 
-def session_of(  # noqa: PLR0913  # all determine the fingerprint
+def session_of(
     vllm_config: Any,
     page_tokens: int,
     formats: Formats,
@@ -170,7 +170,7 @@ def session_of(  # noqa: PLR0913  # all determine the fingerprint
     return Session(fingerprint, secrets.token_hex(8), replicas, hosts)
 
 
-def tier_fingerprint(  # noqa: PLR0913  # all determine the fingerprint
+def tier_fingerprint(
     vllm_config: Any,
     formats: Formats,
     rows: object,
