@@ -228,6 +228,7 @@ NAMING_A_USER = [
     lambda name: {"extra_headers": {"X-LiteLLM-Customer-Id": name}, "user": "app"},
     lambda name: {"metadata": {"user_id": name}},
     lambda name: {"safety_identifier": name},
+    lambda name: {"extra_body": {"metadata": json.dumps({"user_id": name})}},
 ]
 CACHE_CONTROLS = [
     {"extra_headers": {"Cache-Control": "No-Store"}},
@@ -235,12 +236,13 @@ CACHE_CONTROLS = [
     {"extra_body": {"cache": {"no-store": True}}},
     {"extra_body": {"cache": {"s-maxage": 0}}},
     {"extra_body": {"cache": {"use-cache": False}}},
+    {"extra_body": {"caching": False}},
 ]
 
 
 @pytest.mark.slow
 class TestSemanticCache:
-    @pytest.mark.parametrize("naming", NAMING_A_USER, ids=["header", "two", "metadata", "safety"])
+    @pytest.mark.parametrize("naming", NAMING_A_USER, ids=["one", "two", "dict", "safety", "text"])
     def test_users_are_separate_however_they_are_named(self, server, plain, cache, naming):
         client = wrap_openai(wrap_openai(plain, cache=cache), team="red", cache=cache)
         texts = [text_of(create(client, **naming(name))) for name in ("ann", "bob", "ann")]
@@ -251,6 +253,7 @@ class TestSemanticCache:
         create(client)
         for control in CACHE_CONTROLS:
             assert text_of(create(client, **control)) != text_of(create(client)) == "answer 1"
+            assert "kvorum" not in create(client, **control).id
         fresh = text_of(create(client, extra_headers={"Cache-Control": "no-cache"}))
         eventually(lambda: text_of(create(client)) == fresh != "answer 1", "the new response")
 

@@ -13,6 +13,7 @@ import json
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 from kvorum.client.prompts.records import identifier
@@ -63,8 +64,12 @@ def users_of(body: Mapping[str, Any], *others: object) -> list[Any]:
     names = [kvorum_params(body).get("user"), *others]
     names += [body.get("user"), body.get("safety_identifier")]
     for field, name in (("metadata", "user_id"), ("litellm_metadata", "user")):
-        if isinstance(body.get(field), Mapping):
-            names.append(body[field].get(name))
+        metadata = body.get(field)
+        if isinstance(metadata, str):  # LiteLLM also accepts it as JSON text
+            with suppress(ValueError):
+                metadata = json.loads(metadata)
+        if isinstance(metadata, Mapping):
+            names.append(metadata.get(name))
     return [name for at, name in enumerate(names) if name and name not in names[:at]]
 
 

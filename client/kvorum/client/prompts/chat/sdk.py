@@ -220,7 +220,7 @@ class _Sender:
         users = users_of(body, *map(request.headers.get, USER_HEADERS))
         is_chat = path.endswith(endpoints.CHAT)
         marked = MarkedRequest(with_user(body, users), server, is_chat=is_chat)
-        if not is_chat:
+        if not is_chat or body.get("caching") is False:  # LiteLLM's older form of no-store
             return marked, None
         controls = directives(request.headers, body.get("cache"))
         return marked, CachedCall.of(self.cache, marked.body, server, users, controls)
