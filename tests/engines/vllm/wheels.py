@@ -1,10 +1,13 @@
 """Runs `drive` on each release of vLLM on PyPI, from the oldest supported to the newest.
 
+Two real engines of the release in `newer_release` then share the KV of a model on each route.
+
 `python -m tests.engines.vllm.wheels` runs in vLLM's environment, and prints a JSON list as its last
 line. PyPI's builds need a GPU, so only their Python files are used, with this environment's torch.
 """
 
 import json
+import math
 import os
 import re
 import subprocess
@@ -16,7 +19,9 @@ from pathlib import Path
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.vllm import releases
 from tests.engines.environments import ROOT
-from tests.engines.vllm.models import save_model
+from tests.engines.vllm import newer_release
+from tests.engines.vllm.models import FAMILIES, save_family, save_model
+from tests.engines.vllm.newer_engine import PROMPT_TOKENS
 
 UNPACKED = ROOT / ".venv" / "engines" / "vllm-releases"
 
@@ -47,24 +52,67 @@ def unpack(version):
     return UNPACKED / version
 
 
-def drive(version, model, endpoint):
+def run_release(version, module, *arguments):
+    """Run a module on the files of a release; return the JSON on its last line, or None."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.engines.vllm.drive", model, endpoint],
+        [sys.executable, "-m", f"tests.engines.vllm.{module}", *arguments],
         env=os.environ | {"PYTHONPATH": str(unpack(version))},
         stdout=subprocess.PIPE,
         text=True,
         check=False,
         timeout=600,
     )
-    checks = {} if done.returncode else json.loads(done.stdout.splitlines()[-1])
+    if done.returncode:
+        sys.stderr.write(done.stdout)  # vLLM's log
+        return None
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def drive(version, model, endpoint):
+    checks = run_release(version, "drive", model, endpoint) or {}
     is_passed = checks.pop("version", None) == version and all(checks.values())
     return {"version": version, **checks, "passed": is_passed}
+
+
+def restore_across_engines(directory, endpoint):
+    """Return the result for each route. The reader's process starts after the writer's ends."""
+    version, kinds = newer_release.VERSION, ("llama", "gemma3_text")
+    models = [save_family(directory / kind, kind, seed=1) for kind in kinds]
+    writers, readers = (
+        run_release(version, "newer_engine", role, endpoint, *models)
+        for role in ("writer", "reader")
+    )
+    if writers is None or readers is None:
+        return [{"version": version, "engines_ran": False, "passed": False}]
+    return [*map(compare_engines, kinds, writers, readers)]
+
+
+def compare_engines(kind, writer, reader):
+    """Compare the reader's hit with the writer's prefill, and with its own of a salted prompt."""
+    hit, prefills = reader["first"], (writer["first"], reader["salted"])
+    is_equal = all(
+        hit["token_ids"] == prefill["token_ids"]
+        and math.dist(hit["logprobs"], prefill["logprobs"]) < 1e-3
+        for prefill in prefills
+    )
+    stored = PROMPT_TOKENS - PROMPT_TOKENS % FAMILIES[kind].block_tokens
+    return {
+        "version": reader["version"],
+        "model": kind,
+        "route": reader["route"],
+        "cached_tokens": hit["cached_tokens"],
+        "logprobs_equal": is_equal,
+        "passed": is_equal
+        and (reader["version"], reader["route"]) == (newer_release.VERSION, FAMILIES[kind].route)
+        and [output["cached_tokens"] for output in (hit, *prefills)] == [stored, 0, 0],
+    }
 
 
 def main():
     with tempfile.TemporaryDirectory() as name, LocalCluster(LocalSettings(zones=1)) as cluster:
         model = save_model(name)
         results = [drive(version, model, cluster.endpoints[0]) for version in versions()]
+        results += restore_across_engines(Path(name), cluster.endpoints[0])
     sys.stdout.write(f"\n{json.dumps(results)}\n")
 
 
