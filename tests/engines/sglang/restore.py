@@ -1,6 +1,7 @@
 """Passes a real model's KV through two host pools and Kvorum; prints the outcome as JSON.
 
-SGLang's engine needs a GPU, so transformers computes the KV and continues from the restored pages.
+The pools have SGLang's default layout, which its engine fills only on a GPU. So transformers
+computes the KV and continues from the restored pages.
 """
 
 import json
