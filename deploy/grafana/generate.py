@@ -445,6 +445,8 @@ def service() -> dashboard.Dashboard:
     sla, slowest = at_most(P99_S_MAX), quantile(0.99, duration, "operation", chosen)
     served, ttft = "client_served_tokens_total", "client_time_to_first_token_seconds"
     prompts = rate(served, extra='kind="prompt"')
+    unloaded = "client_unloaded_tokens_total"
+    found = f"{rate(unloaded)} + {rate('client_cached_tokens_total')}"
     rows: dict[str, Sequence[Panel]] = {
         "Summary": [
             number("p99 of the slowest operation", "s", f"max({slowest})", sla),
@@ -492,17 +494,19 @@ def service() -> dashboard.Dashboard:
                 },
                 note="A hit is a request with at least one restored token.",
             ).span(6),
-            graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(6),
+            graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(4),
             graph(
-                "Skipped fetches and saves, in tokens per second",
+                "Found tokens that were not loaded",
+                "percentunit",
+                {"{{reason}}": f"{rate(unloaded, 'reason')} / scalar({found})"},
+                note="Tokens that the cluster had and an engine computed again, by reason.",
+            ).span(4),
+            graph(
+                "Skipped saves, in tokens per second",
                 "short",
-                {
-                    "fetch {{instance}}": rate("client_skipped_fetch_tokens_total", "instance"),
-                    "save {{instance}}": rate("client_unsaved_tokens_total", "instance"),
-                },
-                note="Tokens that a worker recomputed because fetching is slower, or did not store "
-                "because stores failed or were too slow.",
-            ).span(6),
+                {"{{instance}}": rate("client_unsaved_tokens_total", "instance")},
+                note="Tokens that a worker did not store because stores failed or were too slow.",
+            ).span(4),
         ],
         "Latency by prompt length": [
             *heat_maps("Cache calls", f'{chosen}, operation!="generate"'),

@@ -342,6 +342,23 @@ tests:
         eval_time: 50m
         exp_samples: [{value: 1}]
 
+  - name: KvorumHitsNotLoaded
+    interval: 1m
+    input_series:
+      - series: kvorum_client_unloaded_tokens_total{job="w",reason="host_cache"}
+        values: 0+5x30 200+50x70
+      - series: kvorum_client_unloaded_tokens_total{job="w",reason="no_state"}
+        values: 0+50x100
+      - series: kvorum_client_cached_tokens_total{job="w"}
+        values: 0+100x100
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumHitsNotLoaded", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (reason) (ALERTS{alertname="KvorumHitsNotLoaded", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{reason="host_cache"}', value: 1}]
+
   - name: KvorumLatencyHigh
     interval: 1m
     input_series:

@@ -182,6 +182,19 @@ groups:
           summary: "Only {{ $value | humanizePercentage }} of the tokens in {{ $labels.cache_namespace }} are cached."
           runbook_url: docs/guides/runbooks.md#kvorumcachedsharelow
 
+      - alert: KvorumHitsNotLoaded
+        expr: |
+          sum by (job, reason) (rate(kvorum_client_unloaded_tokens_total{reason!~"no_state|not_requested"}[10m]))
+          / on (job) group_left (
+            sum by (job) (rate(kvorum_client_unloaded_tokens_total[10m]))
+            + sum by (job) (rate(kvorum_client_cached_tokens_total[10m]))
+          ) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Engines recompute {{ $value | humanizePercentage }} of the tokens that they find: {{ $labels.reason }}."
+          runbook_url: docs/guides/runbooks.md#kvorumhitsnotloaded
+
       - alert: KvorumLatencyHigh
         expr: histogram_quantile(0.99, sum by (job, operation, le) (rate(kvorum_client_call_duration_seconds_bucket[5m]))) > 2
         for: 10m

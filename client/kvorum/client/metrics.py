@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
+from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from kvorum.client.stats import ClientStats
@@ -55,6 +56,17 @@ class _Counts:
     ttfts: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     failures: Counter[str] = field(default_factory=Counter)
     tokens: Counter[str] = field(default_factory=Counter)
+
+
+class Unloaded(StrEnum):
+    """Internal: why an engine computed tokens that the cluster had; see docs/guides/vllm.md."""
+
+    BREAK_EVEN = "break_even"
+    HOST_CACHE = "host_cache"
+    LOAD_FAILED = "load_failed"
+    LOOKUP_LATE = "lookup_late"
+    NO_STATE = "no_state"
+    NOT_REQUESTED = "not_requested"
 
 
 class _Request(NamedTuple):
@@ -142,8 +154,12 @@ class ClientMetrics:
 
     def record_skipped_fetch(self, tokens: int) -> None:
         """Count stored tokens that were not fetched, because recomputing them was faster."""
+        self.record_unloaded(tokens, Unloaded.BREAK_EVEN)
+
+    def record_unloaded(self, tokens: int, reason: Unloaded) -> None:
+        """Internal: count stored tokens that an engine computed again."""
         with self._lock:
-            self._counts.tokens["skipped"] += tokens
+            self._counts.tokens[reason] += tokens
 
     def record_unsaved(self, tokens: int) -> None:
         """Internal: count computed tokens that a connector did not store."""
@@ -259,7 +275,14 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
         "counter",
         "Tokens that were found but not fetched, because recomputing them was faster.",
         (),
-        lambda now: {(): now.tokens["skipped"]},
+        lambda now: {(): now.tokens[Unloaded.BREAK_EVEN]},
+    ),
+    Metric(
+        "kvorum_client_unloaded_tokens_total",
+        "counter",
+        f"Tokens that were found but computed again. reason is one of {', '.join(Unloaded)}.",
+        ("reason",),
+        lambda now: {(reason.value,): now.tokens[reason] for reason in Unloaded},
     ),
     Metric(
         "kvorum_client_unsaved_tokens_total",

@@ -45,8 +45,19 @@ STATE = {"block_size": BLOCK, "shapes": ((8192,),), "dtypes": (torch.float32,)}
 HAS_MANAGER_CONFIGS = hasattr(specs, "ManagerConfig")
 
 
+MODELS = {
+    "gemma4": (["window"] * 5 + ["full"]) * 10,
+    "llama4": (["chunk"] * 3 + ["full"]) * 12,
+    "qwen3_5": (["state"] * 3 + ["full"]) * 15,
+}
+"""The layers of real models, each with a small page."""
+BURST = 16
+
+
 def layer(kind):
     if not HAS_MANAGER_CONFIGS:
+        if kind == "chunk":
+            return specs.ChunkedLocalAttentionSpec(**ATTENTION, attention_chunk_size=2 * BLOCK)
         if kind == "window":
             return specs.SlidingWindowSpec(**ATTENTION, sliding_window=BLOCK)
         if kind == "state":
@@ -55,6 +66,7 @@ def layer(kind):
     manager, parameters = {
         "full": (managers.FullAttentionManager, {}),
         "window": (managers.SlidingWindowManager, {"sliding_window": BLOCK}),
+        "chunk": (managers.ChunkedLocalAttentionManager, {"attention_chunk_size": 2 * BLOCK}),
         "state": (managers.MambaManager, {"enable_prefix_caching": True}),
     }[kind]
     spec = specs.MambaSpec(**STATE) if kind == "state" else specs.AttentionSpec(**ATTENTION)
@@ -64,7 +76,7 @@ def layer(kind):
 
 def plan_caches(config, layers):
     """Return the scheduler's and the worker's KV cache configuration, as the engine core does."""
-    arguments = [config, [layers], [8 << 20]]
+    arguments = [config, [layers], [len(layers) * (4 << 20)]]
     if hasattr(core, "get_global_kv_cache_groups"):
         arguments.append(core.get_global_kv_cache_groups(config, [layers]))
     if hasattr(core, "plan_kv_cache"):
@@ -81,10 +93,10 @@ def plan_caches(config, layers):
 class Engine:
     """One engine with a GPU's defaults: a layout with strided views, and two steps in flight."""
 
-    def __init__(self, model, endpoint, kinds):
-        self.model = torch.nn.LayerNorm(1)
+    def __init__(self, model, endpoint, kinds, **options):
+        self.kinds, self.model = kinds, torch.nn.LayerNorm(1)
         self.model_executor = types.SimpleNamespace(collective_rpc=self.collective_rpc)
-        transfer = kvorum_config(endpoints=endpoint, break_even=False, request_params=True)
+        transfer = kvorum_config(endpoints=endpoint, request_params=True, **options)
         config = configs.VllmConfig(
             model_config=configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
             device_config=configs.DeviceConfig("cpu"),
@@ -115,37 +127,51 @@ class Engine:
     def collective_rpc(self, method, _timeout=None, args=(), _kwargs=None):
         return [method(types.SimpleNamespace(get_model=lambda: self.model), *args)]
 
-    def serve(self, prompt, params=None):
-        """Run a request, its saves and its pins, close the engine, and return the cached tokens."""
+    def collect(self, prompts, params=None):
+        """Run requests that arrive together and their saves, and return their cached tokens."""
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK, sha256)
         extra = params and {"kv_transfer_params": {"kvorum": params}}
         sampling = SamplingParams(max_tokens=1, extra_args=extra)
-        request = Request("one", prompt, sampling, None, block_hasher=hasher)
-        self.scheduler.add_request(request)
-        in_flight, starts = collections.deque(), []
+        names = [secrets.token_hex(8) for _ in prompts]
+        requests = {
+            name: Request(name, prompt, sampling, None, block_hasher=hasher)
+            for name, prompt in zip(names, prompts, strict=True)
+        }
+        for request in requests.values():
+            self.scheduler.add_request(request)
+        in_flight, starts = collections.deque(), {}
         while self.scheduler.has_requests() or in_flight:
             if self.scheduler.has_requests():
                 step = self.scheduler.schedule()
-                if count := step.num_scheduled_tokens.get("one"):
-                    starts.append(request.num_computed_tokens - count)
-                in_flight.append((step, self._execute(step, request, prompt)))
+                for name, count in step.num_scheduled_tokens.items():
+                    starts.setdefault(name, requests[name].num_computed_tokens - count)
+                in_flight.append((step, self._execute(step, requests)))
             if len(in_flight) == 2 or not self.scheduler.has_requests():
                 self.scheduler.update_from_output(*in_flight.popleft())
+        return [starts[name] for name in names]
+
+    def serve(self, prompt, params=None):
+        """Run a request, its saves and its pins, close the engine, and return the cached tokens."""
+        (cached,) = self.collect([prompt], params)
         if params:
             side = self.scheduler.connector._scheduler
             keys = side.block_keys().restored(prompt[: params["pin_tokens"]], KeyExtras())
             stat = ChainOps(side.client).stat
             eventually(lambda: keys and all(block.pinned for block in stat(keys)), "the pin")
+        self.close()
+        return cached
+
+    def close(self):
         self.scheduler.shutdown()
         kv_transfer.ensure_kv_transfer_shutdown()
-        return starts[0]
 
-    def _execute(self, step, request, prompt):
-        worker = self.worker
+    def _execute(self, step, requests):
+        worker, scheduled = self.worker, [requests[name] for name in step.num_scheduled_tokens]
         worker.handle_preemptions(step.kv_connector_metadata)
         worker.bind_connector_metadata(step.kv_connector_metadata)
-        if count := step.num_scheduled_tokens.get("one"):
-            self._compute(prompt, request.num_computed_tokens - count, request.num_computed_tokens)
+        for request in scheduled:
+            end = request.num_computed_tokens
+            self._compute(request, end - step.num_scheduled_tokens[request.request_id], end)
         worker.start_load_kv(None)
         worker.wait_for_save()
         report = outputs.KVConnectorOutput(
@@ -157,18 +183,23 @@ class Engine:
         ids = list(step.num_scheduled_tokens)
         fields = {
             "req_ids": ids,
-            "sampled_token_ids": [[9] * (request.num_computed_tokens >= len(prompt))] * len(ids),
+            "sampled_token_ids": [
+                [9] * (one.num_computed_tokens >= one.num_prompt_tokens) for one in scheduled
+            ],
             "kv_connector_output": report,
         }
         if "req_id_to_index" in outputs.ModelRunnerOutput.__dataclass_fields__:
-            fields["req_id_to_index"] = dict.fromkeys(ids, 0)
+            fields["req_id_to_index"] = {name: at for at, name in enumerate(ids)}
         return outputs.ModelRunnerOutput(**fields)
 
-    def _compute(self, prompt, begin, end):
-        tables = self.scheduler.kv_cache_manager.get_block_ids("one")
+    def _compute(self, request, begin, end):
+        prompt = request.prompt_token_ids
+        tables = self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
         for group, table in zip(self.caches.kv_cache_groups, tables, strict=True):
-            assert not begin or table[begin // BLOCK - 1], "the last cached page is missing"
-            for name in group.layer_names:
+            # Chunked attention needs no page at the start of a chunk.
+            is_needed = begin % (2 * BLOCK) if "chunk" in self.kinds else begin
+            assert not is_needed or table[begin // BLOCK - 1], "the last cached page is missing"
+            for name in {group.layer_names[0], group.layer_names[-1]}:
                 for at, page_id in enumerate(table[: -(-end // BLOCK)]):
                     inputs = name, prompt[: (at + 1) * BLOCK], self.model.weight.item()
                     stamp = zlib.crc32(repr(inputs).encode()) % 127 + 1
@@ -207,6 +238,20 @@ def check(model, endpoint, kinds):
     return restored == updated == [0, 640] and failed == 0 and shared[2] == pinned == 512
 
 
+def check_small_host_cache(model, endpoint, kinds):
+    """A burst hits although few of its prompts fit at once, and a long prompt hits in part."""
+    row_bytes = kinds.count("full") * (32 << 10)
+    run = secrets.token_hex()
+    prompts, long = [tokens(700, f"{run} {at}") for at in range(BURST)], tokens(2000, run)
+    cached = []
+    for batches in ([[prompt] for prompt in prompts], [prompts]):
+        engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=20 * row_bytes)
+        capacity = engine.scheduler.connector._scheduler.capacity_tokens
+        cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
+        engine.close()
+    return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
+
+
 def main():
     model, endpoint = sys.argv[1:]
     limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP  # a busy machine is no miss
@@ -224,6 +269,8 @@ def main():
             "recurrent_state": ["state", "full"],
         }.items()
     }
+    for name, kinds in MODELS.items():
+        result[f"burst_{name}"] = check_small_host_cache(model, endpoint, kinds)
     sys.stdout.write(f"\n{json.dumps({'version': vllm.__version__} | result)}\n")
 
 

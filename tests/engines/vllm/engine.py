@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import secrets
+from collections import Counter
 from typing import NamedTuple
 from unittest import mock
 
@@ -121,6 +122,19 @@ def metric(name):
     return sum(one.value for family in families for one in family.samples if one.name == name)
 
 
+@contextlib.contextmanager
+def unloaded():
+    """Yield a dict that receives the tokens that were found but not loaded, by reason."""
+
+    def read():
+        (family,) = (one for one in process_metrics().collect() if "unloaded_tokens" in one.name)
+        return Counter({sample.labels["reason"]: sample.value for sample in family.samples})
+
+    before, counts = read(), {}
+    yield counts
+    counts.update(read() - before)
+
+
 def intercept(monkeypatch, method, before, cls=Client):
     """Call `before` with the arguments of each call of a method."""
     original = getattr(cls, method)
@@ -145,7 +159,7 @@ def _scheduling(is_asynchronous):
 
 @contextlib.contextmanager
 def start(model, cluster, options=None, kv_role="kv_both", *, asynchronous=False, **arguments):
-    # On models this small, recomputing may well be faster than fetching.
+    # On models this small, an idle engine may well recompute faster than it fetches.
     options = {"endpoints": cluster.endpoints[0], "break_even": False} | (options or {})
     defaults = {
         "dtype": "float32",

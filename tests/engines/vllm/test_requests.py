@@ -7,7 +7,15 @@ import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm import planner, scheduler
-from tests.engines.vllm.engine import intercept, metric, sampling, save_model, start, tokens
+from tests.engines.vllm.engine import (
+    intercept,
+    metric,
+    sampling,
+    save_model,
+    start,
+    tokens,
+    unloaded,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -135,16 +143,15 @@ def test_a_miss_is_scheduled_in_the_first_step(engine, monkeypatch):
     engine.settle()
 
 
-def test_an_admitted_prompt_is_saved_whole_and_others_hold_no_pages(engine, monkeypatch):
+def test_slow_saves_are_all_kept_while_the_kv_cache_has_room(engine, monkeypatch):
     gate, prompts = threading.Event(), [tokens(900, f"admission {at}") for at in range(3)]
-    monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.4)  # one prompt and a half
+    monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.25)
     intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
-    for prompt in prompts:
-        engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
-    assert engine.scheduler._held_pages == 896 // 32
+    engine.llm.generate([{"prompt_token_ids": one} for one in prompts], sampling(1), use_tqdm=False)
+    engine.llm.llm_engine.step()
     gate.set()
     engine.settle()
-    assert [engine.client.lookup(prompt).tokens for prompt in prompts] == [896, 0, 0]
+    assert [engine.client.lookup(prompt).tokens for prompt in prompts] == [896] * 3
 
 
 def test_a_request_for_prompt_logprobs_loads_nothing(engine):
@@ -152,8 +159,10 @@ def test_a_request_for_prompt_logprobs_loads_nothing(engine):
     engine.generate(prompt)
     engine.forget()
     request = {"prompt_token_ids": prompt}
-    (result,) = engine.llm.generate(request, sampling(1, prompt_logprobs=0), use_tqdm=False)
-    engine.settle()
+    with unloaded() as reasons:
+        (result,) = engine.llm.generate(request, sampling(1, prompt_logprobs=0), use_tqdm=False)
+        engine.settle()
+    assert set(reasons) <= {"not_requested"}  # it does not wait for its lookup
     assert (result.num_cached_tokens, len(result.prompt_logprobs)) == (0, 300)
 
 
@@ -192,18 +201,21 @@ def test_a_slow_save_keeps_its_pages_after_an_abort(engine, monkeypatch):
     restored.assert_equals(engine.recompute(prompt))
 
 
-def test_a_stalled_cluster_holds_a_limited_share_of_the_pages(engine, monkeypatch):
-    gate = threading.Event()
+def test_a_stalled_cluster_delays_no_request_and_keeps_the_oldest_saves(engine, monkeypatch):
+    gate, prompts = threading.Event(), [tokens(300, f"stalled {at}") for at in range(20)]
     monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.25)
-    intercept(monkeypatch, "store", lambda *_, **__: gate.wait(60))
+    intercept(monkeypatch, "store", lambda *_, **__: gate.wait())
     unsaved = metric("kvorum_client_unsaved_tokens_total")
-    for at in range(16):  # their blocks would fill the pool
-        prompt = {"prompt_token_ids": tokens(300, f"stalled {at}")}
-        engine.llm.generate(prompt, sampling(1), use_tqdm=False)
-    assert engine.scheduler._held_pages == PAGES // 4
-    assert metric("kvorum_client_unsaved_tokens_total") - unsaved == 13 * 256
-    gate.set()
+    try:
+        for prompt in prompts:  # their blocks exceed the pool
+            engine.llm.generate({"prompt_token_ids": prompt}, sampling(1), use_tqdm=False)
+    finally:
+        gate.set()
     engine.settle()
+    stored = [engine.client.lookup(prompt).tokens for prompt in prompts]
+    assert stored[:10] == [256] * 10
+    assert stored.count(0) == 20 - stored.count(256) > 0
+    assert metric("kvorum_client_unsaved_tokens_total") - unsaved == stored.count(0) * 256
     engine.assert_restores(tokens(300, "after the stall"), 256)
 
 
@@ -245,7 +257,9 @@ def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, mo
         patch.setattr(engine.scheduler, "allocated", lose)
         before = metric("kvorum_client_cached_tokens_total")
         billed = engine.billed()
-        engine.generate(prompt).assert_equals(cold)
+        with unloaded() as reasons:
+            engine.generate(prompt).assert_equals(cold)
+        assert reasons == {"load_failed": 896 - lost * 128}
         assert list(engine.billed() - billed) == [bool(lost), lost * 128, lost * 64]
         assert metric("kvorum_client_cached_tokens_total") - before == lost * 128
     assert engine.generate(prompt).cached_tokens == 896

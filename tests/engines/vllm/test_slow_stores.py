@@ -40,7 +40,7 @@ def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, rout
     link, prompts = Link(), [tokens(BLOCKS * 128 + 1, f"{route} {at}") for at in range(PROMPTS)]
     model = save_model(tmp_path, seed=40)
     # Each prompt takes three steps, and so three saves.
-    options = {"kv_cache_memory_bytes": 16 << 20, "max_num_batched_tokens": 512}
+    options = {"kv_cache_memory_bytes": 8 << 20, "max_num_batched_tokens": 512}
     with start(model, cluster, {"route": route}, **options) as engine:
         intercept(monkeypatch, "store", lambda _, blocks, **__: link.carry(len(blocks)), Client)
         intercept(monkeypatch, "put", lambda values, *_: link.carry(len(values)), KeyedStore)

@@ -11,7 +11,8 @@ from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.tier import scheduler
 from kvorum.client.engines.vllm.tier.rows import Row
-from tests.engines.vllm.engine import intercept, metric, sampling, start
+from kvorum.core.errors import InvalidArgumentError
+from tests.engines.vllm.engine import intercept, metric, sampling, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -60,12 +61,26 @@ class TestFamilies:
 
     def test_a_shared_system_prompt_hits_on_a_cold_engine(self, engine):
         prompts = [tokens(1100, "system") + tokens(400, f"user {at}") for at in range(4)]
-        outputs = [engine.generate(prompt) for prompt in prompts]
+        with unloaded() as reasons:
+            outputs = [engine.generate(prompt) for prompt in prompts]
+        assert reasons == {"no_state": 1024}
         # The second prompt shows where they diverge, and stores the state at that position.
         assert [output.cached_tokens for output in outputs] == [0, 0, 1024, 1024]
         engine.generate(prompts[3][:1025])  # in bfloat16, only an equal split rounds equally
         (local,) = engine.generate_all([tokens(1100, "system") + tokens(400, "user 4")])
         engine.generate(tokens(1100, "system") + tokens(400, "user 4")).assert_equals(local)
+
+    def test_a_warm_engine_stores_a_shared_prefix_again(self, engine):
+        prompts = [tokens(600, "warm") + tokens(300, f"warm {at}") for at in range(6)]
+        engine.forget()
+        for prompt in prompts[:3]:
+            engine.generate_all([prompt])
+        engine.scheduler._rows.store.clear()
+        assert [engine.generate_all([one])[0].cached_tokens for one in prompts[3:5]] == [512, 512]
+        (local,) = engine.generate_all([prompts[5][:700]])
+        restored = engine.generate(prompts[5][:600] + tokens(9, "cold"))
+        assert restored.cached_tokens == 512
+        engine.generate(prompts[5][:700]).assert_equals(local, tolerance=0.05)
 
     @pytest.mark.parametrize("is_sparse", [False, True])
     def test_a_row_lost_after_the_lookup_is_stored_again(self, engine, monkeypatch, is_sparse):
@@ -178,7 +193,8 @@ class TestRequests:
     def test_a_skipped_prompt_is_counted_and_saved_by_a_later_request(self, engine, monkeypatch):
         gate, prompts = threading.Event(), [tokens(650, f"admission {at}") for at in range(2)]
         with monkeypatch.context() as patch:
-            patch.setattr(scheduler, "_HELD_SHARE_MAX", 30 / engine.scheduler._slots)
+            for share in ("_HELD_SHARE_MAX", "HIT_SHARE"):
+                patch.setattr(scheduler, share, 30 / engine.scheduler._host.slots)
             intercept(patch, "put", lambda *_: gate.wait(60), KeyedStore)
             before = metric("kvorum_client_unsaved_tokens_total")
             for prompt in prompts:
@@ -269,3 +285,15 @@ def test_sliding_windows_take_the_direct_route_without_room_for_a_host_cache(
     with start(save_family(tmp_path, "gemma3_text", seed=6), cluster) as engine:
         assert engine.route == "direct"
         engine.assert_restores(tokens(700, "no room"), 640)
+
+
+def test_a_model_whose_windows_cannot_be_widened_is_refused_with_the_cause(
+    cluster, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
+    model = save_family(tmp_path, "gemma3_text", seed=6)
+    with (
+        pytest.raises(InvalidArgumentError, match=f"{routes.SHARED_MEMORY} has"),
+        start(model, cluster, hf_overrides={"compress_ratios": [4]}),
+    ):
+        pass

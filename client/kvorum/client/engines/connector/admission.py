@@ -1,11 +1,12 @@
-"""Decides from the measured store rate whether an engine may start to save another prompt."""
+"""Decides from the measured store rate which saves may hold memory that other requests need."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 BACKLOG_S_MAX: Final = 3.0
-"""Queued work that keeps the stores busy. vLLM kills an engine 5 s after it was asked to stop."""
+"""Queued work that keeps the stores busy, and so the longest that saves delay a request."""
 _DECAY: Final = 0.8
 
 
@@ -29,3 +30,12 @@ class SaveAdmission:
         """Return whether to queue `size` after `backlog`, which may grow to `capacity`."""
         is_quick = backlog * self._seconds <= BACKLOG_S_MAX * self._size
         return not backlog or (is_quick and backlog + size <= capacity)
+
+    def count_admitted(self, sizes: Sequence[int], capacity: float) -> int:
+        """Return how many leading prompts of a queue would be admitted."""
+        backlog = 0
+        for count, size in enumerate(sizes):
+            if not self.admits(size, backlog, capacity):
+                return count
+            backlog += size
+        return len(sizes)

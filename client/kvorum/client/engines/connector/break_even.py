@@ -51,14 +51,17 @@ class BreakEven:
             nearest = min(self._prefills, key=lambda known: abs(known - size))
             return tokens * statistics.median(self._prefills[nearest])
 
-    def should_fetch(self, tokens: int) -> bool:
-        """Return False if all recent fetches of this length were slower than recomputing."""
+    def should_fetch(self, tokens: int, other_requests: int = 0) -> bool:
+        """Return False if all recent fetches of this length cost more time than recomputing.
+
+        A fetch delays only its own request. A prefill also delays the engine's `other_requests`.
+        """
         size, prefill_s = _size_class(tokens), self.prefill_s(tokens)
         with self._lock:
             fetches = self._fetches[size]
             if prefill_s is None or len(fetches) < _FETCHES_MIN:
                 return True
-            if tokens * min(fetches) <= prefill_s:
+            if tokens * min(fetches) <= prefill_s * (1 + other_requests):
                 return True
             self._slow_fetches[size] += 1
             return self._slow_fetches[size] % PROBE_EVERY == 0

@@ -95,13 +95,16 @@ class KeyedStore:
         """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
         return self._sizes(keys, 0, 0.0)
 
-    def prefix(self, keys: Sequence[bytes], value_bytes: int, tokens: int) -> int:
+    def prefix(
+        self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
+    ) -> int:
         """Lease the leading values that are present of a prompt, and return their number.
 
         The values have `value_bytes` each and were stored with `put(after=...)`.
         """
         names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        return self._ops.lookup_prefix(names, tokens) // count_pieces(value_bytes) if names else 0
+        pieces = self._ops.lookup_prefix(names, tokens, budget_s) if names else 0
+        return pieces // count_pieces(value_bytes)
 
     def _sizes(self, keys: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
         heads = self._lookup([_name(key, 0) for key in keys], tokens_each, lease_s)

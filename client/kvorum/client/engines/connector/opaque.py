@@ -72,10 +72,10 @@ class OpaqueOps:
             sizes[block.index] = block.size_bytes
         return sizes
 
-    def lookup_prefix(self, names: Sequence[bytes], tokens: int) -> int:
+    def lookup_prefix(self, names: Sequence[bytes], tokens: int, budget_s: float | None) -> int:
         """Lease the leading blocks of a prompt that are present, and return their number."""
         keys = OpaqueKeys(names, tokens, independent=False)
-        budget_s = self._driver.planner.settings.lookup_budget_s
+        budget_s = budget_s or self._driver.planner.settings.lookup_budget_s
         call = LookupCall(
             keys, len(names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
         )

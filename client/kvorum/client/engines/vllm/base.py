@@ -87,6 +87,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         elif release and not earlier:
             _LOG.warning("Kvorum found no KV of vLLM %s for these weights", release)
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
+        side.is_paused = self._monitor.is_paused
         self._start_actions(side)
         self._monitor.listener = self
         namespace = side.client.namespace
@@ -118,6 +119,11 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
         """Internal: see `WeightsListener`. Only the direct route holds pages."""
+
+    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+        """Internal: see `WeightsListener`."""
+        if self._scheduler:
+            self._scheduler.undo_loads(free_pages)
 
     def bypass(self, reason: str) -> None:
         """Internal: see `WeightsListener`."""

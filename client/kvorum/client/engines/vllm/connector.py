@@ -136,14 +136,19 @@ class KvorumConnector(RouteConnector[Scheduler]):
         return self.request_finished(request, block_ids[0])
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping until the saves have released their pages."""
-        return not self._scheduler or self._scheduler.is_saving
+        """Keep an idle engine stepping until its transfers have ended."""
+        return not self._scheduler or self._scheduler.is_saving or self._scheduler.is_loading
 
     def has_pending_block_frees(self) -> bool:
         """Make vLLM wait for pages that saves will release, instead of preempting a request."""
         return self._scheduler is not None and self._scheduler.holds_free_pages
 
     # The workers' methods.
+
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """Let vLLM collect a load between two steps, so that its request runs a step sooner."""
+        return True
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         """Keep the KV tensors."""
@@ -163,6 +168,8 @@ class KvorumConnector(RouteConnector[Scheduler]):
         worker, transfers = self._step()
         while worker and transfers.loads:
             worker.start_load(transfers.loads.pop(0))
+        if worker:
+            worker.drop_saves(transfers.dropped)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Return at once: a request is scheduled only after its whole load."""
@@ -180,9 +187,12 @@ class KvorumConnector(RouteConnector[Scheduler]):
         """Collect the transfers that have ended; return the requests whose loads did."""
         if not get_pp_group().is_last_rank:
             self.wait_for_save()  # with speculation, vLLM may call it on the last stage only
-        if self._worker is not None:
-            self._results, self._failed_pages = self._worker.take_results()
-        return None, {load.request_id for load in self._results.loads}
+        if self._worker is None:
+            return None, set()
+        results, self._failed_pages = self._worker.take_results()
+        # Between two steps, vLLM takes the results only if a load has ended.
+        self._results = self._results.aggregate(results)
+        return None, {load.request_id for load in results.loads}
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """Return the pages that those loads did not fill, for vLLM to recompute."""
@@ -191,7 +201,8 @@ class KvorumConnector(RouteConnector[Scheduler]):
     def build_connector_worker_meta(self) -> Any:
         """Return the transfers that `get_finished` collected."""
         if self._results.loads or self._results.saves:
-            return self._results
+            results, self._results = self._results, Results()
+            return results
         return super().build_connector_worker_meta()
 
     def _step(self) -> tuple[Worker | None, Transfers]:

@@ -109,13 +109,16 @@ class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped h
     session: Session | None
     loads: list[Load]
     saves: list[Save]
+    dropped: list[int] = field(default_factory=list)
+    """The ids of earlier saves to cancel, unless they have started."""
 
 
 class LoadResult(NamedTuple):
-    """How many leading pages of a load one worker filled."""
+    """How many leading pages of a load one worker filled, and in how many seconds."""
 
     request_id: str
     pages: int
+    seconds: float
 
 
 class SaveResult(NamedTuple):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from concurrent import futures
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings, process_
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions
+from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
@@ -40,11 +42,16 @@ _LOAD_BASE_S: Final = 1.0
 BYTES_PER_S_MIN: Final = 100 << 20
 """Slowest transfer that the time limits allow for."""
 SAVE_QUEUE_S_MAX: Final = 60.0
-"""A save that waited this long for a thread is dropped: the cluster slowed down after admission."""
+"""A save that waited this long for a thread is dropped."""
 _REASONS_MAX: Final = 32
 _DEFAULT_PARAMS: Final = RequestParams()
 _UNSAVED_PARAMS: Final = RequestParams(save=False)
 _WARN_INTERVAL_S: Final = 10.0
+_UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
+_UNLOADED_WARNINGS: Final = {
+    Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
+    Unloaded.LOOKUP_LATE: "Kvorum hits recomputed, because their lookups ended too late",
+}
 
 
 class _Prefix(Protocol):
@@ -69,14 +76,19 @@ class RequestState(Generic[Found]):
 
     Attributes:
         is_remote: whether another connector loads its KV from a prefill engine, which saves it.
+        usable_tokens: its tokens but the last, which vLLM must compute itself.
         params: what its caller asked for.
         error: why that is ignored.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
         may_load: False once the request has pages, so that a failed load is not repeated.
-        is_admitted: whether the whole prompt is to be saved.
-        is_outdated: whether the weights have changed since its lookup.
+        is_loaded: whether it has pages for a load by this connector.
+        is_outdated: whether it must start again with a lookup.
         worthwhile: the break-even decision for its hit.
+        unloaded: why it computes tokens that could be loaded, unless `has_failed_load`.
+        found_tokens: end of the stored tokens that it could use.
+        loadable_tokens: end of those that also have a window or state, if the model needs one.
+        start_tokens: where its computation started; None until then.
         local_tokens: tokens found in vLLM's own cache.
         hit_tokens: end of the tokens that were offered to vLLM.
         saved_tokens: leading tokens that the cluster holds or that are being saved.
@@ -86,6 +98,7 @@ class RequestState(Generic[Found]):
     request: Any
     preemptions: int
     is_remote: bool
+    usable_tokens: int
     params: RequestParams = _DEFAULT_PARAMS
     error: str | None = None
     pending: futures.Future[Lookup[Found] | None] | None = None
@@ -93,9 +106,14 @@ class RequestState(Generic[Found]):
     lookup: Lookup[Found] | None = None
     may_load: bool = True
     may_save: bool = True
-    is_admitted: bool = False
+    is_loaded: bool = False
     is_outdated: bool = False
     worthwhile: bool | None = None
+    unloaded: Unloaded = Unloaded.NOT_REQUESTED
+    has_failed_load: bool = False
+    found_tokens: int = 0
+    loadable_tokens: int = 0
+    start_tokens: int | None = None
     local_tokens: int = 0
     hit_tokens: int = 0
     saved_tokens: int = 0
@@ -106,11 +124,9 @@ class RequestState(Generic[Found]):
 class Timing:
     """Measurements of one request, until it is first scheduled and has its first token.
 
-    Of `load_tokens`, `cached_tokens` arrived. They start at position `cached_start`.
+    Its `cached_tokens` came from the cluster, and start at position `cached_start`.
     """
 
-    load_tokens: int = 0
-    load_started_s: float = 0.0
     cached_tokens: int = 0
     cached_start: int = 0
     cached_blocks: tuple[LocatedBlock, ...] = ()
@@ -125,12 +141,14 @@ class Planner(ABC, Generic[Found]):
     Attributes:
         actions: set if requests may have parameters for Kvorum.
         is_traced: whether vLLM exports spans.
+        is_paused: returns whether a caller has paused the engine, and so waits for the saves.
     """
 
     def __init__(self, settings: ConnectorSettings, client: Client, keys: RequestKeys) -> None:
         self.client = client
         self.actions: RequestActions | None = None
         self.is_traced = False
+        self.is_paused: Callable[[], bool] = lambda: False
         self.break_even = BreakEven()
         self._admission = SaveAdmission()
         self._settings = settings
@@ -142,12 +160,16 @@ class Planner(ABC, Generic[Found]):
         self._prefilling: dict[str, Any] = {}
         self._waited_s = 0.0
         self._logged_reasons: set[str] = set()
-        self._unsaved_tokens = 0
+        self._tokens_to_log: Counter[str] = Counter()
         self._warn_at_s = 0.0
 
     @abstractmethod
-    def _find(self, tokens: list[int], extras: KeyExtras) -> Found:
+    def _find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Found:
         """Look tokens up. Runs in a thread."""
+
+    @abstractmethod
+    def _extent(self, found: Found, usable_tokens: int) -> tuple[int, int]:
+        """Return a request's `found_tokens` and `loadable_tokens`."""
 
     @abstractmethod
     def block_keys(self) -> BlockKeys:
@@ -165,8 +187,11 @@ class Planner(ABC, Generic[Found]):
                 request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
             )
             is_remote, earlier = bool(given.get("do_remote_prefill")), state
-            state = RequestState(request, request.num_preemptions, is_remote)
+            state = RequestState(
+                request, request.num_preemptions, is_remote, request.num_tokens - 1
+            )
             if earlier is not None:
+                self._count_unloaded(earlier)
                 state.params, state.error = earlier.params, earlier.error
             elif given.get("kvorum") is not None and not is_remote:
                 state.params, state.error = self._parse(given["kvorum"])
@@ -184,7 +209,7 @@ class Planner(ABC, Generic[Found]):
         for request in list(self._prefilling.values()):
             self._observe_first_token(request)
         for request_id in output.num_scheduled_tokens:
-            self._observe_scheduled(self._states[request_id].request)
+            self._observe_scheduled(self._states[request_id])
 
     def finished(self, request: Any) -> dict[str, Any] | None:
         """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
@@ -208,9 +233,19 @@ class Planner(ABC, Generic[Found]):
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
         if (state := self._states.pop(request_id, None)) is not None:
+            self._count_unloaded(state)
             if state.pending is not None:
                 state.pending.cancel()
             self._count_unsaved(state.complete_tokens - state.saved_tokens)
+
+    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+        """Make waiting requests give up their loaded pages, and load them again before they run."""
+        for request_id, state in self._states.items():
+            if state.is_loaded and state.start_tokens is None and free_pages(state.request):
+                state.is_loaded = False
+                state.is_outdated = True
+                if not self._timings[request_id].prefill_started_s:
+                    self._timings[request_id] = Timing()
 
     @property
     def is_suspended(self) -> bool:
@@ -235,7 +270,7 @@ class Planner(ABC, Generic[Found]):
     def close(self) -> None:
         """End the lookups and close the client."""
         self._threads.shutdown(cancel_futures=True)
-        self._warn_unsaved()
+        self._log_tokens()
         if self.actions:
             self.actions.close()
         self.client.close()
@@ -305,18 +340,23 @@ class Planner(ABC, Generic[Found]):
                 futures.wait([state.pending], wait_s)
                 self._waited_s += time.monotonic() - now
         is_pending = self._poll(state) is None and state.pending is not None
+        state.unloaded = Unloaded.LOOKUP_LATE if is_pending else Unloaded.NOT_REQUESTED
         return is_pending and now < state.pending_since_s + _LOOKUP_WAIT_S_MAX
 
     def _start_lookup(self, state: RequestState[Found]) -> None:
         state.pending_since_s = time.monotonic()
         tokens = state.request.all_token_ids[:]
-        state.pending = self._threads.submit(self._look_up, state.request, tokens)
+        # The default budget is about one prefill. In a busy engine, a miss delays the others too.
+        budget_s = limits.LOOKUP_BUDGET_S_CAP if len(self._states) > 1 else None
+        state.pending = self._threads.submit(self._look_up, state.request, tokens, budget_s)
 
-    def _look_up(self, request: Any, tokens: list[int]) -> Lookup[Found] | None:
+    def _look_up(
+        self, request: Any, tokens: list[int], budget_s: float | None
+    ) -> Lookup[Found] | None:
         """Run in a thread. None means that the request bypasses the cache."""
         try:
             extras, started_s = self._keys.extras(request), time.monotonic()
-            found = self._find(tokens, extras)
+            found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
             return Lookup(found, extras, started_s)
         except (KvorumError, OSError) as error:
@@ -332,13 +372,19 @@ class Planner(ABC, Generic[Found]):
             state.lookup, state.pending = state.pending.result(), None
             found_tokens = state.lookup.found.tokens if state.lookup else 0
             state.saved_tokens = max(found_tokens, min(state.saved_tokens, state.complete_tokens))
+            if state.lookup is not None:
+                extent = self._extent(state.lookup.found, state.usable_tokens)
+                state.found_tokens, state.loadable_tokens = extent
         return state.lookup
 
     def _is_worthwhile(self, state: RequestState[Found], tokens: int) -> bool:
         if state.worthwhile is None:  # once, although vLLM may repeat its question at every step
-            state.worthwhile = not self._uses_break_even or self.break_even.should_fetch(tokens)
-            if not state.worthwhile:
-                process_metrics().record_skipped_fetch(tokens)
+            others = len(self._timings) - 1
+            state.worthwhile = not self._uses_break_even or self.break_even.should_fetch(
+                tokens, others
+            )
+        if not state.worthwhile:
+            state.unloaded = Unloaded.BREAK_EVEN
         return state.worthwhile
 
     def _start_load(self, state: RequestState[Found], size_bytes: int) -> float:
@@ -346,12 +392,16 @@ class Planner(ABC, Generic[Found]):
         if state.pending is not None:  # a refresh would undo what a failed load records
             state.pending.cancel()
             state.pending = None
-        tokens = state.hit_tokens - state.local_tokens
-        timing = self._timings.get(state.request.request_id)
-        if timing is not None and not timing.load_started_s:
-            timing.load_tokens, timing.load_started_s = tokens, time.monotonic()
-        prefill_s = self.break_even.prefill_s(tokens) or 0.0
+        prefill_s = self.break_even.prefill_s(state.hit_tokens - state.local_tokens) or 0.0
         return max(_LOAD_BASE_S + size_bytes / BYTES_PER_S_MIN, prefill_s)
+
+    def _observe_load(
+        self, state: RequestState[Found], seconds: float, arrived: int, wanted: int
+    ) -> None:
+        """Record a load's own time. Its request may wait much longer for its turn to run."""
+        tokens = state.hit_tokens - state.local_tokens
+        state.has_failed_load |= arrived < wanted
+        self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))
 
     def _record_cached(
         self, state: RequestState[Found], start: int, end: int, blocks: tuple[LocatedBlock, ...]
@@ -362,37 +412,46 @@ class Planner(ABC, Generic[Found]):
             timing.cached_tokens = max(0, min(end, state.request.num_tokens - 1) - start)
             timing.cached_start, timing.cached_blocks = start, blocks
 
-    def _admits(self, state: RequestState[Found], size: float, backlog: int, limit: float) -> bool:
-        """Decide once for a whole prompt of `size`, and then for each save of generated tokens."""
-        if state.is_admitted and state.saved_tokens < state.request.num_prompt_tokens:
-            return backlog < 2 * limit  # several prompts may have been admitted at once
-        state.is_admitted = self._admission.admits(size, backlog, limit)
-        return state.is_admitted
+    def _count_unloaded(self, state: RequestState[Found]) -> None:
+        """Count the stored tokens that a request has computed."""
+        if state.start_tokens is None:
+            return
+        self._poll(state)
+        reason = Unloaded.LOAD_FAILED if state.has_failed_load else state.unloaded
+        loadable_end = max(state.start_tokens, state.loadable_tokens)
+        if tokens := loadable_end - state.start_tokens:
+            process_metrics().record_unloaded(tokens, reason)
+            if warning := _UNLOADED_WARNINGS.get(reason):
+                self._warn_of_tokens(warning, tokens)
+        if state.found_tokens > loadable_end:
+            process_metrics().record_unloaded(state.found_tokens - loadable_end, Unloaded.NO_STATE)
 
     def _count_unsaved(self, tokens: int) -> None:
         if tokens > 0:
             process_metrics().record_unsaved(tokens)
-            self._unsaved_tokens += tokens
-            if time.monotonic() >= self._warn_at_s:
-                self._warn_unsaved()
+            self._warn_of_tokens(_UNSAVED_WARNING, tokens)
 
-    def _warn_unsaved(self) -> None:
-        if self._unsaved_tokens:
-            message = "Kvorum saves skipped, because stores are too slow or fail: tokens=%d"
-            _LOG.warning(message, self._unsaved_tokens)
-            self._unsaved_tokens, self._warn_at_s = 0, time.monotonic() + _WARN_INTERVAL_S
+    def _warn_of_tokens(self, warning: str, tokens: int) -> None:
+        self._tokens_to_log[warning] += tokens
+        if time.monotonic() >= self._warn_at_s:
+            self._log_tokens()
 
-    def _observe_scheduled(self, request: Any) -> None:
+    def _log_tokens(self) -> None:
+        for warning, tokens in self._tokens_to_log.items():
+            _LOG.warning("%s: tokens=%d", warning, tokens)
+        self._tokens_to_log.clear()
+        self._warn_at_s = time.monotonic() + _WARN_INTERVAL_S
+
+    def _observe_scheduled(self, state: RequestState[Found]) -> None:
+        request = state.request
+        if state.start_tokens is None:
+            state.start_tokens = request.num_computed_tokens
         timing = self._timings[request.request_id]
         if timing.prefill_started_s:
             return
         timing.prefill_started_s = time.monotonic()
         timing.prefill_tokens = request.num_tokens - request.num_computed_tokens
         self._prefilling[request.request_id] = request
-        if timing.load_tokens:  # its time includes the steps that passed until vLLM saw its end
-            seconds = timing.prefill_started_s - timing.load_started_s
-            share = max(timing.cached_tokens, 1) / timing.load_tokens
-            self.break_even.observe_fetch(timing.load_tokens, seconds / share)
         # Only now are the tokens used: every rank has loaded them, and the request runs.
         start, usage = timing.cached_start, self.client.core.operations.usage
         usage.record(timing.cached_blocks, start, start + timing.cached_tokens)

@@ -34,13 +34,15 @@ NEEDS: Final = {
     "model_executor.layers.attention:Attention": "kv_cache_dtype",
     "model_executor.layers.attention:MLAAttention": "kv_cache_dtype",
     "model_executor.layers.mamba.abstract:MambaBase": "get_state_dtype get_state_shape",
-    "v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache usage",
+    "v1.core.kv_cache_manager:KVCacheManager": "free reset_prefix_cache usage",
     "v1.engine.core:EngineCore": "collective_rpc model_executor reset_encoder_cache",
     "v1.engine.core:EngineCoreProc": "input_queue",
     "config:KVTransferConfig": "kv_load_failure_policy",
     "tracing:extract_trace_context": "",
     "tracing:instrument_manual": "",
-    "v1.core.block_pool:BlockPool": "blocks touch free_blocks",
+    "v1.core.block_pool:BlockPool": "blocks touch free_blocks get_num_free_blocks",
+    "v1.core.sched.scheduler:Scheduler": "failed_recving_kv_req_ids finished_recving_kv_req_ids "
+    "pause_state",
     "v1.core.sched.output:KVConnectorBlockState": "get_block_ids",
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
@@ -52,6 +54,10 @@ TIER_NEEDS: Final = {
     f"{_CONNECTORS}.offloading_connector:OffloadingConnector": "connector_scheduler "
     "connector_worker",
     f"{_CONNECTORS}.offloading.config:build_offloading_config": "",
+    "v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
+    "v1.kv_offload.cpu.manager:CPUOffloadingManager": "_get_num_free_chunks "
+    "_num_evictable_cache_chunks",
+    "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier",
     "v1.kv_offload.base:ReqContext": "get_offload_key_position",
     "v1.kv_offload.tiering.base:JobResult": "successful_keys",
     "v1.kv_offload.tiering.base:SecondaryTierManager": "_primary_kv_view lookup submit_load "
@@ -109,12 +115,14 @@ class Group(NamedTuple):
     Attributes:
         kinds: names of its spec and manager classes, without those suffixes.
         page_tokens: its block size.
-        page_bytes: the size of a page, if all layers are like the first.
+        page_bytes: the size of a page. Before 0.36, all layers count as the first.
+        window_tokens: the tokens that attention needs, if not all; 0 for recurrent state.
     """
 
     kinds: frozenset[str]
     page_tokens: int
     page_bytes: int
+    window_tokens: int
 
 
 def groups_of(kv_cache_config: Any) -> list[Group]:
@@ -123,18 +131,41 @@ def groups_of(kv_cache_config: Any) -> list[Group]:
     for group in kv_cache_config.kv_cache_groups:
         if hasattr(group, "manager_config"):  # since 0.35
             specs, page_tokens = list(group.kv_cache_specs.values()), group.block_size
-            names = [group.manager_cls.__name__]
+            names = [group.manager_cls.__name__, *map(_spec_name, specs)]
+            policy = group.manager_config.params
         else:
-            spec, names = group.kv_cache_spec, []
-            specs = list(getattr(spec, "kv_cache_specs", {"": spec}).values())
-            page_tokens = spec.block_size
-        names += [type(spec).__name__ for spec in specs]
+            policy = group.kv_cache_spec
+            specs = list(getattr(policy, "kv_cache_specs", {"": policy}).values())
+            page_tokens, policy = policy.block_size, next(iter(specs), None)
+            names = [type(spec).__name__ for spec in specs]
         names += ["NonCausal" for spec in specs if getattr(spec, "non_causal", False)]
         kinds = frozenset(re.sub("(Spec|Manager)$", "", name) for name in names)
-        groups.append(
-            Group(kinds, page_tokens, sum(specs[0].page_size_bytes for _ in group.layer_names))
-        )
+        if not offloads_pipeline_stages():  # the scheduler then has only the first layer's spec
+            specs = specs[:1] * len(group.layer_names)
+        page_bytes = sum(spec.page_size_bytes for spec in specs)
+        window = getattr(policy, "sliding_window", 0) or getattr(policy, "attention_chunk_size", 0)
+        groups.append(Group(kinds, page_tokens, page_bytes, window or 0))
     return groups
+
+
+def _spec_name(spec: Any) -> str:
+    """Name a subclass of attention by its base: where managers exist, it changes only the page."""
+    bases = [base.__name__ for base in type(spec).__mro__]
+    is_kv = "AttentionSpec" in bases and "HiddenStateCacheSpec" not in bases
+    return "AttentionSpec" if is_kv else bases[0]
+
+
+def free_loaded_pages(scheduler: Any, request: Any) -> bool:
+    """Put a waiting request in the state that follows a failed load; False while it is loading."""
+    if request.status.name == "WAITING_FOR_REMOTE_KVS":
+        if request.request_id not in scheduler.finished_recving_kv_req_ids:
+            return False
+        scheduler.failed_recving_kv_req_ids.add(request.request_id)
+    elif request.is_finished():
+        return False
+    scheduler.kv_cache_manager.free(request)
+    request.num_computed_tokens = 0
+    return True
 
 
 def skips_loads(request: Any) -> bool:
@@ -163,6 +194,17 @@ def tier_request_context(policy: Any) -> Any:
     base = importlib.import_module("vllm.v1.kv_offload.tiering.base")
     context = getattr(base, "SecondaryTierRequestContext", None)  # since 0.35
     return (context or base.RequestOffloadingContext)(policy=policy)
+
+
+def available_rows(host_cache: Any) -> int:
+    """Return the rows of the host cache that are free or can be evicted."""
+    return int(host_cache._get_num_free_chunks() + host_cache._num_evictable_cache_chunks)  # noqa: SLF001  # early releases have no getter
+
+
+def unallocated_rows(job: Any) -> int:
+    """Return the rows that `allocate_rows` will take for a load."""
+    is_lazy = hasattr(job, "materialize") and not job.is_cancelled  # since 0.36
+    return len(job.requested_keys) if is_lazy else 0
 
 
 def allocate_rows(job: Any) -> bool:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
 import vllm.envs
+from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 from kvorum.client.engines.connector.settings import ConnectorSettings
@@ -22,6 +23,8 @@ from kvorum.client.engines.vllm import identity, releases
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_size
+
+_LOG: Final = init_logger("vllm.kvorum")
 
 AUTO: Final = "auto"
 DIRECT: Final = "direct"
@@ -117,14 +120,34 @@ def prepare(vllm_config: Any) -> bool:
         return True
     if scheduler.disable_hybrid_kv_cache_manager:
         return False
-    if (
-        options.route == DIRECT
-        or _tier_obstacle(vllm_config, options)
-        or (model.get_sliding_window() and _is_stored_directly(vllm_config, options))
-    ):
+    if options.route == DIRECT:
+        scheduler.disable_hybrid_kv_cache_manager = True
+        return False
+    obstacle = _tier_obstacle(vllm_config, options)
+    if not obstacle and model.get_sliding_window() and _is_stored_directly(vllm_config, options):
+        obstacle = "the cluster has this model's KV only from that route"
+    if obstacle and _may_widen_windows(vllm_config):
+        _LOG.warning(
+            "Kvorum takes the direct route, which keeps all tokens of windows: %s", obstacle
+        )
         scheduler.disable_hybrid_kv_cache_manager = True
         return False
     return "sliding_attention" in (getattr(model.hf_text_config, "layer_types", None) or ())
+
+
+def _may_widen_windows(vllm_config: Any) -> bool:
+    """Return whether the model may have windows, and they can be treated as full attention."""
+    model = vllm_config.model_config
+    config = model.hf_text_config
+    # DeepSeek V4's compressor states are windows of a few tokens, and far larger than its KV.
+    if getattr(config, "compress_ratios", None) or getattr(config, "compress_rates", None):
+        return False
+    return bool(
+        model.get_sliding_window()
+        or getattr(config, "attention_chunk_size", None)
+        or set(getattr(config, "layer_types", None) or ()) - {"full_attention"}
+        or vllm_config.speculative_config  # a draft model may have them
+    )
 
 
 def _is_stored_directly(vllm_config: Any, options: Options) -> bool:
@@ -144,7 +167,7 @@ def choose(vllm_config: Any, kv_cache_config: Any) -> str:
     options, groups = Options.of(vllm_config), releases.groups_of(kv_cache_config)
     _check_processes(vllm_config)
     if options.route != TIER and len(groups) == 1 and groups[0].kinds <= FULL_KINDS:
-        _, page_tokens, page_bytes = groups[0]
+        page_tokens, page_bytes = groups[0].page_tokens, groups[0].page_bytes
         fits = page_tokens <= limits.BLOCK_TOKENS_MAX and page_bytes <= limits.PART_BYTES_MAX
         # The pages of pipeline stages may differ in size.
         if (

@@ -1,12 +1,14 @@
 """The scheduler side of the direct route: decides which pages to load and save.
 
 A save takes a reference to its pages in vLLM's block pool until every worker has read them, so
-finishing, preempting or aborting the request cannot overwrite them.
+finishing, preempting or aborting the request cannot overwrite them. That costs nothing until other
+requests need those pages, so every save is queued, and only then are the newest dropped.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -34,16 +36,16 @@ from kvorum.client.prompts.chains import ChainOps
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25
-"""Share of vLLM's pages up to which saves are admitted, so that a slow cluster cannot fill it."""
+"""Share of vLLM's pages that saves keep even if requests wait, so that a full engine saves too."""
 
 
 @dataclass(slots=True)
 class _RunningLoad:
-    """A load until its request runs, and the pages that each worker has filled."""
+    """A load until its request runs."""
 
     load: Load
     keys: frozenset[bytes]
-    filled: list[int] = field(default_factory=list)
+    results: list[LoadResult] = field(default_factory=list)
     started_s: float = field(default_factory=time.monotonic)
 
 
@@ -52,6 +54,7 @@ class _RunningSave:
     state: RequestState[Hit]
     pages: list[Any]
     holds_pages: bool = True
+    is_dropped: bool = False
     results: list[SaveResult] = field(default_factory=list)
     started_s: float = field(default_factory=time.monotonic)
 
@@ -106,7 +109,7 @@ class Scheduler(Planner[Hit]):
         if state.lookup is None or not may_load:
             return 0
         hit = state.lookup.found
-        tokens = min(usable, hit.tokens - self.drops_last_page * self._page_tokens) - local_tokens
+        tokens = self._extent(hit, usable)[0] - local_tokens
         if tokens <= 0:
             return 0
         key = hit.blocks[local_tokens // self._block_tokens].key
@@ -121,6 +124,7 @@ class Scheduler(Planner[Hit]):
         self._loads.pop(request.request_id, None)
         if not external_tokens or state.lookup is None:
             return
+        state.is_loaded = True
         state.hit_tokens = state.local_tokens + external_tokens
         first_page = state.local_tokens // self._page_tokens
         end_page = -(-state.hit_tokens // self._page_tokens)
@@ -136,13 +140,14 @@ class Scheduler(Planner[Hit]):
     def plan(self, output: Any, *, may_save: bool) -> Transfers:
         """Return the transfers of the step that `output` describes."""
         self.observe_step(output)
+        dropped = self._drop_saves(is_engine_waiting=self.is_paused())
         saves = [
             save
             for request_id, tokens in output.num_scheduled_tokens.items()
             if may_save and (save := self._plan_save(self._states[request_id], tokens, output))
         ]
         loads, self._new_loads = self._new_loads, []
-        return Transfers(self._session, loads, saves)
+        return Transfers(self._session, loads, saves, dropped)
 
     def apply(self, results: Results) -> None:
         """Account for the transfers that workers have ended."""
@@ -157,6 +162,13 @@ class Scheduler(Planner[Hit]):
         self._loads.pop(request.request_id, None)
         self.forget(request.request_id)
         return report
+
+    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+        """Make waiting requests give up their loaded pages, and load them again before they run."""
+        super().undo_loads(free_pages)
+        self._loads = {
+            key: load for key, load in self._loads.items() if self._states[key].is_loaded
+        }
 
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
@@ -180,7 +192,8 @@ class Scheduler(Planner[Hit]):
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
         """Wait for the saves, and release their pages without the step that reports them."""
         if self._held_pages:
-            last_id = min(call_workers(finish_saves, args=(self._session.writer,)))
+            dropped = self._drop_saves(is_engine_waiting=True)
+            last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
             for save_id, save in self._saves.items():
                 if save_id <= last_id:
                     self._release(save, 0.0)
@@ -191,14 +204,23 @@ class Scheduler(Planner[Hit]):
         return bool(self._saves)
 
     @property
+    def is_loading(self) -> bool:
+        """Whether a worker may still write the pages of a load."""
+        return any(len(load.results) < self._workers for load in self._loads.values())
+
+    @property
     def holds_free_pages(self) -> bool:
         """Whether saves hold pages that no request uses."""
         return any(
             save.holds_pages and save.pages[-1].ref_cnt == 1 for save in self._saves.values()
         )
 
-    def _find(self, tokens: list[int], extras: KeyExtras) -> Hit:
-        return unmetered(self.client.lookup(tokens, extras=extras))
+    def _find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Hit:
+        return unmetered(self.client.lookup(tokens, extras=extras, budget_s=budget_s))
+
+    def _extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:
+        end = min(usable_tokens, found.tokens - self.drops_last_page * self._page_tokens)
+        return end, end
 
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens
@@ -220,14 +242,9 @@ class Scheduler(Planner[Hit]):
         (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
             first += 1
-        state.saved_tokens = first * self._block_tokens
-        rest = max(tokens, self._whole_blocks(request.num_prompt_tokens)) - state.saved_tokens
-        limit = _HELD_SHARE_MAX * len(self._pool.blocks)
-        if first == end or not self._admits(
-            state, rest / self._page_tokens, self._held_pages, limit
-        ):
-            return None  # a later step of the request tries again
         state.saved_tokens = tokens
+        if first == end:
+            return None
         page_ids = table[first * self._block_pages : end * self._block_pages]
         pages = [self._pool.blocks[page_id] for page_id in page_ids]
         self._pool.touch(pages)
@@ -238,6 +255,46 @@ class Scheduler(Planner[Hit]):
         token_ids = np.array(request.all_token_ids[:tokens], np.uint32)
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
         return Save(save_id, token_ids, lookup.extras, first, page_ids, timeout_s)
+
+    def _drop_saves(self, *, is_engine_waiting: bool) -> list[int]:
+        """Return the ids of the newest prompts' saves, as far as they delay other requests."""
+        by_request: dict[str, list[int]] = {}
+        dropped_pages = 0
+        for save_id, save in self._saves.items():
+            is_only_holder = save.pages[-1].ref_cnt == 1
+            if not save.holds_pages or not (is_only_holder or is_engine_waiting):
+                continue
+            if save.is_dropped:
+                dropped_pages += len(save.pages)
+            else:
+                by_request.setdefault(save.state.request.request_id, []).append(save_id)
+        prompts = list(by_request.values())
+        sizes = [sum(len(self._saves[save_id].pages) for save_id in ids) for ids in prompts]
+        kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * len(self._pool.blocks))
+        if kept == len(prompts):
+            return []
+        missing = math.inf if is_engine_waiting else self._missing_pages() - dropped_pages
+        dropped: list[int] = []
+        while missing > 0 and len(prompts) > kept:
+            dropped += prompts.pop()
+            missing -= sizes.pop()
+        for save_id in dropped:
+            self._saves[save_id].is_dropped = True
+            self._saves[save_id].state.may_save = False
+        return dropped
+
+    def _missing_pages(self) -> int:
+        """Return the pages that the running requests and the next one need beyond the free ones."""
+        needed, has_next = 0, False
+        for state in self._states.values():
+            request = state.request
+            if not request.num_computed_tokens and request.status.name != "RUNNING":
+                if has_next:
+                    continue
+                has_next = True
+            needed += (request.num_tokens - request.num_computed_tokens) // self._page_tokens + 1
+        free: int = self._pool.get_num_free_blocks()
+        return needed - free
 
     def _is_saved(self, page_id: int, lookup: Lookup[Hit]) -> bool:
         """Return whether another request saves this shared page, too recently for the lookup."""
@@ -274,10 +331,13 @@ class Scheduler(Planner[Hit]):
         running = self._loads.get(result.request_id)
         if running is None:  # aborted
             return
-        running.filled.append(result.pages)
-        if len(running.filled) < self._workers:
+        running.results.append(result)
+        if len(running.results) < self._workers:
             return
-        state, pages = self._states[result.request_id], min(running.filled)
+        state = self._states[result.request_id]
+        pages = min(result.pages for result in running.results)
+        seconds = max(result.seconds for result in running.results)
+        self._observe_load(state, seconds, pages, len(running.load.pages))
         end = state.local_tokens + pages * self._page_tokens
         if pages < len(running.load.pages):  # save the recomputed blocks again
             state.saved_tokens = self._whole_blocks(end)

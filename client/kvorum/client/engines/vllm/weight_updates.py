@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
 
-from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.loaded_weights import checksum_weights
 from kvorum.core.errors import KvorumError
 
@@ -59,7 +59,10 @@ class WeightsListener(Protocol):
         """Neither load nor save until `use_weights`."""
 
     def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
-        """Release the pages that would make a reset of the prefix cache fail."""
+        """Release the pages of saves, which would make a reset of the prefix cache fail."""
+
+    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+        """Likewise for the pages of waiting requests. `free_pages` is False during a load."""
 
 
 class WeightMonitor:
@@ -101,6 +104,10 @@ class WeightMonitor:
         if self._is_in_process:
             _intercept(self._scheduler, "add_request", self._add_request)
 
+    def is_paused(self) -> bool:
+        """Return whether the engine is paused, as it is before an update."""
+        return bool(self._scheduler.pause_state.name != "UNPAUSED")
+
     def _identify_start(self) -> str:
         model = self._config.model_config
         files = weights.model_files(model, self._config.load_config)
@@ -140,7 +147,10 @@ class WeightMonitor:
         return is_reset
 
     def _release_pages(self) -> None:
-        if self.listener and self._core is not None and not self._scheduler.running:
+        if self.listener is None or self._scheduler.running:
+            return
+        self.listener.undo_loads(functools.partial(releases.free_loaded_pages, self._scheduler))
+        if self._core is not None:
             self.listener.release_pages(self._core.model_executor.collective_rpc)
 
     def _call_workers(

@@ -14,7 +14,7 @@ import time
 import weakref
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -52,6 +52,7 @@ class _RunningLoad:
     valid: int
     windows: int
     deadline: float = 0.0
+    queued_s: float = field(default_factory=time.monotonic)
 
 
 class Worker:
@@ -95,7 +96,7 @@ class Worker:
         self._open = functools.partial(settings.open_client, part=part, writer=session.writer)
         self._fingerprint = fingerprint
         self._client: Future[Client] = self._saver.submit(self._open, fingerprint)
-        self._saves: set[Future[None]] = set()
+        self._saves: dict[int, Future[None]] = {}
         self._last_save_id = -1
         self._local = threading.local()
         self._lock = threading.Lock()
@@ -125,14 +126,20 @@ class Worker:
         if self._is_writer:
             after = self._kv.record_event()
             running = self._saver.submit(self._run_save, save, after, time.monotonic())
-            self._saves.add(running)
-            running.add_done_callback(self._saves.discard)
+            self._saves[save.save_id] = running
+            running.add_done_callback(lambda _: self._saves.pop(save.save_id))
         else:
             self._saved.append(SaveResult(save.save_id, is_stored=True, seconds=0.0))
 
+    def drop_saves(self, save_ids: list[int]) -> None:
+        """Cancel those of the saves that have not started."""
+        for save_id in save_ids:
+            if (running := self._saves.get(save_id)) and running.cancel():
+                self._saved.append(SaveResult(save_id, is_stored=False, seconds=0.0))
+
     def finish_saves(self) -> int:
         """Wait for the saves until their deadlines, and return the id of the last one."""
-        wait(self._saves.copy())
+        wait(self._saves.copy().values())
         return self._last_save_id
 
     def take_results(self) -> tuple[Results, set[int]]:
@@ -180,7 +187,8 @@ class Worker:
                 running.valid = min(running.valid, begin + filled)
             running.windows -= 1
             if not running.windows:
-                result = LoadResult(load.request_id, running.valid)
+                seconds = time.monotonic() - running.queued_s
+                result = LoadResult(load.request_id, running.valid, seconds)
                 self._loaded.append((result, load.pages[running.valid :]))
 
     def _fetch(self, running: _RunningLoad, first: int, buffer: StagingBuffer) -> int:
@@ -231,10 +239,12 @@ class Worker:
         return bool(result)
 
 
-def finish_saves(_vllm_worker: object, writer: str) -> int:
-    """Run `Worker.finish_saves` in one of vLLM's workers."""
-    worker = _WORKERS.get(writer)
-    return worker.finish_saves() if worker else -1
+def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:
+    """Run `Worker.drop_saves` and `Worker.finish_saves` in one of vLLM's workers."""
+    if (worker := _WORKERS.get(writer)) is None:
+        return -1
+    worker.drop_saves(dropped)
+    return worker.finish_saves()
 
 
 def _close(client: Future[Client]) -> None:

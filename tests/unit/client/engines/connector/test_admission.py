@@ -25,3 +25,10 @@ def test_one_save_at_a_time_runs_after_failures_until_the_rate_recovers():
     for _ in range(20):
         admission.observe(10, 0.1)
     assert admission.admits(1, backlog=99, capacity=100)
+
+
+def test_a_queue_is_cut_at_the_first_prompt_that_is_not_admitted():
+    admission = SaveAdmission()
+    assert admission.count_admitted([500, 1], capacity=100) == 1
+    assert admission.count_admitted([40, 40, 40, 1], capacity=100) == 2
+    assert admission.count_admitted([40, 40], capacity=100) == 2

@@ -37,6 +37,11 @@ def test_a_fast_fetch_always_runs_and_a_slow_one_only_as_a_probe():
     assert sum(slow.should_fetch(1024) for _ in range(2 * PROBE_EVERY)) == 2
 
 
+def test_a_slow_fetch_runs_if_a_prefill_would_delay_enough_other_requests():
+    speeds = measured(1.0, 3.5)
+    assert [speeds.should_fetch(1024, others) for others in range(5)] == [False] * 3 + [True] * 2
+
+
 def test_one_fast_probe_resumes_fetching():
     speeds = measured(1.0, 5.0)
     speeds.observe_fetch(1024, 0.1)

@@ -7,8 +7,8 @@ request needs. The scheduler's process moves those rows to and from the cluster.
 from __future__ import annotations
 
 import copy
+import functools
 import logging
-import shutil
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +26,7 @@ from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.tier import cpu
+from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.weight_updates import WeightsId
@@ -33,11 +34,6 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
 _LOG: Final = logging.getLogger(__name__)
-
-_CACHE_BYTES_MAX: Final = 8 << 30
-_CACHE_REQUESTS: Final = 4
-"""Requests or steps of the maximum length that the host cache holds, if the limits allow it."""
-_ROWS_PER_GROUP_MIN: Final = 4
 
 
 class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped here
@@ -153,9 +149,16 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         store = KeyedStore(settings, fingerprint, row_tokens)
         lookahead = releases.lookahead_tokens(config)
         rows = RowStore(store, groups, tier.block_size_bytes, lookahead, windows)
-        tier.scheduler = scheduler = TierScheduler(settings, rows, keys, tier.memory())
+        primary = self.connector_scheduler.manager.primary_tier
+        available = functools.partial(releases.available_rows, primary)
+        host = HostCache(tier.memory(), rows.row_bytes, available)
+        tier.scheduler = scheduler = TierScheduler(settings, rows, keys, host)
+        scheduler.has_partial_rows = self.connector_scheduler.config.supports_partial_tail
         scheduler.may_save = self._kv_transfer_config.is_kv_producer
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
+        if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
+            message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
+            _LOG.warning(message, hit_tokens)
         size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
         return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
 
@@ -184,9 +187,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
                 *arguments, max_num_new_tokens=0
             )
         tokens, is_async = match(request, num_computed_tokens)
-        if tokens is not None:  # vLLM itself keeps a window or state where its own prompts diverge
-            boundary = scheduler.boundary(request, num_computed_tokens + tokens)
-            request.shared_prefix_boundary = max(request.shared_prefix_boundary, boundary)
+        if tokens is None or not scheduler.accepts(request, num_computed_tokens + tokens):
+            return None, False
+        scheduler.plan_boundaries(request, num_computed_tokens + tokens)
         return tokens, is_async
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
@@ -199,10 +202,26 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Return this step's copies."""
         if self._scheduler:
             self._scheduler.observe_step(scheduler_output)
+            self._offer_first_states(self._scheduler, scheduler_output)
         copies = super().build_connector_meta(scheduler_output)
+        if self._scheduler:
+            self._scheduler.end_step(scheduler_output)
         self._is_reset = False
         self._copying.update(copies.store_jobs)
         return copies
+
+    def _offer_first_states(self, scheduler: TierScheduler, output: Any) -> None:
+        """Have vLLM copy the recurrent states of its own hits. It offers only those it computes."""
+        configs = self.connector_scheduler.config.kv_group_configs
+        recurrent = [group for group in configs if group.requires_cow_source]
+        blocks = output.kv_connector_block_state
+        for request_id in output.num_scheduled_tokens if recurrent else ():
+            if start := scheduler.lacks_first_state(request_id):
+                tables = blocks.get_block_ids(request_id)
+                blocks.boundary_state_offloads.setdefault(request_id, []).extend(
+                    (at.group_idx, tables[at.group_idx][start // at.tokens_per_block - 1], start)
+                    for at in recurrent
+                )
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Start the saves of the rows that have reached the host cache."""
@@ -269,30 +288,7 @@ def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.O
             field="canonical_layout",
             limit="attention layers only, without pipeline parallelism",
         )
-    step_tokens = vllm_config.scheduler_config.max_num_batched_tokens
-    tokens_max = max(vllm_config.model_config.max_model_len, step_tokens)
-    extra["cpu_bytes_to_use"] = _cache_bytes(layout, tokens_max, options)
+    extra["cpu_bytes_to_use"] = cache_bytes(
+        vllm_config, kv_cache_config, layout, options.cpu_bytes_to_use, get_cgroup_memory_limit()
+    )
     return config
-
-
-def _cache_bytes(layout: Any, tokens_max: int, options: routes.Options) -> int:
-    """Size the host cache from values that are equal in all processes of an engine."""
-    pages, ranks = layout.cache.blocks_per_chunk, layout.parallel.world_size
-    row_bytes = (
-        layout.worker_kv_bytes_per_block * pages * (1 if layout.replicated_layout else ranks)
-    )
-    rows = sum(-(-tokens_max // (group.tokens_per_block * pages)) for group in layout.groups)
-    needed = _ROWS_PER_GROUP_MIN * len(layout.groups) * row_bytes
-    room = min(shutil.disk_usage(routes.SHARED_MEMORY).total, get_cgroup_memory_limit() or 1 << 62)
-    room //= max(4, 2 * layout.parallel.data_parallel_size)
-    size: int = options.cpu_bytes_to_use or min(
-        max(_CACHE_REQUESTS * rows * row_bytes, needed), _CACHE_BYTES_MAX, room
-    )
-    if size < needed:
-        raise InvalidArgumentError(
-            f"Kvorum's host cache has {size} bytes",
-            field="cpu_bytes_to_use",
-            limit=f"at least {needed} for this model",
-            hint=f"give a size such as 8GiB that fits in {routes.SHARED_MEMORY}",
-        )
-    return size

@@ -11,17 +11,22 @@ may differ between processes.
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore, Value
+from kvorum.core import limits
 from kvorum.core.keys import chain_of
+
+_ENDS_CHECKED: Final = 3
+"""Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
 
 
 class RowGroup(NamedTuple):
@@ -53,13 +58,15 @@ class StoredRows:
         groups: all groups, by index.
         names: by group, the names of the rows of the tokens that were looked up.
         leading: by full-attention group, the number of rows from the start.
-        sparse: the rows of the other groups.
+        sparse: the rows of the other groups that are known to be stored.
+        windows: for each position that was checked, the sparse rows that a hit there needs.
     """
 
     groups: Mapping[int, RowGroup]
     names: Mapping[int, list[bytes]]
     leading: dict[int, int] = field(default_factory=dict)
     sparse: set[Row] = field(default_factory=set)
+    windows: dict[int, list[Row]] = field(default_factory=dict)
 
     def __contains__(self, row: Row) -> bool:
         return row.number < self.leading.get(row.group, 0) or row in self.sparse
@@ -74,14 +81,12 @@ class StoredRows:
         return min(ends, default=0)
 
     def restorable(self, tokens_max: int) -> int:
-        """Return the longest prefix up to `tokens_max` at whose end every group has a row."""
-        end = min(self.tokens, tokens_max) if self.leading else tokens_max
-        ends = {index: 0 for index, group in self.groups.items() if group.is_sparse}
-        for index, number in self.sparse:
-            group = self.groups[index]
-            if (row_end := (number + 1 - group.extra_rows) * group.tokens) <= end:
-                ends[index] = max(ends[index], row_end)
-        return min(ends.values(), default=end)
+        """Return the longest prefix up to `tokens_max` for which every group has its rows."""
+        end_max = min(self.tokens, tokens_max) if self.leading else tokens_max
+        if not any(group.is_sparse for group in self.groups.values()):
+            return end_max
+        ends = (end for end, rows in self.windows.items() if self.sparse.issuperset(rows))
+        return max((end for end in ends if end <= end_max), default=0)
 
     def discard(self, row: Row) -> None:
         """Record that a row could not be loaded."""
@@ -114,6 +119,8 @@ class RowStore:
         self.row_bytes = row_bytes
         self._lookahead = lookahead
         self._windows = windows or {}
+        self._step = math.lcm(*(group.tokens for group in groups.values()))
+        """Tokens between the positions at which a hit can end."""
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> dict[int, list[bytes]]:
         """Return the names of all rows of these tokens, by group."""
@@ -132,9 +139,25 @@ class RowStore:
 
     def hit_end(self, tokens: int) -> int:
         """Return the longest hit whose rows depend on no more than the first `tokens`."""
-        step = math.lcm(*(group.tokens for group in self.groups.values()))
         extra = max(group.extra_rows * group.tokens for group in self.groups.values())
-        return max(0, tokens - extra - self._lookahead) // step * step
+        return max(0, tokens - extra - self._lookahead) // self._step * self._step
+
+    def count(self, start: int, end: int) -> int:
+        """Return the number of rows of a hit from the token `start` to `end`."""
+        return sum(len(self._numbers(index, start, end)) for index in self.groups)
+
+    def longest_hit(self, rows: int) -> int:
+        """Return the tokens of the longest hit that needs at most `rows` rows."""
+        ends = range(self._step, limits.PROMPT_TOKENS_MAX + self._step, self._step)
+        return self._step * bisect.bisect(ends, rows, key=lambda end: self.count(0, end))
+
+    def _numbers(self, index: int, start: int, end: int) -> range:
+        """Return the numbers of one group's rows in a hit."""
+        group = self.groups[index]
+        first, count = start // group.tokens, -(-end // group.tokens)
+        if group.is_sparse:
+            first = max(first, count - self._windows.get(index, 1))
+        return range(first, count + group.extra_rows)
 
     def saved_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
         """Return the block keys of every row that these tokens could have, by position."""
@@ -145,10 +168,8 @@ class RowStore:
     def restored_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
         """Return the block keys of the rows that the longest hit needs, the sparse ones last."""
         end, rows = self.hit_end(len(tokens)), list[Row]()
-        for index, group in self.groups.items() if end else ():
-            count = end // group.tokens
-            first = max(0, count - self._windows[index]) if group.is_sparse else 0
-            rows += [Row(index, number) for number in range(first, count + group.extra_rows)]
+        for index in self.groups if end else ():
+            rows += [Row(index, number) for number in self._numbers(index, 0, end)]
         rows.sort(key=lambda row: (self.groups[row.group].is_sparse, self._position(row)))
         return self._block_keys(self.names(tokens, extras), rows)
 
@@ -158,25 +179,59 @@ class RowStore:
     def _block_keys(self, names: Mapping[int, list[bytes]], rows: Iterable[Row]) -> list[bytes]:
         return self.store.block_keys([names[at][number] for at, number in rows], self.row_bytes)
 
-    def find(self, tokens: Sequence[int], extras: KeyExtras) -> StoredRows:
-        """Look up the full-attention prefix, and then the sparse rows within it."""
+    def find(
+        self,
+        tokens: Sequence[int],
+        extras: KeyExtras,
+        budget_s: float | None = None,
+        capacity_tokens: int = limits.PROMPT_TOKENS_MAX,
+    ) -> StoredRows:
+        """Look up the full-attention prefix, and then the last windows within it.
+
+        The last window within `capacity_tokens` is among them.
+        """
         found = StoredRows(self.groups, self.names(tokens, extras))
         for index, group in self.groups.items():
             if not group.is_sparse:
                 names = found.names[index]
-                found.leading[index] = self.store.prefix(names, self.row_bytes, len(tokens))
-        end = found.tokens if found.leading else len(tokens)
-        rows = [
-            Row(index, number)
-            for index, group in self.groups.items()
-            if group.is_sparse and end
-            for number in range(
-                min(end // group.tokens + group.extra_rows, len(found.names[index]))
-            )
-        ]
-        sizes = self.store.sizes([found.names[group][number] for group, number in rows])
-        found.sparse.update(itertools.compress(rows, sizes))
+                found.leading[index] = self.store.prefix(
+                    names, self.row_bytes, len(tokens), budget_s
+                )
+        sparse = [index for index, group in self.groups.items() if group.is_sparse]
+        if not sparse:
+            return found
+        # Each window has a last row in every group, so one group shows where windows end.
+        index = max(sparse, key=lambda index: self.groups[index].tokens)
+        end_max = found.tokens if found.leading else len(tokens)
+        last_rows = {
+            end: Row(index, self._numbers(index, 0, end)[-1])
+            for end in range(self._step, end_max + 1, self._step)
+        }
+        self._probe(found, last_rows.values())
+        ends = [end for end, row in last_rows.items() if row in found.sparse]
+        for end in self._ends_to_check(ends, index, capacity_tokens):
+            found.windows[end] = [
+                Row(group, number) for group in sparse for number in self._numbers(group, 0, end)
+            ]
+        self._probe(found, {row for rows in found.windows.values() for row in rows} - found.sparse)
         return found
+
+    def _ends_to_check(self, ends: list[int], index: int, capacity_tokens: int) -> set[int]:
+        """Select the positions, of those with a row of one group, that have its whole window."""
+        present = set(ends)
+        window_tokens = (self._windows.get(index, 1) - 1) * self.groups[index].tokens
+        whole = [
+            end
+            for end in ends
+            if present.issuperset(range(end, max(0, end - window_tokens - 1), -self._step))
+        ]
+        fitting = whole[: bisect.bisect(whole, capacity_tokens)]
+        return {*whole[-_ENDS_CHECKED:], *fitting[-1:]}
+
+    def _probe(self, found: StoredRows, rows: Iterable[Row]) -> None:
+        named = [row for row in rows if row.number < len(found.names[row.group])]
+        sizes = self.store.sizes([found.names[group][number] for group, number in named])
+        found.sparse.update(itertools.compress(named, sizes))
 
     def get(self, names: Mapping[int, list[bytes]], rows: Mapping[Row, memoryview]) -> list[Row]:
         """Read rows into their memory, and return those that arrived."""

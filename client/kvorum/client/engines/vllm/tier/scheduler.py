@@ -23,14 +23,16 @@ from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Planner, RequestState
 from kvorum.client.engines.vllm.requests import BlockKeys
+from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
+from kvorum.client.metrics import Unloaded
 
 _LOG: Final = logging.getLogger(__name__)
 
 _WINDOW_BYTES: Final = 32 << 20
 """The part of a load that one thread fetches."""
 _HELD_SHARE_MAX: Final = 0.5
-"""Share of the host cache up to which saves are admitted, so that loads find room."""
+"""Share of the host cache that saves keep even if loads wait for room."""
 
 
 @dataclass(slots=True)
@@ -41,36 +43,43 @@ class _Job:
     state: RequestState[StoredRows] | None
     rows: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
     tasks: list[futures.Future[list[Row]]] = field(default_factory=list)
+    queued_s: float = field(default_factory=time.monotonic)
     started_s: float = 0.0
     ended_s: float = 0.0
     has_failed: bool = False
 
 
 class TierScheduler(Planner[StoredRows]):
-    """The transfers of one engine, whose host cache is `memory`."""
+    """The transfers of one engine.
+
+    Attributes:
+        capacity_tokens: the longest hit that the host cache can hold.
+        has_partial_rows: whether vLLM keeps a prompt's last state within a row.
+    """
 
     def __init__(
-        self, settings: ConnectorSettings, rows: RowStore, keys: RequestKeys, memory: memoryview
+        self, settings: ConnectorSettings, rows: RowStore, keys: RequestKeys, host: HostCache
     ) -> None:
         super().__init__(settings, rows.store.client, keys)
         self.may_save = True
+        self.has_partial_rows = False
+        self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * host.slots))
         self._rows = rows
-        self._memory = memory
-        self._slots = len(memory) // rows.row_bytes
+        self._host = host
         self._thread_count = settings.transfer_threads
         self._loader = futures.ThreadPoolExecutor(self._thread_count, "kvorum-load")
         self._saver = futures.ThreadPoolExecutor(self._thread_count, "kvorum-save")
         self._jobs: list[_Job] = []
+        self._unallocated: list[Any] = []
+        """Loads whose promised rows vLLM's own copies have taken for now."""
         self._loaded: dict[str, list[Row]] = {}
+        self._boundaries: dict[str, list[int]] = {}
+        """For each request in its prefill: where vLLM is still to keep a window or state."""
+        self._admitted: dict[str, RequestState[StoredRows]] = {}
+        """The requests whose whole prompt is to be saved."""
         self._held_rows = 0
         self._saved_slots: dict[int, tuple[bytes, float]] = {}
         """For each slot that was saved: vLLM's key of it, and when the save ended."""
-        self._rows_per_token = sum(1 / g.tokens for g in rows.groups.values() if not g.is_sparse)
-
-    @property
-    def capacity_tokens(self) -> int:
-        """The longest hit that fits in the host cache, beside its sparse rows and some saves."""
-        return int(0.75 * self._slots / self._rows_per_token) if self._rows_per_token else 1 << 31
 
     def match(self, request: Any, local_tokens: int, *, may_load: bool) -> bool:
         """Decide up to which token `has` finds rows; return False to be asked again."""
@@ -80,12 +89,32 @@ class TierScheduler(Planner[StoredRows]):
             return True
         if self._is_waiting(state):
             return False
-        if state.lookup is not None and may_load:
-            tokens_max = min(request.num_tokens - 1, local_tokens + self.capacity_tokens)
-            end = state.lookup.found.restorable(tokens_max)
-            if end > local_tokens and self._is_worthwhile(state, end - local_tokens):
-                state.hit_tokens = end
+        if state.lookup is None or not may_load:
+            return True
+        tokens_max = min(request.num_tokens - 1, local_tokens + self.capacity_tokens)
+        end = state.lookup.found.restorable(tokens_max)
+        if end < state.loadable_tokens:
+            state.unloaded = Unloaded.HOST_CACHE
+        if end <= local_tokens or not self._is_worthwhile(state, end - local_tokens):
+            return True
+        rows = self._rows.count(local_tokens, end)
+        if not self._host.promise(request.request_id, rows):
+            if self._host.wait(request.request_id, rows, time.monotonic()):
+                return False
+            state.unloaded = Unloaded.HOST_CACHE
+        state.hit_tokens = end
         return True
+
+    def accepts(self, request: Any, computed_tokens: int) -> bool:
+        """Return False to be asked again, if vLLM has shortened a hit for lack of room."""
+        state = self.state(request)
+        if computed_tokens >= state.hit_tokens:
+            return True
+        rows = self._rows.count(state.local_tokens, state.hit_tokens)
+        if self._host.available() >= rows:
+            return True
+        state.unloaded = Unloaded.HOST_CACHE
+        return not self._host.wait(request.request_id, rows, time.monotonic())
 
     def has(self, key: bytes, context: Any) -> bool:
         """Return whether vLLM should load a row from the cluster."""
@@ -96,23 +125,68 @@ class TierScheduler(Planner[StoredRows]):
         is_needed = (row.number - group.extra_rows) * group.tokens < state.hit_tokens
         return is_needed and row in state.lookup.found
 
-    def boundary(self, request: Any, computed_tokens: int) -> int:
-        """Return where else vLLM should keep a window or state after `computed_tokens`, or 0.
-
-        That is the end of a pin that has none, or else of the prefix that stored prompts share.
-        """
+    def plan_boundaries(self, request: Any, computed_tokens: int) -> None:
+        """Choose where else vLLM keeps a window or state, which a later hit needs at its end."""
         state = self.state(request)
         if state.lookup is None:
-            return 0
+            return
         found = state.lookup.found
+
+        def is_missing(end: int) -> bool:
+            return computed_tokens <= end < request.num_tokens and found.restorable(end) < end
+
+        # vLLM has set its own where its cached prompts diverge. One step can keep only one.
         pins = sorted(self._rows.hit_end(pin.pin_tokens or 0) for pin in state.params.pins)
-        ends = [*(end for end in pins if found.restorable(end) < end), found.tokens]
-        return next((end for end in ends if computed_tokens < end < request.num_tokens), 0)
+        shared = [end for end in (*pins, found.tokens) if is_missing(end)]
+        first = next((end for end in shared if end > computed_tokens), 0)
+        ends = {max(first, request.shared_prefix_boundary)}
+        if is_missing(self.capacity_tokens):
+            ends.add(self.capacity_tokens)
+        if self.has_partial_rows:  # those stay in the host cache
+            ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
+        later = sorted(end for end in ends if end > computed_tokens)
+        # The window of vLLM's own hit is still in its pages, even if the cluster has lost it.
+        boundaries = self._boundaries[request.request_id] = later or shared[:1]
+        if boundaries:
+            request.shared_prefix_boundary = boundaries[0]
+
+    def lacks_first_state(self, request_id: str) -> int:
+        """Return where a request starts in this step, if the cluster has all but the state."""
+        state = self._states[request_id]
+        start = state.request.num_computed_tokens
+        if (
+            state.lookup is None
+            or start != state.start_tokens
+            or start != state.lookup.found.tokens
+        ):
+            return 0
+        return start if state.lookup.found.restorable(start) < start else 0
+
+    def end_step(self, output: Any) -> None:
+        """Act on a step for which vLLM has planned its copies."""
+        for request_id, tokens in output.num_scheduled_tokens.items():
+            state = self._states[request_id]
+            request = state.request
+            end = request.num_computed_tokens + tokens
+            if later := [at for at in self._boundaries.pop(request_id, ()) if at > end]:
+                self._boundaries[request_id] = later
+                request.shared_prefix_boundary = later[0]
+            if self.may_save and state.params.save and state.lookup is not None:
+                # To count the rows that vLLM never offers, because the host cache is full.
+                state.complete_tokens = self._rows.hit_end(min(end, request.num_prompt_tokens - 1))
+        jobs, self._unallocated = self._unallocated, []
+        for job in jobs:
+            self.load(job)
+        self._host.end_step()
+        if self._host.wanted_rows or self.is_paused():
+            self._drop_saves()
 
     def allocated(self, request: Any, external_tokens: int) -> None:
         """Record which of a request's `external_tokens` came from the cluster."""
         state = self.state(request)
         state.may_load = False
+        state.is_loaded |= external_tokens > 0
+        self._host.release(request.request_id, time.monotonic())
         if loaded := self._loaded.pop(request.request_id, None):
             groups = self._rows.groups
             starts = (n * groups[at].tokens for at, n in loaded if not groups[at].is_sparse)
@@ -120,10 +194,19 @@ class TierScheduler(Planner[StoredRows]):
             self._record_cached(state, start, state.local_tokens + external_tokens, ())
 
     def load(self, job: Any) -> None:
-        """Start fetching a job's rows."""
+        """Start fetching a job's rows, or else retry in each step until there is room."""
+        request_id, needed = job.req_context.req_id, releases.unallocated_rows(job)
+        if needed > self._host.available() and self._host.wait(
+            request_id, needed, time.monotonic()
+        ):
+            self._unallocated.append(job)
+            return
         running = self._accept(job) if releases.allocate_rows(job) else _Job(job, None)
         self._jobs.append(running)
+        self._host.loading_rows += len(running.rows)
         state, rows = running.state, list(running.rows)
+        if state is None and request_id in self._states:
+            self._states[request_id].unloaded = Unloaded.HOST_CACHE
         if state is None or state.lookup is None:
             return
         timeout_s = self._start_load(state, len(rows) * self._rows.row_bytes)
@@ -150,18 +233,16 @@ class TierScheduler(Planner[StoredRows]):
             if lookup is None
             or not (row in lookup.found or self._is_saved(key, slot, lookup.started_s))
         }
+        is_admitted = rows and lookup and state.may_save and self._admits(state, len(rows))
+        ends = ((number + 1) * self._rows.groups[group].tokens for group, number in offered)
+        state.saved_tokens = max([state.saved_tokens, *ends])
         if not rows:
             return
-        request = state.request
-        size = max(
-            len(rows), (request.num_prompt_tokens - state.saved_tokens) * self._rows_per_token
-        )
-        limit = _HELD_SHARE_MAX * self._slots
-        if not (lookup and state.may_save and self._admits(state, size, self._held_rows, limit)):
+        if not (is_admitted and lookup):
             state.may_save = False  # vLLM offers a row once, and later rows need the earlier ones
             self._count_unsaved(self._tokens_in(rows))
             return
-        state.saved_tokens = max((n + 1) * self._rows.groups[at].tokens for at, n in rows)
+        request = state.request
         running.rows = rows
         self._held_rows += len(rows)
         self._saved_slots.update({slot: (key, float("inf")) for key, slot in rows.values()})
@@ -193,13 +274,19 @@ class TierScheduler(Planner[StoredRows]):
             yield (self._end_load if is_load else self._end_save)(running, moved)
 
     def drain(self) -> None:
-        """Wait for all jobs."""
+        """Wait for the jobs that have started, and for a few more saves."""
+        self._drop_saves()
+        self._jobs += [_Job(job, None) for job in self._unallocated]
+        self._unallocated = []
         futures.wait([task for running in self._jobs for task in running.tasks])
 
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
         super().forget(request_id)
         self._loaded.pop(request_id, None)
+        self._boundaries.pop(request_id, None)
+        self._admitted.pop(request_id, None)
+        self._host.release(request_id, time.monotonic())
 
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace the client."""
@@ -219,11 +306,52 @@ class TierScheduler(Planner[StoredRows]):
         self._loader.shutdown()
         self._saver.shutdown()
         list(self.take_results())
-        self._memory.release()
+        self._host.memory.release()
         super().close()
 
-    def _find(self, tokens: list[int], extras: KeyExtras) -> StoredRows:
-        return self._rows.find(tokens, extras)
+    def _find(
+        self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
+    ) -> StoredRows:
+        return self._rows.find(tokens, extras, budget_s, self.capacity_tokens)
+
+    def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
+        return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def _admits(self, state: RequestState[StoredRows], rows: int) -> bool:
+        """Decide once for a whole prompt, and then for each save of generated tokens."""
+        request_id = state.request.request_id
+        if self._admitted.get(request_id) is state and self._rows_to_come(state):
+            return True
+        size = min(max(rows, self._rows_to_come(state)), HIT_SHARE * self._host.slots)
+        backlog = self._held_rows + sum(map(self._rows_to_come, self._admitted.values()))
+        # A load that waits must get its turn once the saves before it have ended.
+        room = HIT_SHARE * self._host.slots - self._host.wanted_rows
+        has_room = not self._host.wanted_rows and backlog + size <= room - self._host.promised_rows
+        limit = min(_HELD_SHARE_MAX * self._host.slots, room)
+        if has_room or self._admission.admits(size, backlog, limit):
+            self._admitted[request_id] = state
+            return True
+        return False
+
+    def _rows_to_come(self, state: RequestState[StoredRows]) -> int:
+        """Return the rows of a prompt that vLLM has not offered yet."""
+        end = self._rows.hit_end(state.request.num_prompt_tokens)
+        is_saving = state.may_save and state.saved_tokens < end
+        return self._rows.count(state.saved_tokens, end) if is_saving else 0
+
+    def _drop_saves(self) -> None:
+        """Cancel the newest prompts' saves, as far as they exceed what may delay others."""
+        by_request: dict[str, list[_Job]] = {}
+        for running in self._jobs:
+            if running.rows and not running.job.is_promotion:
+                by_request.setdefault(running.job.req_context.req_id, []).append(running)
+        prompts = list(by_request.values())
+        sizes = [sum(len(running.rows) for running in jobs) for jobs in prompts]
+        kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * self._host.slots)
+        for jobs in prompts[kept:]:
+            for running in jobs:
+                if running.tasks and running.tasks[0].cancel():
+                    running.tasks, running.has_failed = [], True
 
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
@@ -244,7 +372,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def _views(self, running: _Job, rows: list[Row]) -> dict[Row, memoryview]:
         size, starts = self._rows.row_bytes, {row: running.rows[row][1] for row in rows}
-        return {row: self._memory[at * size : (at + 1) * size] for row, at in starts.items()}
+        return {row: self._host.memory[at * size : (at + 1) * size] for row, at in starts.items()}
 
     def _submit(
         self,
@@ -270,7 +398,13 @@ class TierScheduler(Planner[StoredRows]):
 
     def _end_load(self, running: _Job, moved: list[Row]) -> Any:
         job, state, failed = running.job, running.state, running.rows.keys() - moved
+        self._host.loading_rows -= len(running.rows)
+        if moved:
+            self._host.progress_s = running.ended_s
         if state is not None and state.lookup is not None:
+            if running.tasks:
+                seconds = running.ended_s - running.queued_s
+                self._observe_load(state, seconds, len(moved), len(running.rows))
             for row in failed:  # or vLLM would load it again
                 state.lookup.found.discard(row)
             if moved and state.may_load and job.req_context.req_id in self._states:

@@ -1,0 +1,153 @@
+"""Engines with a queue and default options get every hit that the cluster holds."""
+
+import threading
+
+import pytest
+import vllm
+
+from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.tier import host_cache
+from tests.engines.vllm.engine import intercept, start, unloaded
+from tests.engines.vllm.models import save_family, tokens
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+DEFAULTS = {"break_even": True}
+ROW_BYTES = 128 << 10
+"""Of the Gemma model, in which a hit of 640 tokens has six rows."""
+
+
+@pytest.fixture(scope="class", params=["llama", "gemma3_text"])
+def engine(request, cluster, tmp_path_factory):
+    model = save_family(tmp_path_factory.mktemp("model"), request.param, seed=50)
+    options = DEFAULTS | {"cpu_bytes_to_use": 16 * ROW_BYTES}
+    with start(model, cluster, options, asynchronous=True, max_num_seqs=2) as running:
+        yield running
+
+
+def stored_prompts(engine, name, count):
+    prompts = [tokens(700, f"{name} {at}") for at in range(count)]
+    outputs = [engine.generate(prompt) for prompt in prompts]
+    engine.forget()
+    # What this machine has measured must not decide a test.
+    engine.scheduler.break_even = planner.BreakEven()
+    engine.scheduler.break_even.observe_prefill(640, 60.0)
+    return prompts, outputs
+
+
+class TestQueue:
+    def test_a_burst_hits_although_a_fetch_is_slower_than_a_prefill(self, engine, monkeypatch):
+        prompts, cold = stored_prompts(engine, "burst", 12)
+        speeds = planner.BreakEven()
+        speeds.observe_prefill(640, 1.0)
+        for _ in range(5):
+            speeds.observe_fetch(640, 1.5)
+        with monkeypatch.context() as patch:
+            patch.setattr(engine.scheduler.break_even, "should_fetch", speeds.should_fetch)
+            with unloaded() as reasons:
+                warm = engine.generate_all(prompts)
+            assert ([output.cached_tokens for output in warm], reasons) == ([640] * 12, {})
+            with unloaded() as reasons:
+                assert engine.generate(prompts[0]).cached_tokens == 0
+            assert reasons == {"break_even": 640}
+        for output, expected in zip(warm, cold, strict=True):
+            output.assert_equals(expected)
+
+    def test_a_fetch_is_timed_before_its_request_has_its_turn(self, engine, monkeypatch):
+        (prompt,), _ = stored_prompts(engine, "timed", 1)
+        running = []
+        intercept(
+            monkeypatch,
+            "observe_fetch",
+            lambda *_: running.append(len(engine.core.scheduler.running)),
+            planner.BreakEven,
+        )
+        assert engine.generate(prompt).cached_tokens == 640
+        assert running == [0]
+
+    def test_a_pause_keeps_requests_that_have_loaded_their_hits(self, engine):
+        prompts, cold = stored_prompts(engine, "pause", 6)
+        core, steps = engine.core, engine.llm.llm_engine
+        for prompt in prompts:
+            engine.submit(prompt)
+        engine.step_until(lambda: core.scheduler.running)
+        core.pause_scheduler("keep", clear_cache=False)
+        engine.step_until(lambda: not (core.scheduler.has_requests() or core.batch_queue))
+        states = engine.scheduler._states.values()
+        assert any(state.is_loaded and state.start_tokens is None for state in states)
+        core.pause_scheduler("keep")
+        core.resume_scheduler()
+        outputs = {}
+        while steps.has_unfinished_requests():
+            outputs |= {tuple(one.prompt_token_ids): one for one in steps.step() if one.finished}
+        engine.settle()
+        for prompt, expected in zip(prompts, cold, strict=True):
+            output = outputs[tuple(prompt)]
+            assert output.outputs[0].token_ids == expected.token_ids
+            assert output.num_cached_tokens == 640
+
+    def test_a_late_lookup_is_counted(self, engine, monkeypatch):
+        (prompt,), _ = stored_prompts(engine, "late", 1)
+        gate = threading.Event()
+        monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
+        intercept(monkeypatch, "_find", lambda *_: gate.wait(60), type(engine.scheduler))
+        with unloaded() as reasons:
+            engine.submit(prompt)
+            engine.step_until(lambda: engine.core.scheduler.running)
+            gate.set()
+            (state,) = engine.scheduler._states.values()
+            state.pending.result()
+            engine.settle()
+        assert reasons == {"lookup_late": 640}
+
+
+class TestSmallHostCache:
+    @pytest.fixture(scope="class")
+    def engine(self, cluster, tmp_path_factory):
+        model = save_family(tmp_path_factory.mktemp("model"), "gemma3_text", seed=51)
+        options = DEFAULTS | {"cpu_bytes_to_use": 12 * ROW_BYTES}
+        with start(model, cluster, options, max_num_batched_tokens=256) as running:
+            assert running.scheduler.capacity_tokens == 1024
+            yield running
+
+    def test_a_longer_prompt_restores_as_much_as_fits(self, engine):
+        prompt = tokens(1300, "longer")
+        cold = engine.generate(prompt)
+        with unloaded() as reasons:
+            warm = engine.generate(prompt)
+        assert (warm.cached_tokens, reasons) == (1024, {"host_cache": 256})
+        warm.assert_equals(cold)
+
+    def test_a_request_waits_only_so_long_for_room(self, engine, monkeypatch):
+        (first, second), _ = stored_prompts(engine, "stuck", 2)
+        gate, steps = threading.Event(), engine.llm.llm_engine
+        monkeypatch.setattr(host_cache, "_WAIT_S_MAX", 0.0)
+        intercept(monkeypatch, "get", lambda _: gate.wait(60), KeyedStore)
+        with unloaded() as reasons:
+            engine.submit(first)
+            engine.step_until(lambda: engine.scheduler._host.loading_rows)
+            with monkeypatch.context() as patch:  # vLLM finds no row for it
+                patch.setattr(engine.scheduler, "has", lambda *_: False)
+                engine.submit(second)
+                while not any(output.finished for output in steps.step()):
+                    pass
+            gate.set()
+            engine.settle()
+        assert reasons == {"host_cache": 640}
+
+
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+def test_a_later_release_keeps_the_cache_only_with_equal_weights(
+    cluster, tmp_path, monkeypatch, kind
+):
+    model, other = (save_family(tmp_path / str(seed), kind, seed=seed) for seed in (52, 53))
+    prompt, earlier = tokens(300, "upgrade"), {"compatible_release": vllm.__version__}
+
+    def cached(weights, options=None):
+        with start(weights, cluster, options) as engine:
+            return engine.generate(prompt).cached_tokens
+
+    assert cached(model) == 0
+    monkeypatch.setattr(vllm, "__version__", "0.35.9")
+    assert [cached(model, earlier), cached(other, earlier), cached(model)] == [256, 0, 0]
