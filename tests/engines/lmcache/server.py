@@ -2,13 +2,10 @@
 
 import contextlib
 import json
-import os
-import signal
 import socket
 import subprocess
-import tempfile
-import time
 
+from kvorum.cli.engine.process import ProcessGroup
 from kvorum.cli.local.ports import free_ports
 from tests.engines.environments import engine_environment, python_of
 from tests.engines.vllm.server import START_S, VllmServer, read_url
@@ -56,59 +53,27 @@ def lmcache_command(*arguments):
     return [python_of("lmcache").with_name("lmcache"), *arguments]
 
 
-class LmcacheServer:
-    """`lmcache server` with 2 GiB of L1 and one L2 adapter. Entering waits until it serves."""
+class LmcacheServer(ProcessGroup):
+    """`lmcache server` with one L2 adapter. Entering waits until it serves."""
 
-    def __init__(self, l2_adapter):
+    start_s = START_S
+
+    def __init__(self, l2_adapter, l1_gib=2):
         self._port, http_port, metrics_port = free_ports(3)
         self._url = f"http://127.0.0.1:{http_port}"
-        self._command = lmcache_command(
+        command = lmcache_command(
             *("server", "--host", "127.0.0.1", "--port", str(self._port)),
             *("--http-host", "127.0.0.1", "--http-port", str(http_port)),
             *("--prometheus-port", str(metrics_port)),
             *("--supported-transfer-mode", "auto"),  # the default needs a GPU
-            *("--l1-size-gb", "2", "--eviction-policy", "LRU"),
+            *("--l1-size-gb", str(l1_gib), "--eviction-policy", "LRU"),
             *("--l2-adapter", json.dumps(l2_adapter)),
         )
+        super().__init__("LMCache", command, engine_environment(), f"{self._url}/healthcheck")
 
-    def __enter__(self):
-        self._log = tempfile.TemporaryFile("a+", errors="replace")
-        self._process = subprocess.Popen(
-            self._command,
-            env=engine_environment(),
-            stdout=self._log,
-            stderr=self._log,
-            process_group=0,
-        )
-        deadline = time.monotonic() + START_S
-        while self._process.poll() is None and time.monotonic() < deadline:
-            with contextlib.suppress(OSError):
-                read_url(f"{self._url}/healthcheck")
-                return self
-            time.sleep(0.25)
-        error = RuntimeError("LMCache did not start")
-        self.__exit__(RuntimeError, error, None)
-        raise error
-
-    def __exit__(self, kind, error, trace):
-        if error is not None:
-            error.add_note(f"LMCache's log ends with:\n{self.log[-4_000:]}")
-        self._process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(30)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
-        self._log.close()
-
-    @property
-    def log(self):
-        self._log.seek(0)
-        return self._log.read()
-
-    def vllm(self, flags=()):
-        """Return a vLLM server that uses this cache; enter it to start it."""
-        config = {
+    def transfer_config(self):
+        """Return the `--kv-transfer-config` of a vLLM that uses this cache."""
+        return {
             "kv_connector": "LMCacheMPConnector",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
@@ -117,7 +82,10 @@ class LmcacheServer:
                 "lmcache.mp.port": self._port,
             },
         }
-        return VllmServer(config, python=python_of("lmcache"), flags=flags)
+
+    def vllm(self, flags=()):
+        """Return a vLLM server that uses this cache; enter it to start it."""
+        return VllmServer(self.transfer_config(), python=python_of("lmcache"), flags=flags)
 
     def status(self):
         """Return the storage manager's part of `/status`."""

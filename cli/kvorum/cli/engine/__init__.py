@@ -1,0 +1,1 @@
+"""Runs vLLM servers and sends them requests, for `kvorum doctor --vllm`, benchmarks and tests."""
