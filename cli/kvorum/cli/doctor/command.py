@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from typing import Final
+import contextlib
+import shlex
+import signal
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from kvorum.cli.commands.data import selftest
-from kvorum.cli.doctor import host
+from kvorum.cli.doctor import host, vllm_check
 from kvorum.cli.doctor.host import Finding, finding
 from kvorum.cli.doctor.nodes import check_node, reach
-from kvorum.cli.errors import CommandError, ExitCode
+from kvorum.cli.doctor.vllm_setup import Setup
+from kvorum.cli.errors import CommandError, ExitCode, UsageError
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
 from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
@@ -28,15 +34,94 @@ _NODES_AT_ONCE: Final = 8
 
 
 @click.command("doctor")
+@click.argument("vllm_arguments", nargs=-1, type=click.UNPROCESSED, metavar="[-- VLLM_ARGUMENTS]")
+@click.option(
+    "--vllm",
+    "checks_vllm",
+    is_flag=True,
+    help="Also run `vllm serve` with the arguments after `--`, and check its hits.",
+)
+@click.option(
+    "--earlier-python",
+    metavar="COMMAND",
+    help="With --vllm, the Python of an earlier vLLM release: it stores, and this one loads.",
+)
 @connection_options
 @common_options
-def command(*, connection: Connection, as_json: bool) -> int:
+def command(
+    *,
+    vllm_arguments: tuple[str, ...],
+    checks_vllm: bool,
+    earlier_python: str | None,
+    connection: Connection,
+    as_json: bool,
+) -> int:
     """Check that a worker on this host can use the cluster, and say what to fix.
 
     Run it with the worker's environment. It checks DNS, both ports of every node, certificates,
     the token, versions, clocks, the zone, the C module and the limits on descriptors and memory.
     If nothing fails, it ends with `kvorum selftest`. Exits with 1 if a check fails.
+
+    With --vllm it then starts vLLM twice, in a temporary namespace. It compares the logprobs of
+    restored prompts with those of vLLM's own cache, tries a burst and a longest prompt, and
+    measures rates for `kvorum plan`. The report has no secrets.
     """
+    if not checks_vllm:
+        if vllm_arguments or earlier_python is not None:
+            raise UsageError("vLLM's arguments and --earlier-python need --vllm", field="--vllm")
+        return _report(_check_host(connection), as_json=as_json)
+    source = click.get_current_context().get_parameter_source("endpoints")
+    with _interrupted_by(signal.SIGTERM), _interrupted_by(signal.SIGHUP):
+        _progress("reading vLLM's arguments")
+        setup = Setup.read(
+            vllm_arguments,
+            _split(earlier_python),
+            connection,
+            has_endpoint_flag=source is ParameterSource.COMMANDLINE,
+        )
+        found = _check_host(setup.connection)
+        result = vllm_check.Result() if _has_failed(found) else vllm_check.run(setup, _progress)
+    return _report([*found, *result.findings], result.figures, as_json=as_json)
+
+
+def _split(python: str | None) -> list[str]:
+    if python is None:
+        return []
+    with contextlib.suppress(ValueError):
+        if words := shlex.split(python):
+            return words
+    raise UsageError("--earlier-python is empty or has an open quote", field="--earlier-python")
+
+
+@contextlib.contextmanager
+def _interrupted_by(number: signal.Signals) -> Iterator[None]:
+    """Treat a signal like Ctrl-C, so that the engines and the namespace are removed."""
+    previous = signal.getsignal(number)
+    if previous != signal.SIG_IGN:  # as under nohup
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, previous)
+
+
+def _progress(text: str) -> None:
+    print(f"kvorum doctor: {text}", file=sys.stderr, flush=True)
+
+
+def _report(
+    found: Sequence[Finding], figures: Mapping[str, Any] | None = None, *, as_json: bool
+) -> ExitCode:
+    found = list(dict.fromkeys(found))
+    value = {"passed": not _has_failed(found), "checks": [one._asdict() for one in found]}
+    lines = list(_lines(found))
+    if figures and "plan_flags" in figures:
+        lines.append(f"\nkvorum plan MODEL {figures['plan_flags']}")
+    print_result(as_json, value if figures is None else value | {"vllm": figures}, "\n".join(lines))
+    return ExitCode.FAILURE if _has_failed(found) else ExitCode.OK
+
+
+def _check_host(connection: Connection) -> list[Finding]:
     found, nodes = list[Finding](), 0
     try:
         tls = connection.tls()
@@ -50,10 +135,7 @@ def command(*, connection: Connection, as_json: bool) -> int:
     found += host.limits(nodes)
     if not _has_failed(found):
         found.append(_selftest(connection))
-    found = list(dict.fromkeys(found))
-    value = {"passed": not _has_failed(found), "checks": [one._asdict() for one in found]}
-    print_result(as_json, value, "\n".join(_lines(found)))
-    return ExitCode.FAILURE if _has_failed(found) else ExitCode.OK
+    return found
 
 
 def _has_failed(found: Sequence[Finding]) -> bool:

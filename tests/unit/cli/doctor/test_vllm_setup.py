@@ -1,0 +1,68 @@
+"""The cluster, the options and the report that follow from vLLM's parsed arguments."""
+
+import pytest
+
+from kvorum.cli.doctor import vllm_setup
+from kvorum.cli.engine.server import Description, kvorum_config
+from kvorum.cli.errors import UsageError
+from kvorum.cli.options import Connection
+
+DEFAULT = Connection(
+    endpoints=("127.0.0.1:1",),
+    token="of-the-environment",  # noqa: S106  # made up
+    zone="a",
+    timeout_s=1.0,
+    tls_ca=None,
+    tls_cert=None,
+    tls_key=None,
+)
+
+
+@pytest.fixture
+def read(monkeypatch):
+    def call(arguments=("model",), *, has_endpoint_flag=False, **given):
+        monkeypatch.setattr(vllm_setup, "find_spec", lambda name: name)
+        monkeypatch.setattr(vllm_setup, "describe", lambda *_: Description("1.0.0", "cpu", given))
+        return vllm_setup.Setup.read(arguments, (), DEFAULT, has_endpoint_flag=has_endpoint_flag)
+
+    return call
+
+
+def test_the_connectors_cluster_gets_no_credentials_of_another(read):
+    config = kvorum_config(endpoint="127.0.0.1:2", route="tier")
+    setup = read(kv_transfer_config=config)
+    assert (setup.connection.endpoints, setup.connection.token) == (("127.0.0.1:2",), None)
+    assert setup.options == {"route": "tier"}
+    assert read(kv_transfer_config=config, has_endpoint_flag=True).connection == DEFAULT
+
+
+def test_other_connectors_are_left_out_with_a_warning(read):
+    connectors = [{"kv_connector": "NixlConnector"}, kvorum_config(**{"transfer-threads": 5})]
+    options = {"connectors": connectors}
+    setup = read(
+        kv_transfer_config={"kv_connector": "MultiConnector", "kv_connector_extra_config": options}
+    )
+    assert (setup.options, setup.connection) == ({"transfer_threads": 5}, DEFAULT)
+    assert [one.detail for one in setup.findings() if one.status == "warn"] == [
+        "the check runs without NixlConnector"
+    ]
+
+
+def test_no_secret_is_shown(read, monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "hf_first")
+    setup = read(api_key=["second"], chat_template="third", dtype="half", max_num_seqs=4)
+    _, arguments = setup.findings()
+    assert arguments.detail == "api_key, chat_template, dtype=half, max_num_seqs=4"
+    text = "hf_first second of-the-environment s3://user:fourth@bucket/model?signature=fifth"
+    assert setup.redact(text) == "*** *** *** s3://bucket/model"
+
+
+def test_the_command_may_precede_its_arguments(read):
+    assert read(("vllm", "serve", "model")).arguments == ("model",)
+    with pytest.raises(UsageError, match="needs the arguments"):
+        read(("vllm", "serve"))
+
+
+def test_several_hosts_are_refused(read):
+    with pytest.raises(UsageError, match="--nnodes"):
+        read(nnodes=2)
