@@ -1,0 +1,156 @@
+"""Serves concurrent conversations on two vLLM servers, with Kvorum and with three alternatives.
+
+docs/testing/benchmarks.md has the method. It runs itself in the engines' environment of
+`make test-engines`, which it creates if necessary.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.serving import models, traffic
+from bench.serving.forked import CONTEXT
+from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, System
+from kvorum.cli.engine.process import EngineError
+from kvorum.cli.output import Table
+from tests.engines.environments import ROOT, engine_environment
+
+Row = dict[str, object]
+
+_FIGURES: Final = ("delivered", "requests_per_s", "ttft_p50_s", "ttft_p99_s", "itl_p99_s", "failed")
+_TITLES: Final = {
+    "rows": "Conversations",
+    "no_reuse": "Traffic with no reuse",
+    "zone_killed": "Conversations, with a zone killed halfway",
+}
+_WARM_UP_CONVERSATIONS: Final = 4
+_IS_READY: Final = "BENCH_SERVING_ENVIRONMENT"
+_STARTED_S: Final = time.monotonic()
+
+
+def _progress(text: str) -> None:
+    print(f"{time.monotonic() - _STARTED_S:4.0f} s  {text}", file=sys.stderr, flush=True)
+
+
+def _enter_environment(engine: str) -> None:
+    """Replace this process by one in an engine's environment, unless that has happened."""
+    if os.environ.get(_IS_READY):
+        return
+    stamp = f".venv/engines/{engine}.stamp"
+    if not (ROOT / stamp).exists():
+        subprocess.run(["make", stamp], cwd=ROOT, stdout=sys.stderr, check=True)
+    python = ROOT / ".venv" / "engines" / engine / "bin" / "python"
+    variables = engine_environment() | {
+        _IS_READY: "1",
+        "TORCHDYNAMO_DISABLE": "1",  # compiling the sampler takes longer than a run
+        "VLLM_USE_AOT_COMPILE": "0",
+        "VLLM_WORKER_MULTIPROC_METHOD": "fork",
+    }
+    os.chdir(ROOT)
+    os.execve(python, [python, "-m", "bench.serving", *sys.argv[1:]], variables)
+
+
+def _unlimited_cached_tokens(directory: Path, count: int) -> int:
+    """Measure the cached tokens of one engine that never evicts."""
+    system = System(engines=1)
+    with system.running(models.arguments(directory, 2 * CACHE_GIB << 30)):
+        run = traffic.send(system.engines, traffic.conversations(count, traffic.TURNS, "rows"))
+    if run.errors or not run.cached_tokens:
+        raise EngineError(f"the engine with an unlimited cache had no hit or failed: {run.errors}")
+    return run.cached_tokens
+
+
+def _measure(
+    system: System, directory: Path, count: int, unlimited_tokens: int
+) -> Iterator[tuple[str, Row]]:
+    """Yield each table's name and this system's figures in it."""
+
+    def run(table: str, conversations: int, turns: int) -> tuple[str, Row]:
+        requests = traffic.conversations(conversations, turns, table)
+        fault = system.kill_zone if table == "zone_killed" else None
+        recomputed = system.recomputed_tokens()
+        done = traffic.send(system.engines, requests, fault)
+        cached = done.cached_tokens - (system.recomputed_tokens() - recomputed)
+        delivered = round(cached / unlimited_tokens, 4) if turns > 1 else None
+        errors = {"error": done.errors[0]} if done.errors else {}
+        return table, {"delivered": delivered} | done.figures() | errors
+
+    with system.running(models.arguments(directory)):
+        run("warm-up", _WARM_UP_CONVERSATIONS, 2)
+        yield run("rows", count, traffic.TURNS)
+        system.check()
+        yield run("no_reuse", 2 * count, 1)
+        if isinstance(system, Kvorum):
+            yield run("zone_killed", count, traffic.TURNS)
+
+
+def _benchmark(model: str, systems: Sequence[str], count: int) -> Iterator[tuple[str, Row]]:
+    with tempfile.TemporaryDirectory(prefix="kvorum-serving-") as name:
+        directory = Path(name)
+        saver = CONTEXT.Process(target=models.save, args=(model, directory))
+        saver.start()
+        saver.join()
+        _progress(f"{model}: measuring one engine with an unlimited cache")
+        unlimited_tokens = _unlimited_cached_tokens(directory, count)
+        for system in systems:
+            _progress(f"{model}: starting {system}")
+            names = {"model": model, "system": system}
+            try:
+                for table, row in _measure(SYSTEMS[system](), directory, count, unlimited_tokens):
+                    _progress(f"{model}, {system}, {table}: {row}")
+                    yield table, names | row
+            except EngineError as error:
+                if system in ("none", "kvorum"):
+                    raise
+                traceback.print_exception(error)
+                yield "rows", names | dict.fromkeys(_FIGURES) | {"error": error.message}
+
+
+def _describe(tables: Mapping[str, Sequence[Row]]) -> Iterator[str]:
+    columns = ("model", "system", *_FIGURES)
+    for name, rows in tables.items():
+        cells = [tuple("-" if row[x] is None else str(row[x]) for x in columns) for row in rows]
+        yield f"{_TITLES[name]}\n{Table('', columns, cells, columns[:2]).plain()}"
+        yield from (f"{x['model']}, {x['system']}: {x['error']}" for x in rows if "error" in x)
+
+
+def main() -> None:
+    """Run the benchmark, and print its tables."""
+    parser = argparse.ArgumentParser(prog="python -m bench.serving", description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=models.MODELS, default=list(models.MODELS))
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument(
+        "--conversations", type=int, default=32, help=f"of {traffic.TURNS} turns; 1 to 64"
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    flags = parser.parse_args()
+    if not 1 <= flags.conversations <= 64:  # more would not fit in the caches
+        parser.error(f"--conversations is {flags.conversations}, expected 1 to 64")
+    _enter_environment("lmcache" if "lmcache" in flags.systems else "vllm")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # The forked processes inherit stdout, and vLLM logs there.
+    with os.fdopen(os.dup(1), "w") as output:
+        os.dup2(2, 1)
+        tables = defaultdict[str, list[Row]](list)
+        for model in dict.fromkeys(flags.models):
+            for table, row in _benchmark(
+                model, [*dict.fromkeys(flags.systems)], flags.conversations
+            ):
+                tables[table].append(row)
+        print(json.dumps(tables) if flags.json else "\n\n".join(_describe(tables)), file=output)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""The benchmark's models, with random weights, and the engines' arguments."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+VOCABULARY: Final = 1_024
+RUNNING_REQUESTS: Final = 4
+KV_CACHE_BYTES: Final = 64 << 20
+"""Of each engine: 16,384 tokens in all layers."""
+_SIZES: Final = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 256,
+    "intermediate_size": 1_024,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 64,
+    "max_position_embeddings": 4_096,
+    "tie_word_embeddings": False,
+}
+MODELS: Final = {
+    "dense": {"model_type": "llama"},
+    "hybrid": {
+        "model_type": "gemma3_text",
+        "layer_types": ["sliding_attention", "full_attention"] * 2,
+        "sliding_window": 512,
+    },
+}
+
+
+def save(name: str, directory: Path) -> None:
+    """Write a model."""
+    import torch  # noqa: PLC0415  # only the forked processes have it loaded
+    import transformers  # noqa: PLC0415  # likewise
+
+    torch.manual_seed(0)
+    transformers.logging.disable_progress_bar()
+    config = transformers.AutoConfig.for_model(**_SIZES, **MODELS[name])
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(directory)
+
+
+def arguments(directory: Path, kv_cache_bytes: int = KV_CACHE_BYTES) -> list[str]:
+    """Return the arguments of `vllm serve`."""
+    return [
+        *(str(directory), "--dtype=float32", "--enforce-eager", "--skip-tokenizer-init"),
+        f"--max-num-seqs={RUNNING_REQUESTS}",
+        f"--kv-cache-memory-bytes={kv_cache_bytes}",
+    ]

@@ -1,0 +1,41 @@
+"""Imported once by the process from which all servers are forked.
+
+Each of a server's processes would otherwise spend most of a minute on its imports. This also gives
+an engine the processes that it has on one GPU: on a CPU, vLLM moves the worker to a third one,
+which spins while it waits. Every system gets the same.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+import vllm.entrypoints.cli.serve
+import vllm.model_executor.models.gemma3
+import vllm.model_executor.models.llama
+import vllm.v1.attention.backends.cpu_attn
+import vllm.v1.engine.async_llm
+import vllm.v1.worker.cpu_worker
+from vllm.config import VllmConfig
+from vllm.model_executor.models import registry
+from vllm.platforms.cpu import CpuPlatform
+
+_update_config = CpuPlatform.check_and_update_config
+
+
+def _keep_processes(config: VllmConfig) -> None:
+    _update_config(config)
+    config.parallel_config.distributed_executor_backend = "uni"
+    os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+
+def _run_here(inspect: Callable[[], object]) -> object:
+    return inspect()
+
+
+CpuPlatform.check_and_update_config = staticmethod(_keep_processes)
+registry._run_in_subprocess = _run_here  # noqa: SLF001  # it would import everything again
+# vLLM's search for kernels fails on a module that LMCache imports, so it runs before that, once.
+CpuPlatform.register_triton_kernel_overrides()
+CpuPlatform.register_triton_kernel_overrides = staticmethod(lambda: None)
+del vllm

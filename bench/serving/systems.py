@@ -1,0 +1,160 @@
+"""The systems under test: two engines, and whatever cache they use."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, TypeVar
+
+import psutil
+
+from bench.serving.forked import ForkedLmcache, ForkedVllm
+from bench.serving.traffic import ENGINES
+from kvorum.cli.bench.certificates import Certificates
+from kvorum.cli.engine.process import ProcessGroup, metric, read_url
+from kvorum.cli.engine.server import kvorum_config
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.cli.local.ports import LOOPBACK, free_ports
+from tests.engines.lmcache.server import redis_l2
+
+CACHE_GIB: Final = 1
+"""Of each host cache, LMCache server and Kvorum node. No system has to evict."""
+
+Group = TypeVar("Group", bound=ProcessGroup)
+
+
+class System:
+    """vLLM alone. Subclasses add a cache.
+
+    Attributes:
+        engines: the servers, while `running`.
+    """
+
+    def __init__(self, engines: int = ENGINES) -> None:
+        self._count = engines
+        self.engines: list[ForkedVllm] = []
+
+    @contextlib.contextmanager
+    def running(self, arguments: Sequence[str]) -> Iterator[None]:
+        """Run the cache and the engines; raises `EngineError` if one does not start."""
+        with contextlib.ExitStack() as stack:
+            configs = self._start_cache(stack)
+            self.engines = _start(stack, (ForkedVllm(arguments, config) for config in configs))
+            yield
+
+    def recomputed_tokens(self) -> int:
+        """Return the tokens so far that vLLM reported as cached although their load failed."""
+        return 0
+
+    def check(self) -> None:
+        """Raise `AssertionError` unless the system ran as described."""
+
+    def _start_cache(self, _stack: contextlib.ExitStack) -> Sequence[object]:
+        """Return each engine's `--kv-transfer-config`."""
+        return [None] * self._count
+
+
+class Offload(System):
+    """vLLM's `OffloadingConnector`: each engine has its own cache in host memory."""
+
+    def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
+        names = [f"bench-{secrets.token_hex(4)}" for _ in range(self._count)]
+        for name in names:  # vLLM leaves the file when it is terminated
+            stack.callback(Path(f"/dev/shm/vllm_offload_{name}.mmap").unlink, missing_ok=True)
+        config = {
+            "kv_connector": "OffloadingConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {
+                "cpu_bytes_to_use": CACHE_GIB << 30,
+                "spec_name": "HostMemorySpec",
+                "spec_module_path": "bench.serving.offload",
+            },
+        }
+        return [config | {"engine_id": name} for name in names]
+
+
+class Lmcache(System):
+    """An LMCache server beside each engine, and one Redis, without TLS or a replica, for both."""
+
+    def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
+        redis = stack.enter_context(redis_l2())
+        servers = _start(stack, (ForkedLmcache(redis, CACHE_GIB) for _ in range(self._count)))
+        return [server.transfer_config() for server in servers]
+
+
+class Kvorum(System):
+    """Three zones with mutual TLS, and the engines in the first two."""
+
+    def kill_zone(self) -> None:
+        """Kill the first engine's zone."""
+        self._cluster.kill_zone("a")
+
+    def recomputed_tokens(self) -> int:
+        """The tier route reports a hit only once it is loaded, but the direct route before."""
+        tokens = 0.0
+        for engine, port in zip(self.engines, self._metrics_ports, strict=True):
+            if "route=direct" in engine.log:
+                own = read_url(f"http://{LOOPBACK}:{port}/metrics")
+                tokens += metric(
+                    engine.get("/metrics"), "vllm:prompt_tokens_by_source_total", "external"
+                )
+                tokens -= metric(own, "kvorum_client_cached_tokens_total")
+        return int(tokens)
+
+    def check(self) -> None:
+        """Require that each engine used the nodes' bulk ports, and mapped no node's memory."""
+        nodes = [self._cluster.process(member.name).pid for member in self._cluster.members]
+        listening = {
+            f"{LOOPBACK}:{one.laddr.port}"
+            for process in _trees(nodes)
+            for one in process.net_connections("tcp")
+            if one.status == psutil.CONN_LISTEN
+        }
+        bulk = listening - set(self._cluster.endpoints)
+        for engine in self.engines:
+            processes = _trees([engine.pid])
+            connections = [one for process in processes for one in process.net_connections("tcp")]
+            peers = {f"{LOOPBACK}:{one.raddr.port}" for one in connections if one.raddr}
+            maps = [Path(f"/proc/{process.pid}/maps").read_text() for process in processes]
+            if not peers & bulk or any("memfd:kvorum" in text for text in maps):
+                raise AssertionError("an engine did not transfer its KV over TCP")
+
+    def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
+        certificates = Certificates(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        settings = LocalSettings(
+            memory_bytes=CACHE_GIB << 30, node_flags=certificates.flags, drain_s=0.1, start_s=600.0
+        )
+        self._cluster = stack.enter_context(LocalCluster(settings))
+        self._metrics_ports = [free_ports(2)[0] for _ in range(self._count)]
+        options = {f"tls_{name}": path for name, path in certificates.paths.items()}
+        # On one machine the default would be shared memory; between hosts it is TCP.
+        options |= {"endpoints": self._cluster.endpoints, "transport": "tcp"}
+        return [
+            kvorum_config(**options, zone=zone, metrics_port=port)
+            for zone, port in zip("ab", self._metrics_ports, strict=True)
+        ]
+
+
+SYSTEMS: Final[dict[str, Callable[[], System]]] = {
+    "none": System,
+    "offload": Offload,
+    "lmcache": Lmcache,
+    "kvorum": Kvorum,
+}
+
+
+def _start(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:
+    """Start several servers at once."""
+    groups = list(groups)
+    for group in groups:
+        stack.callback(group.close)
+        group.launch()
+    return [stack.enter_context(group) for group in groups]
+
+
+def _trees(pids: Iterable[int]) -> list[psutil.Process]:
+    roots = [psutil.Process(pid) for pid in pids]
+    return [process for root in roots for process in (root, *root.children(recursive=True))]
