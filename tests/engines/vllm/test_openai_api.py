@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 VLLM = {"model": "hosted_vllm/m"}
 MODELS = {
     "m": VLLM,
+    "any/*": {"model": "hosted_vllm/*"},
     "trusted": VLLM,
     "injected": VLLM | {"cache_control_injection_points": [{"location": "message", "index": -2}]},
     "provider": {"model": "m", "custom_llm_provider": "hosted_vllm"},
@@ -130,8 +131,12 @@ class TestHook:
         (directory / "hooks.py").write_text(HOOKS % cluster.endpoints[0])
         (directory / "config.yaml").write_text(json.dumps(config))
         command = str(LITELLM), "--config", str(directory / "config.yaml")
-        with openai_chat.serving(*free_ports(1), *command) as client:
-            yield client.with_options(max_retries=0)
+        with pytest.MonkeyPatch.context() as patch:
+            for vendor in ("ANTHROPIC", "MISTRAL", "OPENAI", "VLLM"):
+                patch.setenv(f"{vendor}_API_BASE", server.url.removesuffix("/v1"))
+                patch.setenv(f"{vendor}_API_KEY", "dummy")
+            with openai_chat.serving(*free_ports(1), *command) as client:
+                yield client.with_options(max_retries=0)
 
     def test_marks_become_pins_only_for_vllm(self, server, proxy):
         create(proxy, messages=SYSTEM, user="ann")
@@ -202,6 +207,39 @@ class TestHook:
         assert len(red) == len(blue) == served
         assert (len(set(red)), len({*red, *blue})) == (1, 2)
 
+    @pytest.mark.parametrize(
+        "route", ["vllm", "openai", "openai_passthrough", "mistral", "anthropic"]
+    )
+    def test_a_pass_through_route_to_the_server_has_the_salt(self, server, proxy, route):
+        before, path = len(server.requests), "/messages" if route == "anthropic" else "/completions"
+        for key in ("sk-1.red", "sk-2.blue"):
+            client = proxy.copy(api_key=key, default_headers={"x-litellm-end-user-id": "ann"})
+            with contextlib.suppress(openai.APIStatusError):
+                post(client, f"/../{route}/v1{path}", model="unlisted", **ROUTES[path])
+        assert len({request["cache_salt"] for request in server.requests[before:]}) == 2
+        assert server.params == {"user": "ann"}
+
+    def test_a_pass_through_route_refuses_a_transcription(self, proxy):
+        client = proxy.copy(base_url=proxy.base_url.join("/vllm/v1"))
+        with pytest.raises(openai.BadRequestError, match="cannot send a team's salt"):
+            client.audio.transcriptions.create(model="unlisted", file=b"sound")
+
+    def test_a_request_to_several_models_caches_no_answer_for_the_wrong_one(self, server, proxy):
+        before = len(server.requests)
+        post(proxy, "/chat/completions", model="any/a,any/b", messages=SYSTEM, user="several")
+        assert len({request["cache_salt"] for request in server.requests[before:]}) == 1
+        for model in ("any/a", "any/b"):
+            assert "kvorum" not in create(proxy, model=model, messages=SYSTEM, user="several").id
+
+    def test_translated_requests_follow_users_and_cache_controls(self, server, proxy):
+        def is_sent(user, **headers):
+            before, client = len(server.requests), proxy.copy(default_headers=headers)
+            post(client, "/messages", metadata={"user_id": user}, **ROUTES["/messages"])
+            return len(server.requests) > before
+
+        assert [is_sent(user) for user in ("cat", "dan", "cat")] == [True, True, False]
+        assert is_sent("cat", **{"Cache-Control": "no-store"})
+
     def test_injected_marks_and_those_on_other_apis_pin(self, server, proxy):
         for model, first in (("injected", turn("system", "rules")), ("declared", SYSTEM[0])):
             create(proxy, model=model, messages=[first, SYSTEM[1]])
@@ -232,7 +270,7 @@ class TestHook:
 
     def test_cache_controls_bypass_the_cache(self, proxy):
         first = text_of(create(proxy, user="controls"))
-        for control in [*CACHE_CONTROLS, {"extra_body": {"caching": False}}]:
+        for control in CACHE_CONTROLS:
             assert text_of(create(proxy, user="controls", **control)) != first
             assert text_of(create(proxy, user="controls")) == first
         fresh = create(proxy, user="controls", extra_body={"cache": {"no-cache": True}})

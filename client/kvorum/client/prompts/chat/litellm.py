@@ -23,6 +23,7 @@ from kvorum.client.prompts.chat.litellm_calls import (
     caller_of,
     deployment_of,
     headers_of,
+    may_forward_to_vllm,
     restricted,
     serves_messages,
     team_of,
@@ -91,19 +92,22 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         self._salt = lambda team, own: team_salt(team, secret, own)
         self._cache = cache
         self._calls: WeakKeyDictionary[object, CachedCall] = WeakKeyDictionary()
+        self._targets: WeakKeyDictionary[CachedCall, object] = WeakKeyDictionary()
         self._received: WeakKeyDictionary[CachedCall, list[Any]] = WeakKeyDictionary()
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str
     ) -> Json:
-        """Internal: rewrite a request to the route /vllm/ that names no deployment."""
-        route = user_api_key_dict.request_route or ""
-        if call_type != "pass_through_endpoint" or not route.startswith("/vllm/"):
+        """Internal: rewrite a request to a provider's pass-through route, such as /vllm/."""
+        key, route = user_api_key_dict, user_api_key_dict.request_route or ""
+        if call_type != "pass_through_endpoint" or not may_forward_to_vllm(route):
             return data
-        if not filter_out_litellm_params(data):
-            return data  # it has no body
+        # An upload of audio also arrives here without a body.
+        if not filter_out_litellm_params(data) and "/audio/" not in route:
+            return data
         with _as_bad_request(data):
-            return self._pass_through(route, restricted(data), team_of(user_api_key_dict))
+            caller = Caller(team_of(key), end_user=key.end_user_id)
+            return self._pass_through(route, restricted(data), caller)
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> Json | None:
         """Internal: rewrite a request once its deployment is known, or refuse it."""
@@ -128,7 +132,7 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
             return kwargs
         if kind == "allm_passthrough_route" and isinstance(body := kwargs.get("json"), dict):
             body = body if deployment.trusts_callers else restricted(body)
-            return kwargs | {"json": self._pass_through(kwargs["endpoint"], body, caller.team)}
+            return kwargs | {"json": self._pass_through(kwargs["endpoint"], body, caller)}
         if kind in ("aembedding", "arerank"):
             body, _ = self._request(kwargs, deployment, caller)
             kwargs["litellm_logging_obj"].model_call_details[_POOLING_SALT] = body["cache_salt"]
@@ -143,13 +147,13 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         if salt := kwargs.get(_POOLING_SALT):
             kwargs["additional_args"]["complete_input_dict"]["cache_salt"] = salt
 
-    def _pass_through(self, path: str, body: Json, team: object) -> Json:
+    def _pass_through(self, path: str, body: Json, caller: Caller) -> Json:
         if not endpoints.needs_salt(path):
             return body
         if has_marks(body):
             warn_unpinned("the request uses a pass-through route")
-        salt = self._salt(team, body.get("cache_salt"))
-        return with_user(body, users_of(body)) | {"cache_salt": salt}
+        salt = self._salt(caller.team, body.get("cache_salt"))
+        return with_user(body, users_of(body, caller.end_user)) | {"cache_salt": salt}
 
     def _request(
         self, kwargs: Json, deployment: Deployment, caller: Caller
@@ -186,7 +190,8 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         # The router sets `caching` itself, so only the caller's own body counts.
         sent = (kwargs.get("proxy_server_request") or {}).get("body") or {}
         is_mock = any(map(kwargs.get, _NOT_FROM_MODEL))
-        is_cached = is_chat and not is_mock and sent.get("caching") is not False
+        is_batch = "," in str(sent.get("model"))  # its concurrent calls share one logging object
+        is_cached = is_chat and not (is_mock or is_batch) and sent.get("caching") is not False
         call = CachedCall.of(
             self._cache if is_cached else None, marked.body, server, users, controls
         )
@@ -198,6 +203,7 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
                     "mock_response": ModelResponse(**call.hit)
                 }
             self._calls[kwargs["litellm_logging_obj"]] = call
+            self._targets[call] = _target(kwargs)
         return _with_body(kwargs, marked.finish(await _tokenize(marked.probes, deployment)))
 
     async def async_post_call_success_deployment_hook(
@@ -205,7 +211,9 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
     ) -> None:
         """Internal: cache a completion."""
         if isinstance(response, ModelResponse) and (call := self._take(request_data)):
-            await call.store_async(response.model_dump(mode="json"))
+            if self._targets[call] == _target(request_data):
+                await call.store_async(response.model_dump(mode="json"))
+            call.release()
 
     async def async_post_call_failure_deployment_hook(
         self, request_data: Mapping[str, Any], *_: Any, **__: Any
@@ -226,22 +234,29 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         self, user_api_key_dict: Any, response: Any, request_data: Json
     ) -> AsyncIterator[Any]:
         """Internal: cache a stream that is read to its end."""
-        call, chunks = self._take(request_data), list[Json]()
+        key, chunks = request_data.get("litellm_logging_obj"), list[Json]()
+        call = None if key is None else self._calls.get(key)
         try:
             async for chunk in response:
                 if call and len(chunks) < _CHUNKS_MAX and hasattr(chunk, "model_dump"):
                     chunks.append(chunk.model_dump(mode="json", exclude_none=True))
                 yield chunk
-            # LiteLLM itself ends a stream with "stop" if the server gave no reason.
-            if call and _has_ended(self._received.get(call, [])):
+            # A fallback within the stream replaces the call. LiteLLM itself ends a stream with
+            # "stop" if the server gave no reason.
+            if call and self._calls.get(key) is call and _has_ended(self._received.get(call, [])):
                 await call.store_async(chunks)
         finally:
-            if call:
-                call.release()
+            if last := self._take(request_data):
+                last.release()
 
     def _take(self, request: Mapping[str, Any]) -> CachedCall | None:
         key = request.get("litellm_logging_obj")
         return None if key is None else self._calls.pop(key, None)
+
+
+def _target(kwargs: Json) -> object:
+    """Return what distinguishes the calls that one request makes to several deployments."""
+    return kwargs.get("model"), (kwargs.get("model_info") or {}).get("id")
 
 
 def _has_ended(chunks: list[Any]) -> bool:

@@ -30,6 +30,14 @@ _OTHER_PROVIDERS: Final = (
     "openrouter",
 )
 """Beside LiteLLM's list of OpenAI-compatible providers, those whose API vLLM serves."""
+_ROUTE_VARIABLES: Final = {
+    "anthropic": ("ANTHROPIC_API_BASE", "ANTHROPIC_BASE_URL"),
+    "cohere": ("COHERE_API_BASE",),
+    "mistral": ("MISTRAL_API_BASE",),
+    "openai": ("OPENAI_API_BASE",),
+    "openrouter": ("OPENROUTER_API_BASE",),
+}
+"""The environment variables that redirect each vendor's pass-through route."""
 _HEALTH_CHECK_TEAM: Final = "litellm-internal-health-check"
 
 
@@ -80,6 +88,13 @@ def deployment_of(kwargs: Json) -> Deployment | None:
     return Deployment(
         provider, model.removeprefix(f"{provider}/"), url, api_key, is_vllm, is_trusted
     )
+
+
+def may_forward_to_vllm(route: str) -> bool:
+    """Return whether a pass-through route leads to a server that may be vLLM."""
+    vendor = route.lstrip("/").partition("/")[0].removesuffix("_passthrough")
+    urls = filter(None, map(os.environ.get, _ROUTE_VARIABLES.get(vendor, ())))
+    return vendor == "vllm" or _is_self_hosted(vendor, next(urls, ""))
 
 
 def serves_messages(deployment: Deployment, kwargs: Json) -> bool:
