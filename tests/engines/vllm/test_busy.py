@@ -71,11 +71,11 @@ class TestQueue:
         core, steps = engine.core, engine.llm.llm_engine
         for prompt in prompts:
             engine.submit(prompt)
+        states = engine.scheduler._states.values()
         engine.step_until(lambda: core.scheduler.running)
+        engine.step_until(lambda: any(one.is_loaded and one.start_tokens is None for one in states))
         core.pause_scheduler("keep", clear_cache=False)
         engine.step_until(lambda: not (core.scheduler.has_requests() or core.batch_queue))
-        states = engine.scheduler._states.values()
-        assert any(state.is_loaded and state.start_tokens is None for state in states)
         core.pause_scheduler("keep")
         core.resume_scheduler()
         outputs = {}

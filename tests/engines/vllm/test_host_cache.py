@@ -51,8 +51,9 @@ def test_the_engines_of_a_host_fit_in_its_shared_memory(default_bytes):
     assert default_bytes(shared=32 * GIB, gpus=8) == 3 * GIB
     assert default_bytes(shared=32 * GIB, gpus=8, ranks=2) == 6 * GIB
     assert default_bytes(shared=512 * GIB, gpus=8, memory_limit=64 * GIB) == 4 * GIB
+    assert default_bytes(shared=GIB, gpus=8) == 24 * GEMMA4_ROW_BYTES
     with pytest.raises(InvalidArgumentError, match=routes.SHARED_MEMORY):
-        default_bytes(shared=GIB, gpus=8)
+        default_bytes(shared=GIB // 2, gpus=8)
 
 
 def test_the_longest_prompt_fits_if_there_is_room(default_bytes):

@@ -108,9 +108,12 @@ def cache_bytes(
     for_requests = min(_REQUESTS * all_rows * row_bytes, _REQUESTS_BYTES)
     for_longest_hit = min(int(hit_rows / HIT_SHARE + 1) * row_bytes, ranks * _RANK_BYTES_MAX)
     engines = _engines_on_host(vllm_config.parallel_config)
-    room = shutil.disk_usage(routes.SHARED_MEMORY).total * 3 // 4 // engines
+    shared = shutil.disk_usage(routes.SHARED_MEMORY).total
+    room = shared * 3 // 4 // engines
     if memory_limit:
         room = min(room, memory_limit // max(4, 2 * engines))
+    if needed <= min(shared, memory_limit or shared) // 4:
+        room = max(room, needed)  # the other engines may not exist
     size: int = given or min(max(for_requests, for_longest_hit, needed), room)
     if size < needed:
         raise InvalidArgumentError(

@@ -233,9 +233,9 @@ class TierScheduler(Planner[StoredRows]):
             if lookup is None
             or not (row in lookup.found or self._is_saved(key, slot, lookup.started_s))
         }
-        is_admitted = rows and lookup and state.may_save and self._admits(state, len(rows))
-        ends = ((number + 1) * self._rows.groups[group].tokens for group, number in offered)
-        state.saved_tokens = max([state.saved_tokens, *ends])
+        end = max(((n + 1) * self._rows.groups[at].tokens for at, n in offered), default=0)
+        is_admitted = rows and lookup and state.may_save and self._admits(state, len(rows), end)
+        state.saved_tokens = max(state.saved_tokens, end)
         if not rows:
             return
         if not (is_admitted and lookup):
@@ -317,10 +317,10 @@ class TierScheduler(Planner[StoredRows]):
     def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
 
-    def _admits(self, state: RequestState[StoredRows], rows: int) -> bool:
+    def _admits(self, state: RequestState[StoredRows], rows: int, end: int) -> bool:
         """Decide once for a whole prompt, and then for each save of generated tokens."""
         request_id = state.request.request_id
-        if self._admitted.get(request_id) is state and self._rows_to_come(state):
+        if self._admitted.get(request_id) is state and end <= state.request.num_prompt_tokens:
             return True
         size = min(max(rows, self._rows_to_come(state)), HIT_SHARE * self._host.slots)
         backlog = self._held_rows + sum(map(self._rows_to_come, self._admitted.values()))
