@@ -245,8 +245,12 @@ def check_small_host_cache(model, endpoint, kinds):
     prompts, long = [tokens(700, f"{run} {at}") for at in range(BURST)], tokens(2000, run)
     cached = []
     for batches in ([[prompt] for prompt in prompts], [prompts]):
-        engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=max(22, 4 * groups) * row_bytes)
-        capacity = engine.scheduler.connector._scheduler.capacity_tokens
+        engine = Engine(
+            model, endpoint, kinds, cpu_bytes_to_use=max(22, 4 * groups + 2) * row_bytes
+        )
+        side = engine.scheduler.connector._scheduler
+        side.break_even.observe_prefill(640, 60.0)  # stamps take no time
+        capacity = side.capacity_tokens
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
         engine.close()
     if "chunk" in kinds:  # vLLM offers all of its rows, and the long prompt's one step has too many

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -140,7 +140,7 @@ class Scheduler(Planner[Hit]):
     def plan(self, output: Any, *, may_save: bool) -> Transfers:
         """Return the transfers of the step that `output` describes."""
         self.observe_step(output)
-        dropped = self._drop_saves(is_engine_waiting=self.is_paused())
+        dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
         saves = [
             save
             for request_id, tokens in output.num_scheduled_tokens.items()
@@ -192,7 +192,7 @@ class Scheduler(Planner[Hit]):
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
         """Wait for the saves, and release their pages without the step that reports them."""
         if self._held_pages:
-            dropped = self._drop_saves(is_engine_waiting=True)
+            dropped = self._drop_saves({}, is_engine_waiting=True)
             last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
             for save_id, save in self._saves.items():
                 if save_id <= last_id:
@@ -256,7 +256,7 @@ class Scheduler(Planner[Hit]):
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
         return Save(save_id, token_ids, lookup.extras, first, page_ids, timeout_s)
 
-    def _drop_saves(self, *, is_engine_waiting: bool) -> list[int]:
+    def _drop_saves(self, scheduled: Mapping[str, int], *, is_engine_waiting: bool) -> list[int]:
         """Return the ids of the newest prompts' saves, as far as they delay other requests."""
         by_request: dict[str, list[int]] = {}
         dropped_pages = 0
@@ -273,7 +273,7 @@ class Scheduler(Planner[Hit]):
         kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * len(self._pool.blocks))
         if kept == len(prompts):
             return []
-        missing = math.inf if is_engine_waiting else self._missing_pages() - dropped_pages
+        missing = math.inf if is_engine_waiting else self._missing_pages(scheduled) - dropped_pages
         dropped: list[int] = []
         while missing > 0 and len(prompts) > kept:
             dropped += prompts.pop()
@@ -283,16 +283,14 @@ class Scheduler(Planner[Hit]):
             self._saves[save_id].state.may_save = False
         return dropped
 
-    def _missing_pages(self) -> int:
+    def _missing_pages(self, scheduled: Mapping[str, int]) -> int:
         """Return the pages that the running requests and the next one need beyond the free ones."""
         needed, has_next = 0, False
-        for state in self._states.values():
-            request = state.request
-            if not request.num_computed_tokens and request.status.name != "RUNNING":
-                if has_next:
-                    continue
-                has_next = True
-            needed += (request.num_tokens - request.num_computed_tokens) // self._page_tokens + 1
+        for request_id, state in self._states.items():
+            placed = state.request.num_computed_tokens + scheduled.get(request_id, 0)
+            if placed or not has_next:
+                needed += max(0, state.request.num_tokens - placed) // self._page_tokens + 1
+            has_next |= not placed
         free: int = self._pool.get_num_free_blocks()
         return needed - free
 
