@@ -68,19 +68,22 @@ class TestQueue:
 
     def test_a_pause_keeps_requests_that_have_loaded_their_hits(self, engine):
         prompts, cold = stored_prompts(engine, "pause", 6)
-        core, steps = engine.core, engine.llm.llm_engine
+        core, states, outputs = engine.core, engine.scheduler._states.values(), {}
+
+        def step_until(condition):
+            while not condition():
+                for output in engine.llm.llm_engine.step():
+                    outputs[tuple(output.prompt_token_ids)] = output
+
         for prompt in prompts:
             engine.submit(prompt)
-        states = engine.scheduler._states.values()
-        engine.step_until(lambda: core.scheduler.running)
-        engine.step_until(lambda: any(one.is_loaded and one.start_tokens is None for one in states))
+        step_until(lambda: core.scheduler.running)
+        step_until(lambda: any(one.is_loaded and one.start_tokens is None for one in states))
         core.pause_scheduler("keep", clear_cache=False)
-        engine.step_until(lambda: not (core.scheduler.has_requests() or core.batch_queue))
+        step_until(lambda: not (core.scheduler.has_requests() or core.batch_queue))
         core.pause_scheduler("keep")
         core.resume_scheduler()
-        outputs = {}
-        while steps.has_unfinished_requests():
-            outputs |= {tuple(one.prompt_token_ids): one for one in steps.step() if one.finished}
+        step_until(lambda: not engine.llm.llm_engine.has_unfinished_requests())
         engine.settle()
         for prompt, expected in zip(prompts, cold, strict=True):
             output = outputs[tuple(prompt)]
