@@ -185,7 +185,7 @@ groups:
       - alert: KvorumHitsNotLoaded
         expr: |
           sum by (job, reason) (rate(kvorum_client_unloaded_tokens_total{reason!~"no_state|not_requested"}[10m]))
-          / on (job) group_left (
+          / on (job) group_left () (
             sum by (job) (rate(kvorum_client_unloaded_tokens_total[10m]))
             + sum by (job) (rate(kvorum_client_cached_tokens_total[10m]))
           ) > 0.1
