@@ -114,13 +114,15 @@ def _from_sequence(tokens: Sequence[int]) -> npt.NDArray[np.generic]:
             limit=f"{limits.PROMPT_TOKENS_MAX} tokens",
         ) from None
     _check_count(count)
-    # NumPy would accept [True] and convert [1, 2.5] to floats, so check each element.
-    if not all(isinstance(t, int | np.integer) and not isinstance(t, bool) for t in tokens):
+    # NumPy would accept [True] and convert [1, 2.5] to floats, so check the elements' types.
+    # A Python loop over the ids would keep the GIL from an engine's thread for many milliseconds.
+    types = set(map(type, tokens))
+    if bool in types or not all(issubclass(one, int | np.integer) for one in types):
         raise InvalidArgumentError(
             "tokens holds an element that is not an integer", field="tokens", limit="integers"
         )
     try:
-        return np.asarray(tokens, dtype=np.int64)
+        return np.fromiter(tokens, np.int64, count)
     except OverflowError:
         raise InvalidArgumentError(
             "tokens holds an id that is out of range",
