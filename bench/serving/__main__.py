@@ -10,6 +10,7 @@ import argparse
 import json
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -30,6 +31,7 @@ from tests.engines.environments import ROOT, engine_environment
 Row = dict[str, object]
 
 _FIGURES: Final = ("delivered", "requests_per_s", "ttft_p50_s", "ttft_p99_s", "itl_p99_s", "failed")
+_CPU_FIGURES: Final = ("engine_cpu_s", "cache_cpu_s")
 _TITLES: Final = {
     "rows": "Conversations",
     "no_reuse": "Traffic with no reuse",
@@ -81,11 +83,16 @@ def _measure(
         requests = traffic.conversations(conversations, turns, table)
         fault = system.kill_zone if table == "zone_killed" else None
         recomputed = system.recomputed_tokens()
+        cpu_before_s = system.cpu_s()
         done = traffic.send(system.engines, requests, fault)
+        cpu: Row = dict.fromkeys(_CPU_FIGURES)
+        if not fault:  # a killed node's time is lost
+            for name, after_s, before_s in zip(cpu, system.cpu_s(), cpu_before_s, strict=True):
+                cpu[name] = round((after_s - before_s) / (conversations * turns), 4)
         cached = done.cached_tokens - (system.recomputed_tokens() - recomputed)
         delivered = round(cached / unlimited_tokens, 4) if turns > 1 else None
         errors = {"error": done.errors[0]} if done.errors else {}
-        return table, {"delivered": delivered} | done.figures() | errors
+        return table, {"delivered": delivered} | done.figures() | cpu | errors
 
     with system.running(models.arguments(directory)):
         run("warm-up", _WARM_UP_CONVERSATIONS, 2)
@@ -115,11 +122,22 @@ def _benchmark(model: str, systems: Sequence[str], count: int) -> Iterator[tuple
                 if system in ("none", "kvorum"):
                     raise
                 traceback.print_exception(error)
-                yield "rows", names | dict.fromkeys(_FIGURES) | {"error": error.message}
+                figures = dict.fromkeys(_FIGURES + _CPU_FIGURES)
+                yield "rows", names | figures | {"error": error.message}
+
+
+def _summarize(rounds: Sequence[Row]) -> Row:
+    """Return one system's medians, with all its failed requests and its lowest `delivered`."""
+    summary = {name: value for row in rounds for name, value in row.items()}
+    for name in _FIGURES + _CPU_FIGURES:
+        values = [value for row in rounds if isinstance(value := row[name], int | float)]
+        combine = {"failed": sum, "delivered": min}.get(name, statistics.median)
+        summary[name] = round(combine(values), 4) if values else None
+    return summary
 
 
 def _describe(tables: Mapping[str, Sequence[Row]]) -> Iterator[str]:
-    columns = ("model", "system", *_FIGURES)
+    columns = ("model", "system", *_FIGURES, *_CPU_FIGURES)
     for name, rows in tables.items():
         cells = [tuple("-" if row[x] is None else str(row[x]) for x in columns) for row in rows]
         yield f"{_TITLES[name]}\n{Table('', columns, cells, columns[:2]).plain()}"
@@ -134,21 +152,28 @@ def main() -> None:
     parser.add_argument(
         "--conversations", type=int, default=32, help=f"of {traffic.TURNS} turns; 1 to 64"
     )
+    parser.add_argument(
+        "--rounds", type=int, default=1, help="times that the systems take turns; 1 to 9"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     flags = parser.parse_args()
     if not 1 <= flags.conversations <= 64:  # more would not fit in the caches
         parser.error(f"--conversations is {flags.conversations}, expected 1 to 64")
+    if not 1 <= flags.rounds <= 9:
+        parser.error(f"--rounds is {flags.rounds}, expected 1 to 9")
     _enter_environment("lmcache" if "lmcache" in flags.systems else "vllm")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # The forked processes inherit stdout, and vLLM logs there.
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)
+        systems = [*dict.fromkeys(flags.systems)] * flags.rounds
         tables = defaultdict[str, list[Row]](list)
         for model in dict.fromkeys(flags.models):
-            for table, row in _benchmark(
-                model, [*dict.fromkeys(flags.systems)], flags.conversations
-            ):
-                tables[table].append(row)
+            measured = defaultdict[tuple[str, object], list[Row]](list)
+            for table, row in _benchmark(model, systems, flags.conversations):
+                measured[table, row["system"]].append(row)
+            for (table, _), rounds in measured.items():
+                tables[table].append(_summarize(rounds))
         print(json.dumps(tables) if flags.json else "\n\n".join(_describe(tables)), file=output)
 
 

@@ -36,6 +36,7 @@ class System:
     def __init__(self, engines: int = ENGINES) -> None:
         self._count = engines
         self.engines: list[ForkedVllm] = []
+        self._cache_pids: list[int] = []
 
     @contextlib.contextmanager
     def running(self, arguments: Sequence[str]) -> Iterator[None]:
@@ -44,6 +45,10 @@ class System:
             configs = self._start_cache(stack)
             self.engines = _start(stack, (ForkedVllm(arguments, config) for config in configs))
             yield
+
+    def cpu_s(self) -> tuple[float, float]:
+        """Return the CPU time so far of the engines' processes, and of the cache's own."""
+        return _cpu_s(engine.pid for engine in self.engines), _cpu_s(self._cache_pids)
 
     def recomputed_tokens(self) -> int:
         """Return the tokens so far that vLLM reported as cached although their load failed."""
@@ -80,8 +85,11 @@ class Lmcache(System):
     """An LMCache server beside each engine, and one Redis, without TLS or a replica, for both."""
 
     def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
+        children = set(psutil.Process().children())
         redis = stack.enter_context(redis_l2())
+        (redis_process,) = set(psutil.Process().children()) - children
         servers = _start(stack, (ForkedLmcache(redis, CACHE_GIB) for _ in range(self._count)))
+        self._cache_pids = [redis_process.pid, *(server.pid for server in servers)]
         return [server.transfer_config() for server in servers]
 
 
@@ -106,10 +114,9 @@ class Kvorum(System):
 
     def check(self) -> None:
         """Require that each engine used the nodes' bulk ports, and mapped no node's memory."""
-        nodes = [self._cluster.process(member.name).pid for member in self._cluster.members]
         listening = {
             f"{LOOPBACK}:{one.laddr.port}"
-            for process in _trees(nodes)
+            for process in _trees(self._cache_pids)
             for one in process.net_connections("tcp")
             if one.status == psutil.CONN_LISTEN
         }
@@ -128,6 +135,7 @@ class Kvorum(System):
             memory_bytes=CACHE_GIB << 30, node_flags=certificates.flags, drain_s=0.1, start_s=600.0
         )
         self._cluster = stack.enter_context(LocalCluster(settings))
+        self._cache_pids = [self._cluster.process(one.name).pid for one in self._cluster.members]
         self._metrics_ports = [free_ports(2)[0] for _ in range(self._count)]
         options = {f"tls_{name}": path for name, path in certificates.paths.items()}
         # On one machine the default would be shared memory; between hosts it is TCP.
@@ -153,6 +161,11 @@ def _start(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:
         stack.callback(group.close)
         group.launch()
     return [stack.enter_context(group) for group in groups]
+
+
+def _cpu_s(pids: Iterable[int]) -> float:
+    times = [process.cpu_times() for process in _trees(pids)]
+    return sum(one.user + one.system for one in times)
 
 
 def _trees(pids: Iterable[int]) -> list[psutil.Process]:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from bench.serving import models, traffic
+from bench.serving.__main__ import _CPU_FIGURES, _FIGURES, _summarize
 from tests.engines.environments import ROOT
 
 
@@ -19,6 +20,16 @@ def test_each_turn_extends_the_last_and_many_change_engine():
         assert after.prompt[: len(history)] == history
     assert 0.3 < sum(before.engine != after.engine for before, after in pairs) / len(pairs) < 0.7
     assert traffic.CLIENTS > traffic.ENGINES * models.RUNNING_REQUESTS
+
+
+def test_rounds_give_medians_but_keep_every_failure():
+    names = ("requests_per_s", "delivered", "failed")
+    empty = dict.fromkeys(_FIGURES + _CPU_FIGURES)
+    rounds = [(9.0, 1.0, 0), (4.0, 0.5, 2), (5.0, 1.0, 1)]
+    rows = [empty | dict(zip(names, figures, strict=True)) for figures in rounds]
+    summary = _summarize([empty | {"error": "did not start"}, *rows])
+    assert [summary[name] for name in names] == [5.0, 0.5, 3]
+    assert (summary["error"], summary["cache_cpu_s"]) == ("did not start", None)
 
 
 @pytest.mark.slow
@@ -34,3 +45,5 @@ def test_every_system_serves_the_hybrid_model():
     assert [row["system"] for row in tables["zone_killed"]] == ["kvorum"]
     assert {row["failed"] for rows in tables.values() for row in rows} == {0}
     assert all(0 < row["delivered"] <= 1 for row in tables["rows"])
+    assert all(row["engine_cpu_s"] > 0 for row in tables["rows"])
+    assert [row["cache_cpu_s"] > 0 for row in tables["rows"]] == [False, False, True, True]
