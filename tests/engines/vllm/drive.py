@@ -253,8 +253,6 @@ def check_small_host_cache(model, endpoint, kinds):
         capacity = side.capacity_tokens
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
         engine.close()
-    if "chunk" in kinds:  # vLLM offers all of its rows, and the long prompt's one step has too many
-        capacity = min(capacity, cached[1][-1])
     return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
 
 
@@ -272,6 +270,7 @@ def main():
         for name, kinds in {
             "full_attention": ["full", "full"],
             "sliding_window": ["window", "full"],
+            "chunked_attention": ["chunk", "full"],
             "recurrent_state": ["state", "full"],
         }.items()
     }

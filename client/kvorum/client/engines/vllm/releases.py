@@ -57,7 +57,7 @@ TIER_NEEDS: Final = {
     "v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "v1.kv_offload.cpu.manager:CPUOffloadingManager": "_get_num_free_chunks "
     "_num_evictable_cache_chunks",
-    "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier",
+    "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier prepare_store",
     "v1.kv_offload.base:ReqContext": "get_offload_key_position",
     "v1.kv_offload.tiering.base:JobResult": "successful_keys",
     "v1.kv_offload.tiering.base:SecondaryTierManager": "_primary_kv_view lookup submit_load "

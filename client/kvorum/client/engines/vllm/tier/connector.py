@@ -18,7 +18,13 @@ import vllm.envs
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
-from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadPolicy
+from vllm.v1.kv_offload.base import (
+    Locality,
+    LookupResult,
+    Medium,
+    OffloadPolicy,
+    get_offload_group_idx,
+)
 from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 
 from kvorum.client.engines.connector.keyed import KeyedStore
@@ -155,12 +161,37 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         tier.scheduler = scheduler = TierScheduler(settings, rows, keys, host)
         scheduler.has_partial_rows = self.connector_scheduler.config.supports_partial_tail
         scheduler.may_save = self._kv_transfer_config.is_kv_producer
+        self._skip_inner_chunks(scheduler)
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
             message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
             _LOG.warning(message, hit_tokens)
         size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
         return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
+
+    def _skip_inner_chunks(self, scheduler: TierScheduler) -> None:
+        """Have vLLM copy chunked attention only where it would copy a sliding window.
+
+        It would copy every row. For a long prompt of Llama 4 that is up to four times the bytes,
+        which then keep the window at the prompt's end out of a full host cache.
+        """
+        groups = enumerate(releases.groups_of(self._kv_cache_config))
+        chunked = {at for at, group in groups if "ChunkedLocalAttention" in group.kinds}
+        if not chunked or self._vllm_config.cache_config.prefix_cache_retention_interval != 0:
+            return
+        manager = self.connector_scheduler.manager
+        prepare_all = manager.prepare_store
+
+        def prepare_store(keys: Iterable[bytes], req_context: Any, **options: Any) -> Any:
+            wanted = [
+                key
+                for key in keys
+                if get_offload_group_idx(key) not in chunked
+                or scheduler.ends_a_hit(key, req_context)
+            ]
+            return prepare_all(wanted, req_context, **options)
+
+        manager.prepare_store = prepare_store
 
     def use_weights(self, weights: WeightsId) -> None:
         """Also empty the host cache, which a plain reset of the prefix cache keeps."""

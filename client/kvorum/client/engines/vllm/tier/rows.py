@@ -146,6 +146,10 @@ class RowStore:
         """Return the number of rows of a hit from the token `start` to `end`."""
         return sum(len(self._numbers(index, start, end)) for index in self.groups)
 
+    def needs(self, row: Row, end: int) -> bool:
+        """Return whether a hit of `end` tokens needs a row."""
+        return row.number in self._numbers(row.group, 0, end)
+
     def longest_hit(self, rows: int) -> int:
         """Return the tokens of the longest hit that needs at most `rows` rows."""
         ends = range(self._step, limits.PROMPT_TOKENS_MAX + self._step, self._step)

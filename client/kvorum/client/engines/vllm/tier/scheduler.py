@@ -150,6 +150,18 @@ class TierScheduler(Planner[StoredRows]):
         if boundaries:
             request.shared_prefix_boundary = boundaries[0]
 
+    def ends_a_hit(self, key: bytes, context: Any) -> bool:
+        """Return whether a row is in the window at the end of its prompt or at a boundary."""
+        state, row = self._states.get(context.req_id), self._row(key, context)
+        if state is None or row is None:
+            return True
+        ends = (
+            self._rows.hit_end(state.request.num_prompt_tokens - 1),
+            state.request.shared_prefix_boundary,
+            *self._boundaries.get(context.req_id, ()),
+        )
+        return any(self._rows.needs(row, end) for end in ends)
+
     def lacks_first_state(self, request_id: str) -> int:
         """Return where a request starts in this step, if the cluster has all but the state."""
         state = self._states[request_id]
