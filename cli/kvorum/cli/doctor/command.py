@@ -33,7 +33,24 @@ from kvorum.placement import ClusterMap, Member
 _NODES_AT_ONCE: Final = 8
 
 
-@click.command("doctor")
+class _Command(click.Command):
+    """Explains where vLLM's flags go, if one is taken for a flag of this command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        lacks_separator = "--vllm" in args and "--" not in args
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if not lacks_separator:
+                raise
+            raise UsageError(
+                f"`kvorum doctor` has no option {error.option_name}",
+                field=error.option_name,
+                hint="put vLLM's arguments after `--`: kvorum doctor --vllm -- MODEL ...",
+            ) from error
+
+
+@click.command("doctor", cls=_Command)
 @click.argument("vllm_arguments", nargs=-1, type=click.UNPROCESSED, metavar="[-- VLLM_ARGUMENTS]")
 @click.option(
     "--vllm",
@@ -80,7 +97,11 @@ def command(
             has_endpoint_flag=source is ParameterSource.COMMANDLINE,
         )
         found = _check_host(setup.connection)
-        result = vllm_check.Result() if _has_failed(found) else vllm_check.run(setup, _progress)
+        if _has_failed(found):
+            skipped = Finding("vLLM", "warn", "not started", "fix the failures above first")
+            result = vllm_check.Result([skipped])
+        else:
+            result = vllm_check.run(setup, _progress)
     return _report([*found, *result.findings], result.figures, as_json=as_json)
 
 
@@ -116,7 +137,8 @@ def _report(
     value = {"passed": not _has_failed(found), "checks": [one._asdict() for one in found]}
     lines = list(_lines(found))
     if figures and "plan_flags" in figures:
-        lines.append(f"\nkvorum plan MODEL {figures['plan_flags']}")
+        lines.append("\nFor `kvorum plan MODEL`, beside the flags of your GPU and traffic:")
+        lines.append(figures["plan_flags"])
     print_result(as_json, value if figures is None else value | {"vllm": figures}, "\n".join(lines))
     return ExitCode.FAILURE if _has_failed(found) else ExitCode.OK
 

@@ -155,7 +155,7 @@ class _Check:
         with self._engine("starting", writer, writer_options) as engine:
             self._store(engine)
             has_exact_reference = engine.has_own_cache and writer is current
-        with self._engine("restarting with", current, options) as engine:
+        with self._engine("restarting", current, options) as engine:
             hits = self._load(engine)
         self._compare(hits, _SHARE_SAME_KERNELS if has_exact_reference else _SHARE_OTHER_KERNELS)
 
@@ -163,7 +163,8 @@ class _Check:
     def _engine(
         self, verb: str, vllm: Installation, options: Mapping[str, object]
     ) -> Iterator[Engine]:
-        self._progress(f"{verb} vLLM {vllm.description.release}")
+        model = self._setup.redact(self._setup.model)
+        self._progress(f"{verb} vLLM {vllm.description.release} with {model}")
         engine = Engine(self._setup, vllm, options)
         try:
             with engine:
@@ -212,7 +213,7 @@ class _Check:
             detail += f"{longest * block_tokens} of {engine.max_model_len} tokens"
             needed = format_size(max(blocks_max, count) * block_bytes / _ARENA_SHARE)
             self._add(Finding("room", "warn", detail, f"use arenas of {needed} in each zone"))
-        self._progress(f"storing {count} prompts and a longest one")
+        self._progress(f"storing {count + 2} prompts, with a warm-up and a longest one")
         before = engine.saves()
         self._stored += [store(1 + at, blocks) for at in range(count)]
         after = engine.saves()
@@ -309,8 +310,8 @@ class _Check:
             finding(
                 "rates",
                 f"load {spelled('link_rate', load_rate)}, save {spelled('link_rate', save_rate)}, "
-                f"prefill {tokens / prefill_s:.0f} tokens/s; the first token after {tokens} takes "
-                f"{hit_s:.3f} s with a hit and {prefill_s:.3f} s without",
+                f"prefill {tokens / prefill_s:.0f} tokens/s; for a prompt of {tokens} tokens, the "
+                f"first token takes {hit_s:.3f} s with a hit and {prefill_s:.3f} s without",
                 passes=hit_s < prefill_s,
                 remedy="an idle engine recomputes such prompts faster; see `kvorum bench`",
                 is_fatal=False,
@@ -335,10 +336,13 @@ class _Check:
                 f"logprobs with KV of vLLM {release}",
                 "upgrade without compatible_release",
             )
+        verdict = f"{wrong} of {len(errors)} hits differ from"
+        if errors and not wrong:
+            verdict = f"all {len(errors)} hits match"
         detail = (
-            f"{wrong} of {len(errors)} hits differ from vLLM's own; the largest distance is "
-            f"{max(errors, default=0):.2g} and the tolerance {tolerance:.2g} (rounding "
-            f"{rounding:.2g}, other prompts {unrelated:.2g})"
+            f"{verdict} vLLM's own; the largest distance is {max(errors, default=0):.2g} and the "
+            f"tolerance {tolerance:.2g} (rounding causes {rounding:.2g}, another prompt "
+            f"{unrelated:.2g})"
         )
         if not wrong and not is_conclusive:
             remedy = "the rounding of this model could hide wrong KV, so this proves little"

@@ -115,6 +115,12 @@ class Setup:
         others = [*connectors, *(["--kv-offloading-size"] if "kv_offloading_size" in given else ())]
         return cls(arguments, current, earlier, options, connection, others)
 
+    @property
+    def model(self) -> str:
+        """The model's name, or the end of its path."""
+        name = self.current.description.given.get("model", "its default model")
+        return "/".join(str(name).split("/")[-2:])
+
     def count(self, *names: str) -> int:
         """Return the product of some parallel sizes, such as "tensor"."""
         product = 1
@@ -136,8 +142,7 @@ class Setup:
     def findings(self) -> Iterator[Finding]:
         """Describe the engine, without any text that could be a secret."""
         release, device, given = self.current.description
-        model = "/".join(str(given.get("model", "its default model")).split("/")[-2:])
-        yield Finding("vLLM", "ok", f"{release} on {device}, with {model}")
+        yield Finding("vLLM", "ok", f"{release} on {device}, with {self.model}")
         others = {name: value for name, value in given.items() if name != "model"}
         options = f"; connector: {_summary(self.options)}" if self.options else ""
         yield Finding("arguments", "ok", _summary(others) + options)

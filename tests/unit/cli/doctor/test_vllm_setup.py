@@ -5,6 +5,7 @@ import pytest
 from kvorum.cli.doctor import vllm_setup
 from kvorum.cli.engine.server import Description, kvorum_config
 from kvorum.cli.errors import UsageError
+from kvorum.cli.main import run
 from kvorum.cli.options import Connection
 
 DEFAULT = Connection(
@@ -66,3 +67,8 @@ def test_the_command_may_precede_its_arguments(read):
 def test_several_hosts_are_refused(read):
     with pytest.raises(UsageError, match="--nnodes"):
         read(nnodes=2)
+
+
+def test_a_missing_separator_is_explained(capsys):
+    assert run(["doctor", "--vllm", "model", "--max-model-len", "512"]) == 2
+    assert "put vLLM's arguments after `--`" in capsys.readouterr().err
