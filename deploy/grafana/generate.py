@@ -484,7 +484,7 @@ def service() -> dashboard.Dashboard:
                 {"restored": f"{rate('client_cached_tokens_total')} / {prompts}"},
                 at_least(CACHED_SHARE_MIN),
                 "Prompt tokens that were restored instead of computed. The target is 70 %.",
-            ).span(6),
+            ).span(8),
             graph(
                 "Time to first token",
                 "s",
@@ -493,20 +493,20 @@ def service() -> dashboard.Dashboard:
                     "p99 {{cache}}": quantile(0.99, ttft, "cache"),
                 },
                 note="A hit is a request with at least one restored token.",
-            ).span(6),
-            graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(4),
+            ).span(8),
+            graph("Tokens per second", "short", {"{{kind}}": rate(served, "kind")}).span(8),
             graph(
                 "Found tokens that were not loaded",
                 "percentunit",
                 {"{{reason}}": f"{rate(unloaded, 'reason')} / scalar({found})"},
                 note="Tokens that the cluster had and an engine computed again, by reason.",
-            ).span(4),
+            ).span(12),
             graph(
                 "Skipped saves, in tokens per second",
                 "short",
                 {"{{instance}}": rate("client_unsaved_tokens_total", "instance")},
                 note="Tokens that a worker did not store because stores failed or were too slow.",
-            ).span(4),
+            ).span(12),
         ],
         "Latency by prompt length": [
             *heat_maps("Cache calls", f'{chosen}, operation!="generate"'),
