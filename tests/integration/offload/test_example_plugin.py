@@ -24,7 +24,8 @@ from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens, gener
 EXAMPLE = Path(__file__).parents[3] / "examples" / "offload_plugin"
 USE = """
 from kvorum.offload import Algorithm, OffloadSettings, choose
-engine = choose(OffloadSettings(engine="example", strict=True), {Algorithm.DEFLATE})
+settings = OffloadSettings(engine="example", strict=True, deadline_s=30)
+engine = choose(settings, {Algorithm.DEFLATE})
 stored = engine.compress(Algorithm.DEFLATE, [b"abc" * 1_000] * 300)
 engine.close()
 print(engine.name, engine.stats.plugin.items, engine.stats.software_items)
