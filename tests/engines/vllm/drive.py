@@ -32,7 +32,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm import planner, releases
 from kvorum.client.prompts.chains import ChainOps
 from kvorum.core import limits
 from tests.engines.vllm.models import tokens
@@ -241,24 +241,27 @@ def check(model, endpoint, kinds):
 def check_small_host_cache(model, endpoint, kinds):
     """A burst hits although few of its prompts fit at once, and a long prompt hits in part."""
     groups, row_bytes = len(kinds) // kinds.count("full"), kinds.count("full") * (32 << 10)
+    window_rows = (groups - 1) * (2 if "chunk" in kinds else 1)
+    # Before 0.35, vLLM copies all of a step's rows or none: here 15 of attention and two windows.
+    cache_bytes = (15 + 2 * window_rows) * row_bytes
     run = secrets.token_hex()
     prompts, long = [tokens(700, f"{run} {at}") for at in range(BURST)], tokens(2000, run)
     cached = []
     for batches in ([[prompt] for prompt in prompts], [prompts]):
-        engine = Engine(
-            model, endpoint, kinds, cpu_bytes_to_use=max(22, 4 * groups + 2) * row_bytes
-        )
+        engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=cache_bytes)
         side = engine.scheduler.connector._scheduler
         side.break_even.observe_prefill(640, 60.0)  # stamps take no time
         capacity = side.capacity_tokens
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
         engine.close()
+    sys.stderr.write(f"cached tokens with groups={groups} longest_hit={capacity}: {cached}\n")
     return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
 
 
 def main():
     model, endpoint = sys.argv[1:]
-    limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP  # a busy machine is no miss
+    # A busy machine is no miss.
+    limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = planner._LOOKUP_WAIT_S_MAX = 30.0
     parallel_state._TP = parallel_state._PP = types.SimpleNamespace(
         rank_in_group=0, world_size=1, is_last_rank=True, broadcast_object=lambda value, **_: value
     )

@@ -16,6 +16,7 @@ from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
 from vllm.platforms.cpu import CpuPlatform
 
 from kvorum.client import Client
+from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.connector.settings import process_metrics
 from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import kvorum_config
@@ -40,6 +41,17 @@ def sampling(max_tokens=6, **options):
     )
 
 
+class FixedFetchTime(BreakEven):
+    """Ignores the measured time of a fetch: models this small may well recompute faster."""
+
+    def __init__(self, fetch_s=0.0):
+        super().__init__()
+        self._fetch_s = fetch_s
+
+    def observe_fetch(self, tokens, _seconds):
+        super().observe_fetch(tokens, self._fetch_s)
+
+
 class Engine:
     def __init__(self, llm, cluster):
         self.cluster = cluster
@@ -51,6 +63,7 @@ class Engine:
         while self.connector._scheduler is None:  # in a MultiConnector
             llm.llm_engine.step()
         self.scheduler = self.connector._scheduler
+        self.scheduler.break_even = FixedFetchTime()
         self.client = self.scheduler.client
         self.route = "tier" if hasattr(self.connector, "connector_scheduler") else "direct"
 
@@ -159,8 +172,7 @@ def _scheduling(is_asynchronous):
 
 @contextlib.contextmanager
 def start(model, cluster, options=None, kv_role="kv_both", *, asynchronous=False, **arguments):
-    # On models this small, an idle engine may well recompute faster than it fetches.
-    options = {"endpoints": cluster.endpoints[0], "break_even": False} | (options or {})
+    options = {"endpoints": cluster.endpoints[0]} | (options or {})
     defaults = {
         "dtype": "float32",
         "enforce_eager": True,

@@ -13,7 +13,6 @@ from tests.engines.vllm.models import save_family, tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-DEFAULTS = {"break_even": True}
 ROW_BYTES = 128 << 10
 """Of the Gemma model, in which a hit of 640 tokens has six rows."""
 
@@ -21,7 +20,7 @@ ROW_BYTES = 128 << 10
 @pytest.fixture(scope="class", params=["llama", "gemma3_text"])
 def engine(request, cluster, tmp_path_factory):
     model = save_family(tmp_path_factory.mktemp("model"), request.param, seed=50)
-    options = DEFAULTS | {"cpu_bytes_to_use": 16 * ROW_BYTES}
+    options = {"cpu_bytes_to_use": 16 * ROW_BYTES}
     with start(model, cluster, options, asynchronous=True, max_num_seqs=2) as running:
         yield running
 
@@ -30,9 +29,6 @@ def stored_prompts(engine, name, count):
     prompts = [tokens(700, f"{name} {at}") for at in range(count)]
     outputs = [engine.generate(prompt) for prompt in prompts]
     engine.forget()
-    # What this machine has measured must not decide a test.
-    engine.scheduler.break_even = planner.BreakEven()
-    engine.scheduler.break_even.observe_prefill(640, 60.0)
     return prompts, outputs
 
 
@@ -109,7 +105,7 @@ class TestSmallHostCache:
     @pytest.fixture(scope="class")
     def engine(self, cluster, tmp_path_factory):
         model = save_family(tmp_path_factory.mktemp("model"), "gemma3_text", seed=51)
-        options = DEFAULTS | {"cpu_bytes_to_use": 12 * ROW_BYTES}
+        options = {"cpu_bytes_to_use": 12 * ROW_BYTES}
         with start(model, cluster, options, max_num_batched_tokens=256) as running:
             assert running.scheduler.capacity_tokens == 1024
             yield running

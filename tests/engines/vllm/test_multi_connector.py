@@ -48,7 +48,7 @@ def test_a_prompt_is_restored_and_a_failed_load_recomputes(
 ):
     for name, value in nixl_on_loopback().items():
         monkeypatch.setenv(name, value)
-    connectors = [NIXL, kvorum_config(endpoints=cluster.endpoints[0], break_even=False)][::order]
+    connectors = [NIXL, kvorum_config(endpoints=cluster.endpoints[0])][::order]
     config, prompt = KVTransferConfig(**multi(*connectors)), tokens(700, f"multi {order}")
     with start(save_family(tmp_path, kind, seed=20), cluster, kv_transfer_config=config) as engine:
         engine.assert_restores(prompt, 640)

@@ -8,6 +8,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm import planner, scheduler
 from tests.engines.vllm.engine import (
+    FixedFetchTime,
     intercept,
     metric,
     sampling,
@@ -299,11 +300,8 @@ def test_only_requests_with_the_same_salt_share(engine):
 
 def test_a_fetch_slower_than_the_prefill_is_skipped(engine, monkeypatch):
     prompt = tokens(300, "break-even")
-    engine.generate(prompt)
-    monkeypatch.setattr(engine.scheduler, "_uses_break_even", True)
-    assert engine.scheduler.break_even.prefill_s(256) > 0
-    for _ in range(5):
-        engine.scheduler.break_even.observe_fetch(256, 3_600.0)
+    monkeypatch.setattr(engine.scheduler, "break_even", FixedFetchTime(3_600.0))
+    assert [engine.generate(prompt).cached_tokens for _ in range(4)] == [0, 256, 256, 256]
     before = metric("kvorum_client_skipped_fetch_tokens_total")
     billed = engine.billed()
     assert engine.generate(prompt).cached_tokens == 0

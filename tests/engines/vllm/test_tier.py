@@ -12,7 +12,7 @@ from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.tier import scheduler
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.core.errors import InvalidArgumentError
-from tests.engines.vllm.engine import intercept, metric, sampling, start, unloaded
+from tests.engines.vllm.engine import FixedFetchTime, intercept, metric, sampling, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -213,11 +213,9 @@ class TestRequests:
 
     def test_a_fetch_slower_than_the_prefill_is_skipped(self, engine, monkeypatch):
         prompt = tokens(300, "break-even")
-        engine.generate(prompt)
-        monkeypatch.setattr(engine.scheduler, "_uses_break_even", True)
-        for _ in range(5):
-            engine.scheduler.break_even.observe_fetch(288, 3_600.0)
-        assert engine.generate(prompt).cached_tokens == 0
+        monkeypatch.setattr(engine.scheduler, "break_even", FixedFetchTime(3_600.0))
+        hits = [engine.generate(prompt).cached_tokens > 0 for _ in range(5)]
+        assert hits == [False, True, True, True, False]
 
 
 @pytest.mark.parametrize("prefix_caching", [True, False])
