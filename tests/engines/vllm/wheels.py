@@ -109,7 +109,9 @@ def compare_engines(kind, writer, reader):
 
 
 def main():
-    with tempfile.TemporaryDirectory() as name, LocalCluster(LocalSettings(zones=1)) as cluster:
+    # Each release stores about 250 MiB, and the checks need every row: nothing may be evicted.
+    settings = LocalSettings(zones=1, memory_bytes=3 << 30)
+    with tempfile.TemporaryDirectory() as name, LocalCluster(settings) as cluster:
         model = save_model(name)
         results = [drive(version, model, cluster.endpoints[0]) for version in versions()]
         results += restore_across_engines(Path(name), cluster.endpoints[0])
