@@ -1,7 +1,8 @@
 """The shared-memory region that holds every block. Its size is the node's capacity.
 
-The arena is mapped and prefaulted at startup, so requests never take page faults and a machine with
-too little memory fails at startup instead of under load.
+The arena is prefaulted after startup, so requests take no page faults and a machine with too little
+memory fails before the node is ready instead of under load. That takes about a CPU second per GiB,
+so it runs on several threads while the node already serves.
 
 It is a memfd. The node's two processes map it for writing and local clients map it for reading;
 `seal` enforces the latter.
@@ -9,20 +10,27 @@ It is a memfd. The node's two processes map it for writing and local clients map
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
+import threading
+from collections.abc import Iterator
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.system import memfd
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
 
-_FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
 _PAGE: Final = mmap.PAGESIZE
+_PREFAULT_THREADS_MAX: Final = 16
+_PREFAULT_STEP_BYTES: Final = 8 << 20
+"""Small, because the process cannot map or unmap other memory during a step."""
+_MADV_POPULATE_READ: Final = 22
+_LIBC: Final = ctypes.CDLL(None)
 
 
 class Arena:
-    """`capacity` bytes of resident shared memory.
+    """`capacity` bytes of shared memory.
 
     Args:
         capacity: size in bytes; the kernel rounds it up to whole pages.
@@ -44,7 +52,9 @@ class Arena:
         self.capacity = capacity
         file = _memory_file(capacity) if file is None else file
         self._file: int | None = file
-        self._bytes: memoryview | None = memoryview(_map(capacity, file))[ARENA_HEAD_BYTES:]
+        self._mapping: memoryview | None = memoryview(_map(capacity, file))
+        self._bytes: memoryview | None = self._mapping[ARENA_HEAD_BYTES:]
+        self._prefaulters: list[threading.Thread] = []
 
     @classmethod
     def attach(cls, file: int, capacity: int) -> Self:
@@ -68,6 +78,29 @@ class Arena:
             )
         return self._bytes[offset : offset + size]
 
+    def prefault(self) -> None:
+        """Start making all pages resident in this process. Their contents do not change."""
+        # The threads share this iterator, so each step is taken once.
+        starts = iter(range(0, ARENA_HEAD_BYTES + self.capacity, _PREFAULT_STEP_BYTES))
+        for _ in range(min(os.cpu_count() or 1, _PREFAULT_THREADS_MAX)):
+            thread = threading.Thread(
+                target=self._prefault_steps, args=(starts,), name="prefault", daemon=True
+            )
+            thread.start()
+            self._prefaulters.append(thread)
+
+    @property
+    def is_prefaulting(self) -> bool:
+        """Whether the work that `prefault` started is unfinished."""
+        return any(thread.is_alive() for thread in self._prefaulters)
+
+    def _prefault_steps(self, starts: Iterator[int]) -> None:
+        for start in starts:
+            mapping = self._mapping
+            if mapping is None:
+                return
+            _populate(mapping[start : start + _PREFAULT_STEP_BYTES])
+
     def seal(self) -> bool:
         """Forbid new writable mappings and resizing; return whether the kernel supports this.
 
@@ -84,7 +117,9 @@ class Arena:
 
     def close(self) -> None:
         """Release the memory once the last view is dropped. Later calls of `view` fail."""
-        self._bytes = None
+        self._mapping = self._bytes = None
+        for thread in self._prefaulters:
+            thread.join()
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -104,16 +139,20 @@ def _memory_file(capacity: int) -> int:
 
 
 def _map(capacity: int, file: int) -> mmap.mmap:
-    size = ARENA_HEAD_BYTES + capacity
     try:
-        mapping = mmap.mmap(file, size, flags=_FLAGS)
-        if not hasattr(mmap, "MAP_POPULATE"):
-            for offset in range(0, size, _PAGE):
-                mapping[offset] = 0
+        return mmap.mmap(file, ARENA_HEAD_BYTES + capacity, flags=mmap.MAP_SHARED)
     except (OSError, ValueError) as error:
         os.close(file)
         raise _allocation_error(capacity, error) from error
-    return mapping
+
+
+def _populate(pages: memoryview) -> None:
+    """Fault pages in. In a memory file, reading a page allocates it and maps it for writing too."""
+    # Unlike `mmap.madvise`, ctypes releases the GIL.
+    address = ctypes.byref(ctypes.c_char.from_buffer(pages))
+    if _LIBC.madvise(address, ctypes.c_size_t(pages.nbytes), _MADV_POPULATE_READ):
+        for offset in range(0, pages.nbytes, _PAGE):  # before Linux 5.14
+            _ = pages[offset]
 
 
 def _allocation_error(capacity: int, error: Exception) -> InvalidArgumentError:

@@ -205,6 +205,7 @@ class Node:
                 Resources(
                     config, self.address, self._admission, self.certificates, config.state_folder
                 ),
+                self._arena,
             ),
             self._probes,
         )
@@ -317,6 +318,7 @@ class Node:
             resp.open()
             await self._groups.open()
             await self._strong.open()
+            self._arena.prefault()
             _LOG.info("node serving: name=%s address=%s", name, self.address)
             if ready is not None:
                 ready(name, self.address)

@@ -1,6 +1,7 @@
 """After a start, a node or a local cluster reports ready only once both tiers work."""
 
 import asyncio
+import threading
 import urllib.request
 from dataclasses import replace
 
@@ -10,11 +11,12 @@ from kvorum.cli import LocalCluster
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import DeadlineError
+from kvorum.node import arena
 from kvorum.node.clock import Clock
 from kvorum.node.replication import refill
 from kvorum.node.server import Node
 from tests.integration.cli.commands import SMALL
-from tests.integration.node.rig import OPAQUE, config, local_file, running, state_of
+from tests.integration.node.rig import OPAQUE, Caller, config, local_file, part, running, state_of
 from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
@@ -77,3 +79,22 @@ async def test_a_node_is_not_ready_until_a_peer_has_opened_its_payload_store(mon
             recovered.set()
             for node in nodes:
                 node.stop()
+
+
+async def test_a_node_is_live_and_serves_while_its_memory_is_allocated(monkeypatch):
+    allocated = threading.Event()
+    monkeypatch.setattr(arena, "_populate", lambda _: allocated.wait())
+    async with running(local_file()) as [node], Caller(node.address) as caller:
+        try:
+            await eventually_async(
+                lambda: node.health.checks().not_ready == ("allocating the arena's memory",)
+            )
+            assert not node.health.checks().not_live
+            await caller.create()
+            stored = part(b"kv")
+            await caller.put([stored])
+            [got] = await caller.get_parts([stored])
+            assert bytes(got.data) == stored.data
+        finally:
+            allocated.set()
+        await eventually_async(lambda: not node.health.checks().not_ready)

@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node import arena as arena_module
 from kvorum.node.arena import Arena
 from kvorum.node.tiers.cold.io import is_aligned
 from kvorum.v1.bulk import ARENA_HEAD_BYTES
+from tests.integration.support.settling import eventually
 
 PAGE = 4096
 
@@ -55,12 +57,33 @@ def test_non_positive_or_excessive_capacity_is_refused(capacity: int) -> None:
     assert caught.value.limit
 
 
-def test_arena_is_resident_from_the_start_and_unmapped_after_the_last_view() -> None:
+@pytest.mark.parametrize(
+    "advice", [arena_module._MADV_POPULATE_READ, -1], ids=["new", "old kernel"]
+)
+def test_prefault_makes_the_arena_resident_and_keeps_its_contents(
+    monkeypatch: pytest.MonkeyPatch, advice: int
+) -> None:
+    monkeypatch.setattr(arena_module, "_MADV_POPULATE_READ", advice)
+    monkeypatch.setattr(arena_module, "_PREFAULT_STEP_BYTES", 4 * PAGE)
+    before = arena_mappings()
+    arena = Arena(64 * PAGE)
+    [mine] = arena_mappings() - before
+    assert resident_kib(mine) == 0
+    arena.view(0, 4)[:] = b"abcd"
+    arena.seal()
+    arena.prefault()
+    eventually(lambda: not arena.is_prefaulting)
+    assert resident_kib(mine) == 65 * PAGE // 1024, "its pages, and one with the file's head"
+    assert bytes(arena.view(0, 4)) == b"abcd"
+    arena.close()
+
+
+def test_arena_is_unmapped_after_the_last_view() -> None:
     """Method: look the mapping up in the process's own map, by its name."""
     before = arena_mappings()
     arena = Arena(64 * PAGE)
     [mine] = arena_mappings() - before
-    assert resident_kib(mine) == 65 * PAGE // 1024, "its pages, and one with the file's head"
+    arena.prefault()
     view = arena.view(0, 1)
     arena.close()
     with pytest.raises(ValueError, match="closed"):

@@ -31,7 +31,7 @@ from kvorum.node.metrics.logs import use_json_logs
 _LOG: Final = logging.getLogger(__name__)
 
 BOOT_S: Final = 60.0
-"""Timeout for the `Boot` request; the control process maps the arena meanwhile."""
+"""Timeout for the `Boot` request."""
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
@@ -61,7 +61,9 @@ def main(arguments: Sequence[str]) -> int:
         arena = Arena.attach(file, settings.capacity_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
         runtime.freeze_gc()
-        runtime.run(process.serve(connection, boot))
+        arena.prefault()
+        with contextlib.closing(arena):
+            runtime.run(process.serve(connection, boot))
     except KvorumError as error:
         # Only startup raises these, so report the error as the reply to `Boot`.
         with contextlib.suppress(OSError):

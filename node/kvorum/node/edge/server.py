@@ -174,6 +174,7 @@ class EdgeNode:
         watching.add_done_callback(lambda _: self.shut_down())
         try:
             await server.start()
+            self._arena.prefault()
             self._http.open(self._own_map)
             self._node.lifecycle.http_url = self._http.url
             async with asyncio.TaskGroup() as group:

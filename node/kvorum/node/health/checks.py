@@ -69,6 +69,7 @@ class Facts:
         disk_failure: the error that disabled the strong tier's payload store, if any.
         host_problems: why the host's disk, certificates or descriptors stop clients.
         arena_bytes: the size of the arena.
+        prefaulting: whether the arena's memory is still being allocated.
         needed_bytes: the arena that a peer needs to hold its own blocks and its share of these.
         data_silent_s: time since the data process last responded.
         refills: blocks received so far from each peer that is still refilling this node.
@@ -84,6 +85,7 @@ class Facts:
     disk_failure: str = ""
     host_problems: tuple[str, ...] = ()
     arena_bytes: int = 0
+    prefaulting: bool = False
     needed_bytes: int = 0
     data_silent_s: float = 0.0
     refills: Mapping[str, int] = field(default_factory=dict)
@@ -122,6 +124,8 @@ def _not_ready(facts: Facts) -> Iterator[str]:
     if facts.disk_failure:
         yield f"the payload disk failed: {facts.disk_failure}"
     yield from facts.host_problems
+    if facts.prefaulting:
+        yield "allocating the arena's memory"
     yield from filter(None, map(_group_problem, facts.groups))
     if not facts.synced:
         yield "waiting for the control group's state"

@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 
 from kvorum.consensus import Status
 from kvorum.core.errors import KvorumError
+from kvorum.node.arena import Arena
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
@@ -55,6 +56,7 @@ class HealthContext:
     replicator: Replicator
     anti_entropy: AntiEntropy
     resources: Resources
+    arena: Arena
 
 
 class HealthMonitor:
@@ -220,6 +222,7 @@ class HealthMonitor:
             disk_failure=str(node.strong.store.failure or ""),
             host_problems=node.resources.not_ready(),
             arena_bytes=node.config.capacity_bytes,
+            prefaulting=node.arena.is_prefaulting,
             needed_bytes=self._needed_bytes,
             data_silent_s=node.driver.silent_s,
             refills=self._refill.pending if synced else {},
