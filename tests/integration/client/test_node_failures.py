@@ -259,3 +259,38 @@ async def test_blocks_fetched_before_a_map_change_are_kept(connect: Connect) -> 
         fetched = await client.fetch(hit)
         assert case.is_prefix(fetched, kept)
         assert fetched.reason is MissReason.STALE_EPOCH
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_request_that_loses_to_its_hedge_is_cancelled(
+    cluster: FaultyCluster, connect: Connect, *, is_complete: bool
+) -> None:
+    """The hedge holds its last block back until the first node's call has ended.
+
+    If it lacks that block, the first node is the only one that has it.
+    """
+    settings = ClientSettings(lookup_budget_s=20, stall_s=10, hedge_lookup_s=20, hedge_max_s=20)
+    client, case = await connect(cluster, settings=settings), Case(2)
+    await case.store(client)
+    first, others = cluster.node("a"), [cluster.node("b"), cluster.node("c")]
+    cluster.copy(first, *others)
+    hit = await case.find(client)
+    cancelled, entered = asyncio.Event(), first.enter
+
+    async def hang_once(method: str, context: object) -> None:
+        if method == "Get" and not cancelled.is_set():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+        await entered(method, context)
+
+    first.enter = hang_once  # type: ignore[method-assign]  # to observe the cancellation
+    for node in others:
+        node.faults.victim = hit.blocks[0].key
+        node.faults.lie = lambda messages, _: [*messages[:-1], cancelled, messages[-1]]
+        if not is_complete:
+            del node.blocks[hit.blocks[1].key]
+    fetched = await client.fetch(hit, deadline_s=5)
+    assert client.stats.hedges >= 1
+    assert case.is_prefix(fetched, 2)

@@ -1,7 +1,8 @@
 """Fetches the blocks of a hit on the event loop, from several replicas in parallel.
 
 Blocks that a node misses, corrupts or delays are requested from the next replica, as `FetchPlan`
-decides. Only one attempt at a time writes to a block, so responses never mix.
+decides. Only one attempt at a time writes to a block, so responses never mix. Of an attempt and its
+hedge, the first to deliver a block continues and the other is cancelled.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -62,6 +64,22 @@ class BlockSink(NamedTuple):
     destination: Destination
     claim: Callable[[int], bool]
     done: Callable[[int, MissReason | bool], None]
+
+
+@dataclass(slots=True, eq=False)
+class _Claimant:
+    """An attempt as the owner of blocks. `FetchRunner._lock` guards it.
+
+    It does not refer to the attempt, because a reference cycle would keep the destination alive.
+
+    Attributes:
+        rivals: the attempt's hedges, or the attempt that it hedges.
+        has_lost: whether a rival claimed a block first, so that this attempt may claim none.
+    """
+
+    rivals: list[_Claimant] = field(default_factory=list)
+    has_claimed: bool = False
+    has_lost: bool = False
 
 
 class GetContext(NamedTuple):
@@ -424,6 +442,8 @@ class FetchRunner:
         )
         self._lock = threading.Lock()  # transfer threads also claim blocks
         self._running: dict[asyncio.Task[KvorumError | None], FetchAttempt] = {}
+        self._claimants: dict[FetchAttempt, _Claimant] = {}
+        self._loop = asyncio.get_running_loop()
         self._bytes_by_zone: Counter[str] = Counter()
         self._bytes_by_transport: Counter[str] = Counter()
         self._errors: list[KvorumError] = []
@@ -457,9 +477,10 @@ class FetchRunner:
                 task.cancel()
         for attempt in self._running.values():
             self._count(attempt)
-            if self._is_slow(attempt):
+            if self._is_slow(attempt) and not self._claimants[attempt].has_lost:
                 self._planner.health.record_timeout(attempt.member.name)
         self._running.clear()
+        self._claimants.clear()
         return FetchOutcome(
             *plan.prefix(),
             self._bytes_by_zone,
@@ -471,24 +492,39 @@ class FetchRunner:
         )
 
     def _start(
-        self, group: asyncio.TaskGroup, node: str, positions: Sequence[int], *, hedge: bool = False
+        self,
+        group: asyncio.TaskGroup,
+        node: str,
+        positions: Sequence[int],
+        hedged: _Claimant | None = None,
     ) -> None:
         """Request blocks from a node, in batches of at most `BATCH_ITEMS_MAX`."""
         for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
             batch = positions[start : start + limits.BATCH_ITEMS_MAX]
-            attempt = self._new_attempt(node, batch)
-            attempt.hedged = hedge
+            owner = _Claimant()
+            attempt = self._new_attempt(node, batch, owner)
+            if hedged is not None:
+                attempt.hedged = True
+                owner.rivals.append(hedged)
+                hedged.rivals.append(owner)
+            self._claimants[attempt] = owner
             self._running[group.create_task(attempt.run(self._call.deadline))] = attempt
 
-    def _new_attempt(self, node: str, positions: Sequence[int]) -> FetchAttempt:
-        owner = object()  # not the attempt: a reference cycle would keep the destination alive
-
+    def _new_attempt(self, node: str, positions: Sequence[int], owner: _Claimant) -> FetchAttempt:
         def claim(position: int) -> bool:
             with self._lock:
-                return self._plan.claim(position, owner)
+                if owner.has_lost or not self._plan.claim(position, owner):
+                    return False
+                owner.has_claimed = True
+                while owner.rivals:
+                    owner.rivals.pop().has_lost = True
+                    self._loop.call_soon_threadsafe(self._cancel_losers)
+                return True
 
         def done(position: int, outcome: MissReason | bool) -> None:
             with self._lock:
+                if owner.has_lost and outcome is MissReason.TIMEOUT:
+                    outcome = False  # it was cancelled, so its node remains a candidate
                 self._plan.done(position, owner, outcome)
                 if outcome is True:
                     self._nodes[position] = node
@@ -555,6 +591,16 @@ class FetchRunner:
                 attempt.drop()
                 task.cancel()
 
+    def _cancel_losers(self) -> None:
+        """Cancel the attempts that lost to a rival, so that their nodes stop sending."""
+        for task, attempt in self._running.items():
+            if attempt.dropped or not self._claimants[attempt].has_lost:
+                continue
+            if self._is_slow(attempt):
+                self._planner.health.record_timeout(attempt.member.name)
+            attempt.drop()
+            task.cancel()
+
     def _slow_at(self, attempt: FetchAttempt) -> float:
         size = self._context.size_bytes
         return self._planner.read_slow_at(attempt.member.name, attempt.started_at, size)
@@ -573,10 +619,14 @@ class FetchRunner:
             if attempt.hedged or not self._is_slow(attempt):
                 continue
             attempt.hedged = True
-            for node, positions in self._plan.hedge(attempt.positions).items():
-                if self._planner.try_hedge(self._planner.fetch_budgets):
-                    self._plan.started(node, positions)
-                    self._start(group, node, positions, hedge=True)
+            owner = self._claimants[attempt]
+            with self._lock:
+                if owner.has_claimed or owner.has_lost:
+                    continue
+                for node, positions in self._plan.hedge(attempt.positions).items():
+                    if self._planner.try_hedge(self._planner.fetch_budgets):
+                        self._plan.started(node, positions)
+                        self._start(group, node, positions, owner)
 
 
 class FetchDecoder:
