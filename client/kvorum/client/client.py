@@ -57,7 +57,8 @@ class AsyncClient:
         tls: certificates; None for plain text.
         policy: policy of the namespace if this client creates it. If it is not given, a namespace
             with a tensor layout gets the locality "auto".
-        create: whether to create the namespace if it does not exist.
+        create: whether to create the namespace if it does not exist. If it is deleted later, it
+            reads as empty until a store or `connect` creates it again.
         part: which part of each block this client reads and writes, from 0.
         writer: name shared by all ranks of one engine, whose parts form a block together. Required
             for stores if the fingerprint has several parts.

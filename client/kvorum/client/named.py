@@ -59,13 +59,13 @@ class AsyncNamedValues:
             KvorumError: it had no effect.
         """
         call = prepare_put(name, value, if_absent=if_absent, if_version=if_version, ttl_s=ttl_s)
-        ops, meta, deadline, recording = await self._begin()
+        ops, meta, deadline, recording = await self._begin(is_write=True)
         with recording.record_put(
             name, call.value, call.condition, call.if_version, expires=call.ttl_ms > 0
         ) as written:
             return written(
-                await self._with_redirects(
-                    meta, deadline, lambda meta: ops.put(meta, call, deadline)
+                await self._client.use().with_redirects(
+                    meta, deadline, lambda meta: ops.put(meta, call, deadline), is_write=True
                 )
             )
 
@@ -80,13 +80,15 @@ class AsyncNamedValues:
         """
         check_value_name(name)
         level = check_consistency(consistency)
-        ops, meta, deadline, recording = await self._begin()
-        started_ns = recording.now_ns()
-        found = await self._with_redirects(
-            meta, deadline, lambda meta: ops.get(meta, name, level, deadline)
-        )
         is_recorded = level is Consistency.LINEARIZABLE  # replica reads may be arbitrarily stale
-        return recording.read(name, found, started_ns) if is_recorded else found
+        with self._client.use().unless_deleted():
+            ops, meta, deadline, recording = await self._begin()
+            started_ns = recording.now_ns()
+            found = await self._with_redirects(
+                meta, deadline, lambda meta: ops.get(meta, name, level, deadline)
+            )
+            return recording.read(name, found, started_ns) if is_recorded else found
+        return None
 
     async def delete(self, name: str, *, if_version: int | None = None) -> NamedWrite:
         """Delete a value, only at `if_version` if given. Not applied if it does not exist.
@@ -97,13 +99,16 @@ class AsyncNamedValues:
             KvorumError: it had no effect.
         """
         check_value_name(name)
-        ops, meta, deadline, recording = await self._begin()
-        with recording.record_delete(name, if_version or 0) as written:
-            return written(
-                await self._with_redirects(
-                    meta, deadline, lambda meta: ops.delete(meta, name, if_version or 0, deadline)
+        version = if_version or 0
+        with self._client.use().unless_deleted():
+            ops, meta, deadline, recording = await self._begin()
+            with recording.record_delete(name, version) as written:
+                return written(
+                    await self._with_redirects(
+                        meta, deadline, lambda meta: ops.delete(meta, name, version, deadline)
+                    )
                 )
-            )
+        return NamedWrite(applied=False, version=0)
 
     async def list(
         self,
@@ -121,10 +126,12 @@ class AsyncNamedValues:
         level = check_consistency(consistency)
         count = sys.maxsize if limit is None else limit
         check_range(count, 1, sys.maxsize, "limit")
-        ops, meta, deadline, _ = await self._begin()
-        return await self._with_redirects(
-            meta, deadline, lambda meta: ops.list(meta, prefix, level, deadline, count)
-        )
+        with self._client.use().unless_deleted():
+            ops, meta, deadline, _ = await self._begin()
+            return await self._with_redirects(
+                meta, deadline, lambda meta: ops.list(meta, prefix, level, deadline, count)
+            )
+        return []
 
     async def watch(self, prefix: str = "") -> AsyncIterator[NamedChange]:
         """Yield future changes to the values whose names start with `prefix`.
@@ -146,9 +153,11 @@ class AsyncNamedValues:
     ) -> T:
         return await self._client.use().with_redirects(meta, deadline, attempt)
 
-    async def _begin(self) -> tuple[NamedValueOps, ClusterMetadata, float, NamedValueRecorder]:
+    async def _begin(
+        self, *, is_write: bool = False
+    ) -> tuple[NamedValueOps, ClusterMetadata, float, NamedValueRecorder]:
         operations = self._client.use()
-        meta, deadline = await operations.begin()
+        meta, deadline = await operations.begin(is_write=is_write)
         return (
             NamedValueOps(operations.rpc, operations.hangs),
             meta,

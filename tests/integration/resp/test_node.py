@@ -11,6 +11,7 @@ import pytest
 import trustme
 
 from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
+from kvorum.client import AsyncAdmin
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import load_config
 from kvorum.node.resp import buffers, session
@@ -190,3 +191,22 @@ async def test_a_restarted_node_leaves_its_keys_to_the_next_replica_until_it_is_
                 assert await asyncio.to_thread(call, "EXISTS", *keys) == len(keys)
                 await asyncio.sleep(0.1)
             assert restarted._driver.records()
+
+
+@in_ci
+async def test_only_a_set_creates_a_deleted_database_again():
+    async with serving() as (node, endpoint), AsyncAdmin(node.address) as admin:
+
+        def call(*words):
+            with Wire(endpoint) as wire:
+                return wire.call(*words)
+
+        missing = await asyncio.to_thread(call, "GET", "key")
+        await asyncio.to_thread(call, "SET", "key", "value")
+        assert await admin.delete("resp-0")
+        assert await asyncio.to_thread(call, "GET", "key") == missing
+        for command in ("DEL", "EXISTS", "TTL"):
+            await asyncio.to_thread(call, command, "key")
+        assert not await admin.namespaces()
+        await asyncio.to_thread(call, "SET", "key", "value")
+        assert await asyncio.to_thread(call, "GET", "key") != missing

@@ -229,12 +229,18 @@ class ClientTarget:
 
 
 class Bootstrap:
-    """Builds `ClusterMetadata` from the cluster map and the namespace."""
+    """Builds `ClusterMetadata` from the cluster map and the namespace.
+
+    Attributes:
+        should_create: whether to create a missing namespace. Opening the namespace clears it, so
+            that a later refresh does not undo a deletion.
+    """
 
     def __init__(self, target: ClientTarget, rpc: RpcClient, timeout_s: float) -> None:
         self.discovery = MapDiscovery(
             target.endpoints, rpc, timeout_s, loopback_only=target.loopback_only
         )
+        self.should_create = target.create
         self._target = target
         self._rpc = rpc
         self._timeout_s = timeout_s
@@ -268,6 +274,7 @@ class Bootstrap:
         cluster_map, map_digest = await self.discovery.current(known)
         self._check_zone(cluster_map)
         namespace = await self._open_namespace(cluster_map, map_digest)
+        self.should_create = False
         fingerprint = self._target.fingerprint
         if namespace.fingerprint.adapter == fingerprint.alias().adapter:
             fingerprint = fingerprint.alias()
@@ -291,7 +298,7 @@ class Bootstrap:
     async def _open_namespace(
         self, cluster_map: ClusterMap, map_digest: bytes
     ) -> namespace_pb2.Namespace:
-        """Get the namespace, creating it if it is missing and `create` is set."""
+        """Get the namespace, creating it if it is missing and `should_create` is set."""
         members = one_per_zone(cluster_map, self._target.zone)
         context = request_context(map_digest)
         get = namespace_pb2.GetNamespaceRequest(context=context, name=self._target.namespace)
@@ -299,7 +306,7 @@ class Bootstrap:
         try:
             return await first_success(attempts, _STAGGER_S)
         except NamespaceNotFoundError:
-            if not self._target.create:
+            if not self.should_create:
                 raise
         wanted = namespace_pb2.Namespace(
             name=self._target.namespace,

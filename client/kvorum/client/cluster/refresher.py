@@ -3,6 +3,8 @@
 `MetadataRefresher` bootstraps, then refreshes periodically and after stale-map errors. It also runs
 `TopologyWatcher` and `HealthProber`. Calls wait for it only up to their own deadline, and not at
 all once the cluster is known to be unreachable.
+
+A namespace that was deleted stays deleted until a write or `connect` creates it again.
 """
 
 from __future__ import annotations
@@ -271,6 +273,7 @@ class MetadataRefresher:
 
     Attributes:
         meta: None before bootstrap and after a permanent error.
+        last_meta: the metadata of the last successful refresh, which a permanent error keeps.
         error: why the last refresh failed, if it did.
     """
 
@@ -283,6 +286,7 @@ class MetadataRefresher:
     ) -> None:
         rpc = transports.rpc
         self.meta: ClusterMetadata | None = None
+        self.last_meta: ClusterMetadata | None = None
         self.error: KvorumError | None = None
         self._target = target
         self._rpc = rpc
@@ -305,6 +309,7 @@ class MetadataRefresher:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._crash: Exception | None = None
         self._refresh_requested = asyncio.Event()
+        self._creation_requested = asyncio.Event()
         self._attempted = asyncio.Condition()
         self._closed = False
         self._older_since = math.inf
@@ -326,17 +331,36 @@ class MetadataRefresher:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._refresh_requested.set)
 
-    async def get(self, timeout_s: float) -> ClusterMetadata:
-        """Return the metadata or raise why there is none, waiting for the first attempt only."""
+    async def get(self, timeout_s: float, *, is_write: bool = False) -> ClusterMetadata:
+        """Return the metadata or raise why there is none, waiting for the first attempt only.
+
+        For a write, it also creates the namespace if that was deleted.
+        """
         self.start()
-        if self.meta is None and self.error is None:
+        if is_write and self._is_deleted:
+            await self._create(timeout_s)
+        elif self.meta is None and self.error is None:
             await self._wait(timeout_s)
         return self._result()
+
+    @property
+    def _is_deleted(self) -> bool:
+        """Whether the last refresh did not find a namespace that this client may create."""
+        return self._target.create and isinstance(self.error, NamespaceNotFoundError)
+
+    async def _create(self, timeout_s: float) -> None:
+        """Have the next refresh create the namespace, and wait for it."""
+        if not self._bootstrap.should_create:  # only the first request skips the backoff
+            self._bootstrap.should_create = True
+            self._creation_requested.set()
+        await self._wait(timeout_s)
 
     async def connect(self, timeout_s: float) -> ClusterMetadata:
         """Like `get`, but wait through retries until a permanent error or the timeout."""
         self.start()
         deadline = time.monotonic() + timeout_s
+        if self._is_deleted:
+            await self._create(timeout_s)
         while self.meta is None and not (self._closed or self._crash or is_permanent(self.error)):
             left = deadline - time.monotonic()
             if left <= 0:
@@ -356,11 +380,13 @@ class MetadataRefresher:
         meta: ClusterMetadata,
         deadline: float,
         attempt: Callable[[ClusterMetadata], Awaitable[T]],
+        *,
+        is_write: bool = False,
     ) -> T:
         """Run `attempt`, repeating it with newer metadata while its slot has another owner.
 
         It is also repeated on a node that has not applied a new namespace yet. If the namespace
-        was deleted, the refresh reports that or creates it again.
+        was deleted, the refresh reports that or, for a write, creates it again.
         """
         for retry in range(_REDIRECTS_MAX):
             try:
@@ -368,20 +394,20 @@ class MetadataRefresher:
             except (NotOwnerError, NamespaceNotFoundError):
                 if time.monotonic() >= deadline:
                     raise
-                meta = await self._newer_metadata(meta, deadline, retry)
+                meta = await self._newer_metadata(meta, deadline, retry, is_write=is_write)
         return await attempt(meta)
 
     async def refresh_for_retry(
-        self, meta: ClusterMetadata, deadline: float, retry: int
+        self, meta: ClusterMetadata, deadline: float, retry: int, *, is_write: bool = False
     ) -> ClusterMetadata | None:
         """Return the metadata for retry number `retry` after a stale-map error; None to stop."""
         if retry < (_REDIRECTS_MAX if meta.strong else 1) and time.monotonic() < deadline:
             with contextlib.suppress(KvorumError):
-                return await self._newer_metadata(meta, deadline, retry)
+                return await self._newer_metadata(meta, deadline, retry, is_write=is_write)
         return None
 
     async def _newer_metadata(
-        self, meta: ClusterMetadata, deadline: float, retry: int
+        self, meta: ClusterMetadata, deadline: float, retry: int, *, is_write: bool
     ) -> ClusterMetadata:
         """Return metadata newer than `meta`, or the current one if none arrives in time.
 
@@ -393,7 +419,9 @@ class MetadataRefresher:
         wait_s = max(deadline - time.monotonic(), 0.0)
         if meta.strong and retry < _REDIRECTS_MAX - 1:
             wait_s = min(wait_s, _REDIRECT_WAIT_S * 2**retry)
-        return await self.refresh(wait_s)
+        with contextlib.suppress(NamespaceNotFoundError):  # `get` handles it
+            return await self.refresh(wait_s)
+        return await self.get(max(deadline - time.monotonic(), 0.0), is_write=is_write)
 
     async def fetch_topology(self) -> cluster_pb2.GetTopologyResponse:
         """Fetch the raw cluster map."""
@@ -463,6 +491,7 @@ class MetadataRefresher:
         is_watching = was_requested = False
         while True:
             self._refresh_requested.clear()
+            self._creation_requested.clear()
             known = self.meta
             try:
                 self._stats.topology_refreshes += 1
@@ -480,7 +509,9 @@ class MetadataRefresher:
             async with self._attempted:
                 self._attempted.notify_all()
             # The backoff limits the refresh rate, however many errors arrive.
-            await asyncio.sleep(backoff.next_s())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(backoff.next_s()):
+                    await self._creation_requested.wait()
             was_requested = await self._wait_for_refresh()
 
     def _is_rebuilt(self, found: ClusterMetadata) -> bool:
@@ -546,7 +577,7 @@ class MetadataRefresher:
             meta = replace(meta, map=newest, hot=known.hot, mirrors=known.mirrors)
             if meta.root == known.root:
                 meta = replace(meta, key_cache=known.key_cache)
-        self.meta = self._with_edges(meta)
+        self.meta = self.last_meta = self._with_edges(meta)
         self._bulk.update_members(self.meta)
 
     async def _update_connections(self, nodes: Collection[Member]) -> None:

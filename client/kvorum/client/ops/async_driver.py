@@ -52,7 +52,7 @@ from kvorum.client.transport.messages import LookupQuery, PutContext
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, NamespaceNotFoundError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import OpaqueKeys
 from kvorum.core.miss_reason import MissReason
@@ -299,7 +299,8 @@ class AsyncDriver:
     async def _store_all(self, call: StoreCall) -> list[StoredBlock]:
         try:
             self._record_failed_attempts(call.failures)
-            meta = await self._refresher.get(max(call.deadline - time.monotonic(), 0.0))
+            left_s = max(call.deadline - time.monotonic(), 0.0)
+            meta = await self._refresher.get(left_s, is_write=True)
         except KvorumError as error:
             self._keep_results(
                 call, [StoredBlock(at, StoreOutcome.REFUSED, error) for at in call.remaining()]
@@ -312,7 +313,8 @@ class AsyncDriver:
         while stale := [
             at for at, one in call.results.items() if isinstance(one.error, STALE_MAP_ERRORS)
         ]:
-            if (new := await self._refresh_for_retry(meta, call.deadline, attempt)) is None:
+            new = await self._refresh_for_retry(meta, call.deadline, attempt, is_write=True)
+            if new is None:
                 break
             meta, attempt = new, attempt + 1
             self._keep_results(call, await self._put(meta, call, sorted(stale)))
@@ -397,17 +399,19 @@ class AsyncDriver:
         unconfirmed: set[str] | None = None,
     ) -> int:
         """Delete a prompt's blocks from `first_block` on; see `BlockOps.delete`."""
-        meta, deadline = await self.begin()
-        chain = meta.chain(tokens, extras)
-        self.planner.record_change(meta, chain, time.monotonic())
-        with self.recording.record_delete(meta, chain.keys[first_block:]):
-            return await self.with_redirects(
-                meta,
-                deadline,
-                lambda meta: self._block_ops.delete(
-                    meta, block_ids(meta, tokens, extras)[first_block:], deadline, unconfirmed
-                ),
-            )
+        with self.unless_deleted():
+            meta, deadline = await self.begin()
+            chain = meta.chain(tokens, extras)
+            self.planner.record_change(meta, chain, time.monotonic())
+            with self.recording.record_delete(meta, chain.keys[first_block:]):
+                return await self.with_redirects(
+                    meta,
+                    deadline,
+                    lambda meta: self._block_ops.delete(
+                        meta, block_ids(meta, tokens, extras)[first_block:], deadline, unconfirmed
+                    ),
+                )
+        return 0
 
     async def touch(self, hit: Hit, lease_s: float) -> int:
         """Renew the lease of a hit and return how many blocks are present; never raises."""
@@ -422,23 +426,34 @@ class AsyncDriver:
         self, tokens: Prompt, extras: KeyExtras | None, *, pinned: bool, first_block: int = 0
     ) -> int:
         """Pin or unpin a prompt's blocks from `first_block` on; return how many are present."""
-        meta, deadline = await self.begin()
-        return await self.with_redirects(
-            meta,
-            deadline,
-            lambda meta: self._block_ops.pin(
-                meta, block_ids(meta, tokens, extras)[first_block:], deadline, pinned=pinned
-            ),
-        )
+        with self.unless_deleted():
+            meta, deadline = await self.begin()
+            return await self.with_redirects(
+                meta,
+                deadline,
+                lambda meta: self._block_ops.pin(
+                    meta, block_ids(meta, tokens, extras)[first_block:], deadline, pinned=pinned
+                ),
+            )
+        return 0
 
     async def stat(
         self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency
     ) -> list[BlockStat]:
         """Describe the blocks of a prompt."""
-        meta, deadline = await self.begin()
-        return await self._block_ops.stat(
-            meta, block_ids(meta, tokens, extras), deadline, consistency
-        )
+        with self.unless_deleted():
+            meta, deadline = await self.begin()
+            blocks = block_ids(meta, tokens, extras)
+            return await self._block_ops.stat(meta, blocks, deadline, consistency)
+        keys = await self.keys(tokens, extras)
+        return [BlockStat(at, key, MissReason.NEVER_STORED) for at, key in enumerate(keys)]
+
+    async def keys(self, tokens: Prompt, extras: KeyExtras | None) -> list[bytes]:
+        """Return the block keys of a prompt, even if the namespace was deleted."""
+        with self.unless_deleted():
+            await self.begin()
+        meta = self._refresher.last_meta or (await self.begin())[0]
+        return list(meta.chain(tokens, extras).keys)
 
     async def topology(self) -> Topology:
         """Fetch the current cluster map."""
@@ -463,8 +478,16 @@ class AsyncDriver:
         self.codec.close()
         self.recording.close()
 
-    async def begin(self) -> tuple[ClusterMetadata, float]:
+    def unless_deleted(self) -> contextlib.AbstractContextManager[None, bool]:
+        """Return a context that ends early if the namespace was deleted.
+
+        To a client whose next store would create it again, the namespace is merely empty.
+        """
+        errors = (NamespaceNotFoundError,) if self._target.create else ()
+        return contextlib.suppress(*errors)
+
+    async def begin(self, *, is_write: bool = False) -> tuple[ClusterMetadata, float]:
         """Return the metadata and the deadline for a call that starts now."""
         deadline_s = self._settings.call_deadline_s
         deadline = time.monotonic() + deadline_s
-        return await self._refresher.get(deadline_s), deadline
+        return await self._refresher.get(deadline_s, is_write=is_write), deadline

@@ -38,8 +38,7 @@ class ChainOps:
     def keys(self, tokens: Tokens, extras: KeyExtras | str | bytes | None) -> list[bytes]:
         """Return the keys of a prompt's full blocks."""
         ids, checked = token_array(tokens), check_extras(extras)
-        meta, _ = self._run(AsyncDriver.begin)
-        return list(meta.chain(ids, checked).keys)
+        return self._run(lambda driver: driver.keys(ids, checked))
 
     def prefetch(self, keys: Sequence[bytes], lease_s: float) -> Hit:
         """Lease the longest stored prefix and read it, which promotes blocks from the cold tier."""

@@ -152,6 +152,8 @@ class Housekeeper:
             ).encode()
             result = await control.submit(Kind.BOOTSTRAP, body, _CALL_S)
             _LOG.info("control group bootstrapped: outcome=%s", result.outcome.name)
+        if control.machine.namespaces.forgotten:
+            return  # a missing namespace may have been deleted so long ago that it has no tombstone
         for spec in self._namespaces:
             if control.machine.namespaces.table.get(_key(spec)) is None:
                 await control.submit(Kind.CREATE_NAMESPACE, _created(spec), _CALL_S)

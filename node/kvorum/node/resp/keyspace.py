@@ -96,6 +96,8 @@ class Keyspace:
                 failed[member.name] = error
 
         try:
+            if not await self._is_needed(name, operations):
+                return [Result()] * len(operations)
             while len(results) < len(operations):
                 created = (await self._record(name)).created
                 groups: defaultdict[Member | None, list[int]] = defaultdict(list)
@@ -153,6 +155,13 @@ class Keyspace:
             raise UnavailableError("this node has not synced with the control group yet")
         record = self._node.driver.record(name)
         return record is not None and not record.deleted
+
+    async def _is_needed(self, name: NamespaceId, operations: Sequence[Operation]) -> bool:
+        """Return False if the database was deleted and no operation would store a key in it."""
+        record = self._node.driver.record(name)
+        if record is None or not record.deleted:
+            return True
+        return any(one.action is Action.SET for one in operations)
 
     async def _record(self, name: NamespaceId) -> NamespaceRecord:
         """Return a database's namespace, which is created at its first use."""

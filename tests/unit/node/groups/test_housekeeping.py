@@ -11,13 +11,14 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome, Result, ShardMachine
+from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result, ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.node.groups import housekeeping
 from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.lifecycle import NodeIdentity
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement import ClusterMap, Member, NamespaceSpec, SlotMap
 from tests.integration.support.settling import eventually_async
+from tests.integration.support.values import OPAQUE
 from tests.unit.consensus.machines.proposing import block
 from tests.unit.consensus.machines.sharding import Shard
 
@@ -104,3 +105,26 @@ async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
     finally:
         task.cancel()
         await asyncio.wait([task])
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_purged(
+    *, is_purged: bool
+) -> None:
+    kinds: list[Kind] = []
+
+    async def submit(kind: Kind, *_: object) -> Result:
+        kinds.append(kind)
+        return Result(Outcome.OK)
+
+    machine = ControlMachine()
+    machine.namespaces.forgotten = int(is_purged)
+    groups = SimpleNamespace(control=SimpleNamespace(machine=machine, submit=submit))
+    map_store = SimpleNamespace(map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)))
+    housekeeper = Housekeeper(
+        cast("Any", groups), cast("Any", None), cast("Any", map_store),
+        (NamespaceSpec("default", "ns", OPAQUE, 1),),
+        NodeIdentity(MEMBER, 1, b""), cast("Any", None),
+    )  # fmt: skip
+    await housekeeper._bootstrap()
+    assert (Kind.CREATE_NAMESPACE in kinds) != is_purged

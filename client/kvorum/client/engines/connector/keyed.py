@@ -181,8 +181,8 @@ class KeyedStore:
 
     def block_keys(self, keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
         """Return the keys of the blocks of values that have this size; raises `KvorumError`."""
-        meta, _ = self.client.run(self.client.core.operations.begin())
-        return list(meta.chain(OpaqueKeys(_piece_names(keys, value_bytes), 0)).keys)
+        pieces = OpaqueKeys(_piece_names(keys, value_bytes), 0)
+        return self.client.run(self.client.core.operations.keys(pieces, None))
 
     def clear(self) -> None:
         """Invalidate every value of the namespace.

@@ -1,0 +1,74 @@
+"""A namespace that an operator deleted reads as empty, and only a write creates it again."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, MissReason, NamespacePolicy
+from kvorum.core.errors import NamespaceNotFoundError
+from tests.integration.client.conftest import LONG_TIMEOUTS, Case
+from tests.integration.node.rig import local_file, running
+from tests.integration.support.values import OPAQUE
+
+pytestmark = pytest.mark.slow
+
+CASE = Case(2)
+
+
+@pytest.fixture
+async def address() -> AsyncIterator[str]:
+    async with running(local_file()) as [node]:
+        yield node.address
+
+
+def open_client(address: str, tier: str = "eventual", *, create: bool = True) -> AsyncClient:
+    return AsyncClient(
+        address,
+        namespace="n",
+        fingerprint=OPAQUE,
+        policy=NamespacePolicy(tier=tier),
+        create=create,
+        settings=LONG_TIMEOUTS,
+    )
+
+
+@pytest.mark.parametrize("tier", ["eventual", "strong"])
+async def test_only_a_write_creates_a_deleted_namespace_again(address: str, tier: str) -> None:
+    async with open_client(address, tier) as client, AsyncAdmin(address) as admin:
+        await client.connect(20)
+        values = AsyncNamedValues(client)
+        await CASE.store(client)
+        await admin.delete("n")
+        assert await client.delete(CASE.tokens) == 0  # it waits for a refresh
+        assert await client.pin(CASE.tokens) == 0
+        assert not await client.lookup(CASE.tokens)
+        assert [one.reason for one in await client.stat(CASE.tokens)] == [
+            MissReason.NEVER_STORED
+        ] * 2
+        assert await values.get("name") is None
+        assert not (await values.delete("name")).applied
+        assert await values.list() == []
+        assert not await admin.namespaces()
+
+        # Each write, for a client that knows of the deletion and for one that does not.
+        for write in (lambda: CASE.store(client), lambda: values.put("name", b"value")):
+            for _ in range(2):
+                await write()
+                assert await admin.delete("n")
+            assert await client.delete(CASE.tokens) == 0
+        await client.connect(20)
+        assert len(await admin.namespaces()) == 1
+
+
+async def test_client_that_may_not_create_reports_the_deletion(address: str) -> None:
+    async with open_client(address) as owner, AsyncAdmin(address) as admin:
+        await owner.connect(20)
+        async with open_client(address, create=False) as client:
+            await client.connect(20)
+            await admin.delete("n")
+            with pytest.raises(NamespaceNotFoundError):
+                await client.delete(CASE.tokens)
+            assert not (await client.store(CASE.tokens, CASE.data)).stored
+            assert not await admin.namespaces()
