@@ -736,10 +736,13 @@ class DigestResponse(_message.Message):
     SUMS_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     HAS_ROOM_FIELD_NUMBER: _builtins.int
+    ROOM_BYTES_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
     """Blocks that it holds."""
     has_room: _builtins.bool
     """Whether it can take more blocks without evicting; if not, missing blocks are not sent."""
+    room_bytes: _builtins.int
+    """With `has_room`, the bytes that fit in the arena and in the quotas; 0 if unknown."""
     @_builtins.property
     def sums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each of 240 buckets, the sum of its blocks' hashes modulo 2^64; slot s is in bucket s %
@@ -752,10 +755,11 @@ class DigestResponse(_message.Message):
         sums: _abc.Iterable[_builtins.int] | None = ...,
         blocks: _builtins.int = ...,
         has_room: _builtins.bool = ...,
+        room_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "has_room", b"has_room", "sums", b"sums"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "has_room", b"has_room", "room_bytes", b"room_bytes", "sums", b"sums"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,9 +7,12 @@ import random
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from kvorum.node.replication.comparison import ReplicaComparer
+from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, callers, holds
@@ -18,6 +21,7 @@ from tests.integration.support.settling import eventually_async
 pytestmark = pytest.mark.slow
 
 DATA = random.Random(3).randbytes(MIB)
+LOCAL: dict[str, Any] = {"replicas": 1, "locality": "LOCALITY_WRITER", "local": True}
 
 
 async def test_repair_restores_blocks_dropped_from_the_replication_queue() -> None:
@@ -75,3 +79,48 @@ async def test_full_members_settle_deletes_and_conflicts_and_are_not_refilled(
 async def reads(caller: Caller, parts: list[Part], data: list[bytes]) -> bool:
     """Whether a node has these bytes under the keys of `parts`; empty bytes mean a miss."""
     return [bytes(got.data) for got in await caller.get_parts(parts)] == data
+
+
+async def test_repair_sends_only_what_fits_in_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Method: each member has two blocks of its own, under a quota of three and a half."""
+    async with running(local_file(2), NAMES[:2], repair_s=0.05) as nodes, callers(nodes) as both:
+        await eventually_async(lambda: not any(node.health.checks().not_ready for node in nodes))
+        await both[0].create(replicas=2, quota_bytes=7 * MIB // 2)
+        both[1].namespace = both[0].namespace
+        own = [[part(DATA), part(DATA)] for _ in nodes]
+        with monkeypatch.context() as patched:
+            for node, peer in zip(nodes, NAMES[1::-1], strict=True):
+                patched.setattr(node._replicator.streams[peer], "offer", lambda _: None)
+            for caller, parts in zip(both, own, strict=True):
+                await caller.put(parts)
+        digests = Mock(wraps=ReplicaComparer._fetch_digest)
+        monkeypatch.setattr(ReplicaComparer, "_fetch_digest", lambda *args: digests(*args))  # noqa: PLW0108  # a method
+        await eventually_async(lambda: digests.call_count > 60)
+        for caller, parts in zip(both, own, strict=True):
+            assert await reads(caller, parts, [DATA] * 2)
+            assert (await caller.status()).peers[0].payload_bytes == MIB
+
+
+async def test_idle_zone_stops_offering_blocks_that_the_other_evicts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Method: the other zone's pins leave room in its quota for one of two much-used blocks."""
+    async with running(local_file(2), NAMES[:2], repair_s=0.05) as nodes, callers(nodes) as both:
+        await eventually_async(lambda: not any(node.health.checks().not_ready for node in nodes))
+        one, other = both
+        await one.create(**LOCAL, quota_bytes=3 * MIB)
+        other.namespace = one.namespace
+        used, pinned = [part(DATA), part(DATA)], [part(DATA), part(DATA)]
+        monkeypatch.setattr(nodes[1]._replicator.streams[NAMES[0]], "offer", lambda _: None)
+        await one.put(used)
+        await other.put(pinned)
+        await other.on_blocks("Pin", pinned)
+        for block in used * 40:
+            await one.lookup([block.key])
+        offers = Mock(wraps=ZoneCopies.offer)
+        monkeypatch.setattr(ZoneCopies, "offer", lambda *args: offers(*args))  # noqa: PLW0108  # a method
+        sent = []
+        for count in (20, 40):
+            await eventually_async(lambda count=count: offers.call_count > count)
+            sent.append((await one.status()).peers[0].payload_bytes)
+        assert sent[0] == sent[1] > 0

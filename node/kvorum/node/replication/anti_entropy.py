@@ -8,12 +8,13 @@ missed deletes and conflicts, even with a peer that is too full to accept repair
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Final, NoReturn
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, NamespaceNotFoundError
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
@@ -126,7 +127,8 @@ class AntiEntropy:
         self._handoff.retain([record.id for record in records])
         try:
             for record in records:
-                await self._handoff.run_once(self._driver, record)
+                with _unless_deleted(record):
+                    await self._handoff.run_once(self._driver, record)
         except KvorumError as error:
             _LOG.info("handoff failed: %s", error)
 
@@ -145,11 +147,12 @@ class AntiEntropy:
             now_ms = self._driver.clock.now_ms()
             queued_since_ms = now_ms - stream.queue.lag(now_ms).ms
             count, slots = 0, self._shared_slots(stream, record)
-            async for found in comparer.missing(record.id, slots, periodic=True):
-                for block in found:
-                    if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
-                        await throttle.offer(stream, block)
-                        count += 1
+            with _unless_deleted(record):
+                async for found in comparer.missing(record.id, slots, periodic=True):
+                    for block in found:
+                        if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
+                            await throttle.offer(stream, block)
+                            count += 1
             if count:
                 name = stream.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
@@ -165,9 +168,10 @@ class AntiEntropy:
                 if not stream.connected:
                     return
                 slots = self._hot.slots if auditor is hot else self._shared_slots(stream, record)
-                async for block in auditor.audit_pages(record.id, slots):
-                    if self._served_slots.serves(block.slot):
-                        await throttle.offer(stream, block)
+                with _unless_deleted(record):
+                    async for block in auditor.audit_pages(record.id, slots):
+                        if self._served_slots.serves(block.slot):
+                            await throttle.offer(stream, block)
 
     async def _share_local(
         self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
@@ -178,9 +182,10 @@ class AntiEntropy:
         auditor.retain([record.id for record in records])
         for record in records:
             if stream.connected and not stream.is_draining:
-                async for _ in auditor.audit_pages(record.id, ALL_SLOTS):
-                    pass  # each zone keeps the group that it computed
-                await self._zone_copies.offer(record, stream, comparer, throttle)
+                with _unless_deleted(record):
+                    async for _ in auditor.audit_pages(record.id, ALL_SLOTS):
+                        pass  # each zone keeps the group that it computed
+                    await self._zone_copies.offer(record, stream, comparer, throttle)
 
     def _owns(self, slot: int) -> bool:
         """Whether this shard owns a slot.
@@ -208,6 +213,15 @@ class AntiEntropy:
             else:
                 slots += [slot for slot in self._hot.slots if slot % members == first]
         return slots
+
+
+@contextlib.contextmanager
+def _unless_deleted(record: NamespaceRecord) -> Iterator[None]:
+    """Skip a namespace that either node does not have, so that the round reaches the others."""
+    try:
+        yield
+    except NamespaceNotFoundError:
+        _LOG.debug("anti-entropy skipped: namespace=%s", record.id.name)
 
 
 def _lost(stream: ReplicationStream) -> int:

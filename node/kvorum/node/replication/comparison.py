@@ -15,8 +15,10 @@ A failed RPC raises `KvorumError`.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 import grpc.aio
@@ -44,6 +46,7 @@ from kvorum.node.engine.events import (
     Stat,
     slots_of,
 )
+from kvorum.node.engine.memory.allocator import granule_bytes
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.pins import PinSender
 from kvorum.placement import Member
@@ -127,9 +130,9 @@ class ReplicaComparer:
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Send the pins in `slots`, and yield the blocks that the peer lacks, pinned ones first.
 
-        A peer that is full gets only pinned blocks. Set `releasing` if this node is about to drop
-        the slots. Block age and the peer's free space are then ignored. For `periodic`, see
-        `PinSender.send`.
+        Apart from pinned blocks, a peer gets only what fits without an eviction. Set `releasing` if
+        this node is about to drop the slots. Block age and the peer's free space are then ignored.
+        For `periodic`, see `PinSender.send`.
         """
         pinned = set[bytes]()
         async for found in self.pins.send(namespace, slots, periodic=periodic):
@@ -146,6 +149,23 @@ class ReplicaComparer:
         theirs = await self._fetch_digest(namespace)
         if not theirs.has_room and not releasing:
             return
+        is_limited = theirs.room_bytes > 0 and not releasing
+        room_bytes = theirs.room_bytes
+        async for found in self._find_missing(namespace, slots, theirs, aged=releasing):
+            if not is_limited:
+                yield found
+                continue
+            totals = list(accumulate(granule_bytes(block.size_bytes) for block in found))
+            count = bisect_right(totals, room_bytes)
+            yield found[:count]
+            if count < len(found):
+                return
+            room_bytes -= totals[-1] if totals else 0
+
+    async def _find_missing(
+        self, namespace: NamespaceId, slots: Collection[int], theirs: NamespaceDigest, *, aged: bool
+    ) -> AsyncIterator[tuple[Replicate, ...]]:
+        """Yield the blocks in `slots` that a peer with this digest lacks; see `FindMissing`."""
         pending = deque(
             plan_sketches(await self._driver.apply(GetDigest(namespace)), theirs, slots)
         )
@@ -155,7 +175,7 @@ class ReplicaComparer:
                 sketch = bytes(_WIDTH_BYTES * planned.width)
                 if theirs.blocks:
                     sketch = await self._fetch_sketch(namespace, planned)
-                event = FindMissing(namespace, tuple(planned.slots), sketch, releasing)
+                event = FindMissing(namespace, tuple(planned.slots), sketch, aged)
                 found = await self._driver.apply(event)
             except TooLargeError:
                 found = None
@@ -254,7 +274,7 @@ class ReplicaComparer:
                 field="sums",
                 limit=f"{BUCKETS}",
             )
-        return NamespaceDigest(sums, response.blocks, response.has_room)
+        return NamespaceDigest(sums, response.blocks, response.has_room, response.room_bytes)
 
     async def _fetch_sketch(self, namespace: NamespaceId, planned: SketchRequest) -> bytes:
         buckets = {slot % BUCKETS for slot in planned.slots}

@@ -15,7 +15,7 @@ from kvorum.core import limits
 from kvorum.core.zone_prices import CopyBudget
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
-from kvorum.node.engine.events import NamespaceRecord, Refetch, Replicate, Stat
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Refetch, Replicate, Stat
 from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.replication.comparison import ReplicaComparer
@@ -42,6 +42,8 @@ class ZoneCopies:
         self._budget = CopyBudget(config.pinned_max or config.capacity_bytes // 2)
         self._copied_bytes = 0
         self._refused_pins = 0
+        # At the last complete offer to a peer: its incarnation, and the lookup hits here.
+        self._offered: dict[NamespaceId, dict[str, tuple[int, int]]] = {}
 
     def counters(self) -> dict[str, int]:
         """Return the bytes charged to the budget, and the pinned blocks that did not fit in it."""
@@ -76,8 +78,8 @@ class ZoneCopies:
         Raises:
             KvorumError: the comparison failed.
         """
-        counters = (await self._driver.status()).counters
-        self._budget.earn(restored_bytes(counters), self._prices.current)
+        status = await self._driver.status()
+        self._budget.earn(restored_bytes(status.counters), self._prices.current)
 
         async def send(block: Replicate, *, is_pinned: bool) -> bool:
             if fits := self._budget.allows(block.size_bytes, is_pinned=is_pinned):
@@ -88,6 +90,12 @@ class ZoneCopies:
         async for pinned in comparer.pins.send(record.id, ALL_SLOTS, periodic=True):
             for block in pinned:
                 self._refused_pins += not await send(block, is_pinned=True)
+        hits = {one.id: one.lookup_hits for one in status.namespaces}
+        self._offered = {name: self._offered.get(name, {}) for name in hits}
+        offered = self._offered.get(record.id, {})
+        state = stream.peer_incarnation, hits.get(record.id, 0)
+        if offered.get(stream.peer.name) == state:
+            return  # a full peer evicts copies, and would get them again in every round
         used = await self._driver.apply(ListMostUsed(record.id))
         if used and self._budget.allows(used[0].size_bytes, is_pinned=False):
             await stream.wait_acknowledged()  # queued blocks would look missing
@@ -95,7 +103,8 @@ class ZoneCopies:
             keys = {block.key async for found in lacking for block in found}
             for block in used:
                 if block.key in keys and not await send(block, is_pinned=False):
-                    break
+                    return
+            offered[stream.peer.name] = state
 
     def _charge(self, size_bytes: int) -> None:
         self._budget.spend(size_bytes)

@@ -537,7 +537,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         name = NamespaceId(request.tenant, request.namespace)
         held = await self._node.driver.apply(GetDigest(name))
         return replication_pb2.DigestResponse(
-            sums=held.sums, blocks=held.blocks, has_room=held.has_room
+            sums=held.sums, blocks=held.blocks, has_room=held.has_room, room_bytes=held.room_bytes
         )
 
     async def Outline(

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 
+from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.engine.events import NamespaceId, Policy, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue
@@ -19,6 +20,7 @@ from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.placement import ClusterMap, Member, SlotMap
 
 MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")
+DELETED = NamespaceId("default", "deleted")
 OTHER = Member("other", "a", 1, "other:1")
 
 
@@ -44,6 +46,7 @@ async def repairing(
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
     stream.offer = offered.put_nowait
     record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
+    gone = SimpleNamespace(id=DELETED, deleted=False, policy=Policy(2))
     made = partial(AntiEntropy, zone_copies=None)(
         cast(
             "Any",
@@ -67,7 +70,9 @@ async def repairing(
         ),
         cast(
             "Any",
-            SimpleNamespace(records=lambda: (record,), clock=SimpleNamespace(now_ms=lambda: 1)),
+            SimpleNamespace(
+                records=lambda: (gone, record), clock=SimpleNamespace(now_ms=lambda: 1)
+            ),
         ),
         cast("Any", None),
         cast("Any", SimpleNamespace(draining=False, identity=SimpleNamespace(member=MEMBERS[0]))),
@@ -120,3 +125,19 @@ async def test_repair_skips_slots_that_are_migrating(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(anti_entropy, "ReplicaComparer", LackingComparer)
     async with repairing(0.01, lambda: frozenset({"nc"})) as offered:
         assert (await offered.get()).slot == 3
+
+
+class DeletingComparer(LackingComparer):
+    """The peer has deleted the first namespace of a round."""
+
+    async def missing(self, *arguments: object, **_: object) -> AsyncIterator[Any]:
+        if arguments[0] == DELETED:
+            raise NamespaceNotFoundError("not found")
+        async for found in super().missing():
+            yield found
+
+
+async def test_deleted_namespace_does_not_end_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "ReplicaComparer", DeletingComparer)
+    async with repairing(0.01, lambda: frozenset({"nc"})) as offered:
+        await offered.get()

@@ -55,11 +55,13 @@ class NamespaceDigest(NamedTuple):
         blocks: number of blocks.
         has_room: whether blocks can be added without eviction. If not, missing blocks may have been
             evicted and would be again.
+        room_bytes: with `has_room`, how much fits in the arena and in the quotas; 0 if unknown.
     """
 
     sums: tuple[int, ...]
     blocks: int
     has_room: bool
+    room_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

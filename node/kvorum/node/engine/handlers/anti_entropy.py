@@ -42,7 +42,7 @@ from kvorum.node.engine.index.table import LIVE, NO_ROW, OVERWRITE
 from kvorum.node.engine.state import State
 
 _REPAIR_USAGE_PERCENT: Final = 90
-"""Arena usage up to which a node accepts repair of missing blocks."""
+"""Usage of the arena, the index and each quota up to which a node accepts repair."""
 
 
 class MigrationHandler:
@@ -133,6 +133,10 @@ def slot_mask(slots: Sequence[int]) -> NDArray[np.bool_]:
     return found
 
 
+def _is_full(used_bytes: int, limit_bytes: int) -> bool:
+    return 100 * used_bytes > _REPAIR_USAGE_PERCENT * limit_bytes
+
+
 class AntiEntropyHandler:
     """Computes digests and sketches, and compares them with a peer's."""
 
@@ -143,19 +147,30 @@ class AntiEntropyHandler:
         self._store = state.store
         self._tombstones = state.tombstones
         self._clock = state.clock
+        self._reservations = state.reservations
         self._capacity_bytes = state.settings.capacity_bytes
+        self._index_bytes_max = state.settings.index_bytes_max
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
         self._mirrored = state.context.mirrored
 
     def digest(self, event: GetDigest) -> NamespaceDigest:
         """Return the digest of a namespace."""
         namespace = self._namespaces.get(event.namespace)
-        used = 100 * self._parts.allocator.used_bytes
+        room_bytes = self._room_bytes(namespace)
         return NamespaceDigest(
-            tuple(namespace.sums.buckets),
-            len(namespace.rows),
-            used <= _REPAIR_USAGE_PERCENT * self._capacity_bytes,
+            tuple(namespace.sums.buckets), len(namespace.rows), room_bytes > 0, room_bytes
         )
+
+    def _room_bytes(self, namespace: Namespace) -> int:
+        """Return how much repair may add; 0 near any limit that makes this node evict."""
+        if _is_full(self._reservations.index_bytes_total, self._index_bytes_max):
+            return 0
+        usages = [
+            (sum(one.used_bytes for one in quota.namespaces), quota.limit_bytes)
+            for quota in self._reservations.quotas.of(namespace)
+        ]
+        usages.append((self._parts.allocator.used_bytes, self._capacity_bytes))
+        return min(0 if _is_full(used, limit) else limit - used for used, limit in usages)
 
     def sketch(self, event: GetSketch) -> bytes:
         """Return a sketch of some slots."""
@@ -175,15 +190,25 @@ class AntiEntropyHandler:
             if found is None:
                 return None
             rows = rows[np.isin(numbers, np.array(found.here, np.uint64))]
-        # Older blocks may have been deleted by a tombstone that this node missed and that has
-        # expired.
-        oldest_ms = 0 if event.aged else self._clock.now_ms - self._tombstone_ttl_ms
+        oldest_ms = 0 if event.aged else self._repairable_since_ms(namespace)
         clock = self._rows.clock
         return tuple(
             self._effect(namespace, row)
             for row in rows.tolist()
             if clock[row] >> COUNTER_BITS >= oldest_ms
         )
+
+    def _repairable_since_ms(self, namespace: Namespace) -> int:
+        """Return the time of the oldest store that a peer cannot have dropped on purpose.
+
+        An older block may have been deleted by a tombstone that this node missed and that has
+        expired. Or its idle TTL ended there: a new copy would start it again, and the two nodes
+        would keep repairing each other.
+        """
+        age_ms = self._tombstone_ttl_ms
+        if idle_ttl_ms := namespace.record.policy.idle_ttl_ms:
+            age_ms = min(age_ms, idle_ttl_ms)
+        return self._clock.now_ms + self._clock.skew_ms - age_ms
 
     def page(self, event: ListBlocks) -> Page:
         """Return the next blocks of some slots, in the order of their rows."""

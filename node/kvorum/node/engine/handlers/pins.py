@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+
 from kvorum.core import limits
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinPage, PinResults
+from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
 from kvorum.node.engine.handlers.validation import check_keys
+from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.state import State
 
 
@@ -15,6 +20,7 @@ class PinHandler:
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
         self._pins = state.pins
+        self._quotas = state.reservations.quotas
         self._clock = state.clock
 
     def page(self, event: ListPins) -> PinPage:
@@ -40,4 +46,19 @@ class PinHandler:
                 found.lacking.append(at)
             elif (unpinned := self._pins.unpinned_at(namespace, mark.key)) >= mark.clock:
                 found.unpinned[at] = unpinned
-        return found
+        return found._replace(lacking=self._within_quotas(namespace, event.marks, found.lacking))
+
+    def _within_quotas(
+        self, namespace: Namespace, marks: Sequence[PinMark], lacking: list[int]
+    ) -> list[int]:
+        """Return those of the `lacking` marks whose blocks fit in the quotas after evictions.
+
+        The peer would send the others in every round, and each would be rejected.
+        """
+        for quota in self._quotas.of(namespace):
+            if not lacking or quota.has_room(sum(marks[at].size_bytes for at in lacking)):
+                continue
+            room_bytes = quota.limit_bytes - sum(map(self._pins.pinned_bytes, quota.namespaces))
+            totals = list(accumulate(marks[at].size_bytes for at in lacking))
+            lacking = lacking[: bisect_right(totals, room_bytes)]
+        return lacking

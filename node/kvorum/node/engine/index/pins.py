@@ -136,6 +136,12 @@ class PinTable:
         unpinned = 0 if known is None or known.pinned else known.clock
         return max(unpinned, self._tombstones.latest(namespace, key))
 
+    def pinned_bytes(self, namespace: Namespace) -> int:
+        """Return the arena memory of a namespace's pinned blocks. It visits every mark."""
+        marks = self._marks.get(namespace.number) or _Marks()
+        rows = (namespace.rows[mark.key] for mark in marks.by_key.values() if mark.pinned)
+        return sum(self._parts.arena_bytes(self._rows.run[row]) for row in rows)
+
     def page(self, namespace: Namespace, slots: Collection[int], after: int) -> PinPage:
         """Return the marks in `slots` among the next `PINS_MAX` changes after serial `after`."""
         marks = self._marks.get(namespace.number) or _Marks()

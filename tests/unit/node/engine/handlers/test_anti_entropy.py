@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvorum.core import limits
@@ -14,8 +16,14 @@ from kvorum.node.engine.events import (
     FindMissing,
     GetDigest,
     GetSketch,
+    MergePins,
     NamespaceDigest,
     NamespaceId,
+    Pin,
+    PinMark,
+    Policy,
+    SetQuota,
+    Touch,
 )
 from kvorum.node.engine.handlers import anti_entropy
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
@@ -112,3 +120,51 @@ def test_unknown_namespace_or_invalid_slot_cannot_be_compared() -> None:
     for slots in ((-1,), (limits.SLOTS,)):
         with pytest.raises(InvalidArgumentError):
             engine().handle(GetSketch(CHAT, slots, 64), 0)
+
+
+@pytest.mark.parametrize("scope", ["namespace", "tenant"])
+def test_digest_reports_the_room_that_a_quota_leaves(scope: str) -> None:
+    made = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    define(made, "chat", Policy(2, quota_bytes=4 * PAGE if scope == "namespace" else 0))
+    define(made, "other")
+    if scope == "tenant":
+        made.handle(SetQuota("t", 5 * PAGE), 0)
+    put(made, "other", "x")
+    for word in words("abc"):
+        put(made, "chat", word)
+    assert (digest(made).has_room, digest(made).room_bytes) == (True, PAGE)
+    put(made, "chat", "abcd")
+    assert not digest(made).has_room
+
+
+def test_node_whose_index_is_full_has_no_room() -> None:
+    used = engine("abc").status().index_bytes
+    made = Engine(EngineSettings(capacity_bytes=64 * PAGE, index_bytes_max=used * 10))
+    define(made, "chat")
+    for word in "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ":
+        put(made, "chat", word)
+    assert digest(made).blocks < 52
+    assert not digest(made).has_room
+
+
+def test_block_that_may_have_expired_idle_on_the_peer_is_not_repaired() -> None:
+    made = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    define(made, "chat", Policy(2, idle_ttl_ms=1_000))
+    put(made, "chat", "a")
+    compare = FindMissing(CHAT, ALL_SLOTS, bytes(8 * 36))
+    assert made.handle(compare, 900)[0]
+    made.handle(Touch(CHAT, fingerprint().digest(), (key_of("a"),), 0), 900)
+    assert made.handle(compare, 1_500)[0] == ()
+    assert made.handle(replace(compare, aged=True), 1_500)[0]
+
+
+def test_pinned_block_is_not_requested_if_pins_fill_the_quota() -> None:
+    made = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    define(made, "chat", Policy(2, quota_bytes=2 * PAGE))
+    for word in "ab":
+        put(made, "chat", word)
+    made.handle(Pin(CHAT, fingerprint().digest(), (key_of("a"),), pinned=True), 1)
+    marks = tuple(PinMark(key_of(x), item(x).slot, 1, pinned=True, size_bytes=PAGE) for x in "xy")
+    record = made.namespace(CHAT)
+    assert record is not None
+    assert made.handle(MergePins(CHAT, record.created, marks), 1)[0].lacking == [0]
