@@ -18,6 +18,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.parsing.documents import parse_toml
 from kvorum.core.parsing.values import (
     is_loopback_host,
@@ -72,7 +73,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "pipe_entries_max": (2, 1 << 24),
     "window": (limits.FRAME_BYTES, 1 << 40),
     "repair_s": (0.05, 3_600.0),
-    "repair_max": (0, 1 << 40),
+    "repair_max": (0, UNLIMITED_BYTES_PER_S),
     "heal_after_s": (0.0, 86_400.0),
     "spread_max": (0, 1 << 40),
     "scrub_max": (0, 1 << 40),
@@ -203,7 +204,8 @@ class NodeConfig:
         pipe_compression: compression of raw blocks during replication: "on", "off", or "auto" for
             peers that are in another zone and on another machine. See docs/design/replication.md.
         repair_s: interval between anti-entropy rounds with the other members of the shard.
-        repair_max: bytes per second for anti-entropy repair; 0 disables repair.
+        repair_max: most bytes per second for repair and refill; 0 disables both. Below it, the rate
+            rises until clients are delayed. See docs/design/replication.md.
         heal_after_s: time without a heartbeat response after which other members of the shard hold
             a member's copies until it returns; 0 disables this, as does disabling repair.
         spread_max: bytes per second for fetching extra copies of blocks in hot slots from
@@ -273,7 +275,7 @@ class NodeConfig:
     window: int = 32 * _MIB
     pipe_compression: str = "auto"
     repair_s: float = 10.0
-    repair_max: int = 64 * _MIB
+    repair_max: int = UNLIMITED_BYTES_PER_S
     heal_after_s: float = 30.0
     spread_max: int = 32 * _MIB
     scrub_max: int = 16 * _MIB

@@ -185,6 +185,7 @@ class Node:
                 self._membership,
             ),
             self._monitor,
+            self._replicator.throttle,
         )
         self._groups.raft.is_peer_token = self._authenticator.is_peer_token
         self._routes: dict[str, Route] = {}

@@ -222,7 +222,7 @@ class GetMovesResponse(_message.Message):
     eta_s: _builtins.float
     """Remaining seconds at the rate so far; absent if it cannot be estimated yet."""
     bytes_per_s: _builtins.int
-    """The rate limit of all copies together."""
+    """The rate limit of all copies together; 2^40 if none was set."""
     driver: _builtins.str
     """Which node drives the moves; empty if none does."""
     @_builtins.property
@@ -550,6 +550,12 @@ class GetPaceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    SENT_BYTES_FIELD_NUMBER: _builtins.int
+    sender: _builtins.str
+    """The caller's member name; the receiver divides its rate among the names that it has just seen."""
+    sent_bytes: _builtins.int
+    """Payload in bytes that the caller has queued for this node since its previous request."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -558,10 +564,12 @@ class GetPaceRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
+        sender: _builtins.str = ...,
+        sent_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "sender", b"sender", "sent_bytes", b"sent_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -574,16 +582,20 @@ class GetPaceResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SHARE_FIELD_NUMBER: _builtins.int
+    BYTES_PER_S_FIELD_NUMBER: _builtins.int
     share: _builtins.float
-    """The share of the rate limit that it accepts, from 1/16 to 1."""
+    """For releases up to 0.3: the share of the rate limit that it accepts, from 1/16 to 1."""
+    bytes_per_s: _builtins.int
+    """The rate that it accepts from the caller; 0 from releases up to 0.3."""
     def __init__(
         self,
         *,
         share: _builtins.float = ...,
+        bytes_per_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["share", b"share"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_s", b"bytes_per_s", "share", b"share"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

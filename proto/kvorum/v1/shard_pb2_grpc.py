@@ -281,7 +281,7 @@ class MoveServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetPace(self, request, context):
-        """Returns how fast a node can receive migrated blocks without delaying its clients.
+        """Returns how fast a node can receive refill, repair and migration without delaying its clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

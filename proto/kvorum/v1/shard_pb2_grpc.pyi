@@ -107,7 +107,7 @@ class MoveServiceStub:
     Leave: _grpc.UnaryUnaryMultiCallable[_shard_pb2.LeaveRequest, _shard_pb2.LeaveResponse]
     """Drops the slots of another shard once that shard has all their data."""
     GetPace: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]
-    """Returns how fast a node can receive migrated blocks without delaying its clients."""
+    """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
 
 @_typing.type_check_only
 class MoveServiceAsyncStub(MoveServiceStub):
@@ -121,7 +121,7 @@ class MoveServiceAsyncStub(MoveServiceStub):
     Leave: _aio.UnaryUnaryMultiCallable[_shard_pb2.LeaveRequest, _shard_pb2.LeaveResponse]  # type: ignore[assignment]
     """Drops the slots of another shard once that shard has all their data."""
     GetPace: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]  # type: ignore[assignment]
-    """Returns how fast a node can receive migrated blocks without delaying its clients."""
+    """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
 
 class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
@@ -150,6 +150,6 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _shard_pb2.GetPaceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_shard_pb2.GetPaceResponse, _abc.Awaitable[_shard_pb2.GetPaceResponse]]:
-        """Returns how fast a node can receive migrated blocks without delaying its clients."""
+        """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -31,7 +31,7 @@ from kvorum.consensus.machines.control import migrations as machine_moves
 from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.core.pacing.adaptive_rate import IDLE_S
+from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S, IDLE_S
 from kvorum.node import Node
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import FindMissing, NamespaceId
@@ -235,25 +235,27 @@ async def test_slot_migrations_complete_and_cancel_under_load() -> None:
         await load.fetch(load.prompts)
 
 
+def is_slowed(throttle):
+    return throttle._rate.bytes_per_s < IDLE_BYTES_PER_S
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("busy_shard", [None, 0, 1], ids=["idle", "source", "target"])
 async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard):
-    """Method: a node reports the rate of its latest copy; the limit is too high to matter."""
-    limit, file = 1 << 36, founding()
+    """Method: a node reports the rate of its latest copy."""
+    file = founding()
     async with cluster(file) as (rig, load):
         throttles = [node._migration.throttle for node in rig.nodes]
         sources = [node._lifecycle.identity.member.shard == 0 for node in rig.nodes]
         await asyncio.sleep(IDLE_S)  # since the stores
-        await eventually_async(
-            lambda: all(one._rate.share == 1 for one in throttles), deadline_s=TIMEOUT_S
-        )
+        await eventually_async(lambda: not any(map(is_slowed, throttles)), deadline_s=TIMEOUT_S)
         busy = [m.address for m in file.map.members if m.shard == busy_shard]
         async with working(Lookups(busy)):
             await eventually_async(
-                lambda: sum(one._rate.share < 1 for one in throttles) == len(busy),
+                lambda: sum(map(is_slowed, throttles)) == len(busy),
                 deadline_s=TIMEOUT_S,
             )
-            await rig.shards.rebalance(add=[1], bytes_per_s=limit)
+            await rig.shards.rebalance(add=[1])
             senders = list(itertools.compress(throttles, sources))
             await eventually_async(
                 lambda: all(one.counters()["move_bytes_per_s"] for one in senders),
@@ -261,7 +263,7 @@ async def test_the_throttle_slows_a_copy_only_for_a_node_with_clients(busy_shard
             )
             rates = [one.counters()["move_bytes_per_s"] for one in senders]
             await rig.over()
-        assert all((rate < limit // 2) == bool(busy) for rate in rates), rates
+        assert all((rate < IDLE_BYTES_PER_S // 4) == bool(busy) for rate in rates), rates
         await rig.check_places()
         await load.fetch(load.prompts)
 

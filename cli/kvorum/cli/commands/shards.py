@@ -24,6 +24,7 @@ from kvorum.client import AsyncAdmin
 from kvorum.client.admin.shards import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.parsing.values import parse_size
 
 POLL_S: Final = 1.0
@@ -141,7 +142,7 @@ def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
 @admin_options
 @common_options
 def throttle(*, size: str, connection: Connection, as_json: bool) -> None:
-    """Limit all copies together to SIZE bytes per second, such as 64MiB."""
+    """Limit all copies together to SIZE bytes per second, such as 64MiB; 1TiB for no limit."""
     bytes_per_s = parse_size(size, "size")
     run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
     text = f"moves may copy {format_size(bytes_per_s)} per second"
@@ -245,7 +246,8 @@ def _described(moves: Moves) -> str:
     if moves.moved + moves.cancelled < moves.slots:
         eta = "not known yet" if moves.eta_s is None else f"{moves.eta_s:.0f} s"
         parts.append(f"time left: {eta}")
-        parts.append(f"at most {format_size(moves.bytes_per_s)} per second")
+        if moves.bytes_per_s < UNLIMITED_BYTES_PER_S:
+            parts.append(f"at most {format_size(moves.bytes_per_s)} per second")
     if not moves.is_over:
         parts.append(f"driver: {moves.driver or 'none'}")
     lines = [", ".join(parts)]

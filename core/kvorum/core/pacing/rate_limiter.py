@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+UNLIMITED_BYTES_PER_S: Final = 1 << 40
+"""The highest rate limit, which no node reaches."""
+
 
 class RateLimiter:
     """A token bucket that starts empty and may go into debt. The caller sleeps.

@@ -69,9 +69,7 @@ class HealthMonitor:
 
     def __init__(self, node: HealthContext, probes: GrpcProbes) -> None:
         config, served, channels = node.config, node.served_slots, node.channels
-        self.backfill = Backfill(
-            config, served, node.replicator, node.driver, channels, node.lifecycle
-        )
+        self.backfill = Backfill(served, node.replicator, node.driver, channels, node.lifecycle)
         self._refill = Refill(
             config, served, node.driver, channels, node.lifecycle, node.membership
         )

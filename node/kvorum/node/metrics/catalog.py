@@ -498,6 +498,11 @@ _REPLICATION: Final = (
         "The rate that the adaptive throttle allows this node's latest copy; 0 without one.",
         "move_bytes_per_s",
     ),
+    _counter(
+        "throttle_rate_bytes_per_second",
+        "The rate that the node allows refill, repair and migration together; 0 without them.",
+        "throttle_bytes_per_s",
+    ),
 )
 
 _COST: Final = (

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.commands import set_policy
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
@@ -16,8 +17,6 @@ from kvorum.node.groups import Groups
 from kvorum.node.lifecycle import Lifecycle
 
 POLICY: Final = "moves.bytes_per_s"
-BYTES_PER_S: Final = 128 << 20
-"""The default rate limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +35,7 @@ class MigrationContext:
 def rate_limit_of(machine: ControlMachine) -> int:
     """Return the rate limit in bytes per second, shared by all migrations."""
     entry = machine.values.policies.get(POLICY.encode())
-    return BYTES_PER_S if entry is None else int.from_bytes(entry.value, "little")
+    return UNLIMITED_BYTES_PER_S if entry is None else int.from_bytes(entry.value, "little")
 
 
 def set_throttle(bytes_per_s: int) -> bytes:

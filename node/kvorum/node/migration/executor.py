@@ -20,7 +20,6 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import (
     DropSlots,
@@ -32,10 +31,10 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
 )
 from kvorum.node.migration.context import MigrationContext
-from kvorum.node.migration.throttle import MigrationThrottle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.replicator import new_queue
-from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.placement import Batch, Member, MoveStep
 from kvorum.placement.moves import Fence
 from kvorum.v1 import shard_pb2
@@ -192,9 +191,9 @@ class ShardCopier:
     """Sends another shard the blocks and tombstones that it lacks."""
 
     def __init__(
-        self, context: MigrationContext, streams: MigrationStreams, throttle: MigrationThrottle
+        self, context: MigrationContext, streams: MigrationStreams, throttle: NodeThrottle
     ) -> None:
-        self._migration_throttle = throttle
+        self._node_throttle = throttle
         self._context = context
         self._served_slots = context.standing
         self._driver = context.driver
@@ -227,11 +226,9 @@ class ShardCopier:
             KvorumError: a member is unreachable, or `request.check` raised.
         """
         own, entries = self._context.lifecycle.identity.member, 0
-        throttle, loop = (
-            BackfillThrottle(self._context.config, request.bytes_per_s),
-            asyncio.get_running_loop(),
-        )
-        ends_s, limiter = loop.time() + WORK_S, RateLimiter(request.bytes_per_s)
+        throttle = BackfillThrottle(self._context.config, request.bytes_per_s, self._node_throttle)
+        loop = asyncio.get_running_loop()
+        ends_s = loop.time() + WORK_S
         members = [
             one
             for one in self._live_members(request.shard)
@@ -241,14 +238,10 @@ class ShardCopier:
         missing_blocks, more = self._passes.pop(name, None) or self._pass(members, request), False
         try:
             async for member, block in missing_blocks:
-                limiter.bytes_per_s = await self._migration_throttle.rate_to(
-                    member, request.bytes_per_s
-                )
                 request.check()
-                due_s = loop.time() + limiter.reserve(block.size_bytes, loop.time())
                 await throttle.offer(self._streams.stream_to(member), block)
-                if (wait_s := due_s - loop.time()) > _POLL_S:  # shorter waits carry over
-                    await asyncio.sleep(min(wait_s, WORK_S))  # the call must not time out
+                allowed = min(request.bytes_per_s, self._node_throttle.rate_to(member))
+                self._node_throttle.record_migration(allowed)
                 entries += 1
                 if more := loop.time() >= ends_s:
                     break

@@ -14,17 +14,27 @@ from kvorum.node.migration.executor import (
     ShardCopier,
 )
 from kvorum.node.migration.strong import RemoteShards, StrongMigrator
-from kvorum.node.migration.throttle import MigrationThrottle
+from kvorum.node.replication.throttle import NodeThrottle
 from kvorum.node.reporting.monitor import Monitor
 
 
 class MigrationHost:
-    """Owns a node's migration components. Without a `monitor`, its throttle does not adapt."""
+    """Owns a node's migration components, and runs the node's `throttle`.
 
-    def __init__(self, ground: MigrationContext, monitor: Monitor | None = None) -> None:
+    Without a `monitor`, the throttle does not adapt.
+    """
+
+    def __init__(
+        self,
+        ground: MigrationContext,
+        monitor: Monitor | None = None,
+        throttle: NodeThrottle | None = None,
+    ) -> None:
         context = ground  # the parameter's name was released in 0.1.0
         self.streams = MigrationStreams(context)
-        self.throttle = MigrationThrottle(context)
+        self.throttle = throttle or NodeThrottle(
+            context.config, context.channels, context.lifecycle
+        )
         self._monitor = monitor
         copier = ShardCopier(context, self.streams, self.throttle)
         self.executor = MigrationExecutor(context, copier)
@@ -41,6 +51,6 @@ class MigrationHost:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
             if self._monitor is not None:
-                group.create_task(self.throttle.run(self._monitor), name="migration throttle")
+                group.create_task(self.throttle.run(self._monitor), name="throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

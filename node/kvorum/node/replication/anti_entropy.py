@@ -25,7 +25,8 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.node.replication.zone_copies import ALL_SLOTS, ZoneCopies
 from kvorum.node.runtime import wait_for_event
 
@@ -52,7 +53,7 @@ class AntiEntropy:
     ) -> None:
         self._zone_copies = zone_copies
         self._interval_s = config.repair_s
-        self._throttle = BackfillThrottle(config, config.repair_max) if config.repair_max else None
+        self._throttle = replicator.repair_throttle
         self._served_slots = served_slots
         self._driver = driver
         self._lifecycle = lifecycle

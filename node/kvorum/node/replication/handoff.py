@@ -35,7 +35,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.replication_queue import REFUSALS_MAX
 from kvorum.node.replication.comparison import ReplicaComparer
-from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.placement import Member
 
 TRIES_MAX: Final = 8

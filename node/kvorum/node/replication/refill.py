@@ -27,7 +27,7 @@ from kvorum.node.replication.anti_entropy import is_spread
 from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
 from kvorum.node.replication.holding import HeldBlocks, HoldRequester
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
@@ -68,14 +68,13 @@ class Backfill:
 
     def __init__(
         self,
-        config: NodeConfig,
         served_slots: ServedSlots,
         replicator: Replicator,
         driver: EngineClient,
         channels: PeerChannels,
         lifecycle: Lifecycle,
     ) -> None:
-        self._throttle = BackfillThrottle(config, config.repair_max) if config.repair_max else None
+        self._throttle = replicator.repair_throttle
         self._served_slots = served_slots
         self._driver = driver
         self._lifecycle = lifecycle

@@ -38,6 +38,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
 
@@ -231,6 +232,8 @@ class Replicator:
         streams: by peer name.
         absences: the members whose copies others currently hold.
         hot: the slots for which any member may hold extra copies.
+        throttle: the node's throttle, which migration uses too.
+        repair_throttle: for repair, handoff and refill; None if they are disabled.
     """
 
     def __init__(
@@ -257,6 +260,10 @@ class Replicator:
         peers = [stream.peer for stream in self.streams.values()]
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)
         self.hot = membership.hot
+        self.throttle = NodeThrottle(config, channels, lifecycle)
+        self.repair_throttle = None
+        if config.repair_max:
+            self.repair_throttle = BackfillThrottle(config, config.repair_max, self.throttle)
         self._refetcher = Refetcher(peers, channels, driver, lifecycle, membership)
         self.fetch_now = self._refetcher.fetch_now
         self._hot_refetcher = Refetcher(

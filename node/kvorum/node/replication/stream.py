@@ -28,12 +28,10 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
 from kvorum.node.cluster.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
-from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     Corrupt,
@@ -88,15 +86,6 @@ _BACKLOG_BYTES_MAX: Final = 128 << 20
 """Slow compression is bypassed above either this backlog or that fill ratio."""
 _BATCH_ENTRIES: Final = 64
 _BATCH_BYTES: Final = 4 << 20
-QUEUED_MAX: Final = 1_024
-QUEUED_BYTES: Final = 16 << 20
-"""Backfill waits while a queue holds this much, so that it does not delay new writes.
-
-Also capped at a quarter of the queue's capacity, so that backfill never evicts a new write.
-"""
-
-QUEUE_TIMEOUT_S: Final = 20.0
-"""Timeout for backfill to get space in a queue; the peer may be down for a long time."""
 _POLL_S: Final = 0.01
 
 
@@ -589,40 +578,3 @@ async def _write(call: PeerCall, frame: Frame[replication_pb2.ReplicateRequest])
 async def _wait_acknowledged(call: PeerCall) -> None:
     async with asyncio.timeout(PEER_TIMEOUT_S):
         await call.wait_acknowledged()
-
-
-class BackfillThrottle:
-    """Rate-limits repair, handoff and migration so that they do not delay new writes.
-
-    `bytes_per_s` applies to all streams together.
-    """
-
-    def __init__(self, config: NodeConfig, bytes_per_s: int) -> None:
-        self._limiter = RateLimiter(bytes_per_s)
-        self._entries_max = min(QUEUED_MAX, max(config.pipe_entries_max // 4, 1))
-        self._bytes_max = min(QUEUED_BYTES, config.pipe_bytes_max // 4)
-
-    async def offer(
-        self, stream: ReplicationStream, effect: Replicate | ReplicateTombstone
-    ) -> None:
-        """Queue a block or a tombstone once the queue has space, then wait for the rate limit."""
-        loop = asyncio.get_running_loop()
-        ends_s = loop.time() + QUEUE_TIMEOUT_S
-        while self.is_congested(stream):
-            if loop.time() >= ends_s:
-                raise UnavailableError(
-                    f"replication queue to {stream.peer.name} was full for {QUEUE_TIMEOUT_S:g} s",
-                    field="pipe",
-                )
-            stream.flush()
-            await asyncio.sleep(_POLL_S)
-        stream.offer(effect)
-        if isinstance(effect, Replicate):
-            wait_s = self._limiter.reserve(effect.size_bytes, loop.time())
-            if wait_s > _POLL_S:  # shorter waits carry over to the next block
-                await asyncio.sleep(wait_s)
-
-    def is_congested(self, stream: ReplicationStream) -> bool:
-        """Whether a stream's queue is too long to add backfill."""
-        lag = stream.queue.lag(0)
-        return lag.entries >= self._entries_max or lag.bytes >= self._bytes_max

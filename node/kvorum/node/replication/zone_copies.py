@@ -20,7 +20,8 @@ from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.replication.comparison import ReplicaComparer
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.replication.stream import BackfillThrottle, ReplicationStream
+from kvorum.node.replication.stream import ReplicationStream
+from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.v1.zone_traffic import restored_bytes
 
 ALL_SLOTS: Final = tuple(range(limits.SLOTS))

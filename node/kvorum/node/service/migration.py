@@ -16,17 +16,18 @@ from typing import Final
 from kvorum.consensus.machines import ShardMachine
 from kvorum.consensus.machines.shard import slot_export
 from kvorum.core import limits
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
-from kvorum.node.migration.throttle import MigrationThrottle
+from kvorum.node.replication.throttle import NodeThrottle
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import ConcurrencyLimit, Context, remaining_s
 from kvorum.node.strong.tier import StrongHost
 from kvorum.placement.moves import BATCH_SLOTS_MAX
 from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc
 
-BYTES_PER_S_MAX: Final = 1 << 40
+BYTES_PER_S_MAX: Final = UNLIMITED_BYTES_PER_S
 
 BARRIER_S: Final = 5.0
 EXPORTS_MAX: Final = 16
@@ -38,6 +39,8 @@ ROWS_MIN: Final = 512
 STEP_ENTRIES: Final = 4_096
 """Entries scanned between yields to the event loop."""
 _BYTES_PER_S_MAX: Final = 1 << 50
+_STRONG_SENDER: Final = "strong tier"
+"""Fetches of strong payloads count as one sender in the node's throttle."""
 
 
 class ShardService(shard_pb2_grpc.ShardServiceServicer):
@@ -118,7 +121,7 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     """Handlers of `MoveService`."""
 
     def __init__(
-        self, authorizer: Authorizer, executor: MigrationExecutor, throttle: MigrationThrottle
+        self, authorizer: Authorizer, executor: MigrationExecutor, throttle: NodeThrottle
     ) -> None:
         self._throttle = throttle
         self._authorizer = authorizer
@@ -142,17 +145,15 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     async def GetPace(
         self, request: shard_pb2.GetPaceRequest, context: Context
     ) -> shard_pb2.GetPaceResponse:
-        """Return the share of the rate limit that this node accepts."""
+        """Return the rate at which this node accepts blocks from the caller."""
         self._authorizer.peer(request.context, context)
-        return shard_pb2.GetPaceResponse(share=self._throttle.share())
+        return self._throttle.pace(request)
 
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):
     """Handlers of `PassageService`."""
 
-    def __init__(
-        self, authorizer: Authorizer, host: StrongHost, throttle: MigrationThrottle
-    ) -> None:
+    def __init__(self, authorizer: Authorizer, host: StrongHost, throttle: NodeThrottle) -> None:
         self._throttle = throttle
         self._authorizer = authorizer
         self._host = host
@@ -178,10 +179,15 @@ class PassageService(strong_pb2_grpc.PassageServiceServicer):
         check_range(request.bytes_per_s, 1, _BYTES_PER_S_MAX, "bytes_per_s")
         tier, end = self._host.tier, time.monotonic() + remaining_s() * FETCH_SHARE
         await tier.context.group.barrier(min(remaining_s(), BARRIER_S))
-        # Each call also records that this node is still migrating.
-        rate = partial(self._throttle.rate, request.bytes_per_s)
-        missing = await tier.migration_fetcher.fetch(set(request.slots), rate, end)
+        rate = partial(self._fetch_rate, request.bytes_per_s)
+        on_fetched = partial(self._throttle.accept, _STRONG_SENDER)
+        missing = await tier.migration_fetcher.fetch(set(request.slots), rate, end, on_fetched)
         return strong_pb2.FetchSlotsResponse(missing=missing)
+
+    def _fetch_rate(self, limit_bytes_per_s: int) -> int:
+        bytes_per_s = min(limit_bytes_per_s, self._throttle.accept(_STRONG_SENDER))
+        self._throttle.record_migration(bytes_per_s)
+        return bytes_per_s
 
 
 async def _export(

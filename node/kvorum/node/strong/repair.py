@@ -362,10 +362,17 @@ class MigrationFetcher:
         self._context = context
         self._repair = repair
 
-    async def fetch(self, slots: Collection[int], rate: Callable[[], int], end: float) -> int:
+    async def fetch(
+        self,
+        slots: Collection[int],
+        rate: Callable[[], int],
+        end: float,
+        on_fetched: Callable[[int], object] = lambda _: None,
+    ) -> int:
         """Fetch the missing payloads of `slots` until the monotonic deadline `end`.
 
-        `rate` returns the current limit in bytes per second.
+        `rate` returns the current limit in bytes per second, and `on_fetched` receives the bytes
+        of each batch.
 
         Returns:
             The number of entries that still lack a payload, excluding those lost everywhere.
@@ -383,7 +390,9 @@ class MigrationFetcher:
                     continue
                 done = await asyncio.gather(*(self._fetch(kind, *one, end) for one in batch))
                 left += done.count(False)
-                await _pace(limiter, rate, sum(one.size_bytes for _, one in batch), begun, end)
+                size_bytes = sum(one.size_bytes for _, one in batch)
+                on_fetched(size_bytes)
+                await _pace(limiter, rate, size_bytes, begun, end)
             scanned += slot_export.section_size(machine, number)
             if scanned >= STEP_ENTRIES:
                 scanned = 0

@@ -46,7 +46,7 @@ async def test_rebalance_is_previewed_started_tracked_and_cancelled() -> None:
 async def test_rebalance_with_nothing_to_move_creates_no_plan() -> None:
     control = Control()
     assert await rebalancer(control).rebalance(RebalanceTarget(), CALL_S) == ()
-    assert context.rate_limit_of(control.machine) == context.BYTES_PER_S
+    assert context.rate_limit_of(control.machine) == 1 << 40
 
 
 async def test_rebalancer_outside_the_control_group_is_unavailable() -> None:

@@ -57,15 +57,21 @@ class Node:
         )
         self.streams = MigrationStreams(cast("Any", context))
         self.backfiller = ShardCopier(cast("Any", context), self.streams, cast("Any", self))
-        self.share = 1.0
+        self.wait_s = self.achieved_bytes_per_s = 0.0
         self.links = {member.name: FakeStream() for member in MEMBERS}
         cast("Any", self.streams).stream_to = lambda member: self.links[member.name]
 
     def state(self, name: str) -> MemberState:
         return MemberState.DOWN if name in self.down else MemberState.UP
 
-    async def rate_to(self, _member: Member, limit_bytes_per_s: int) -> float:
-        return limit_bytes_per_s * self.share
+    async def reserve(self, _member: Member, _size_bytes: int) -> float:
+        return self.wait_s
+
+    def rate_to(self, _member: Member) -> float:
+        return 1e9
+
+    def record_migration(self, _bytes_per_s: float) -> None:
+        pass
 
     def recipients(self) -> set[str]:
         return {name for name, link in self.links.items() if link.taken}
@@ -109,6 +115,7 @@ class FullMember:
     def __init__(self) -> None:
         self.taken: list[object] = []
         self.offer = self.taken.append
+        self.peer = MEMBERS[1]
         self.queue = ReplicationQueue(100, 100)  # always empty
 
     async def missing(self, *_: object, releasing: bool) -> AsyncIterator[tuple[Replicate, ...]]:
@@ -143,14 +150,14 @@ async def test_backfill_terminates_even_if_the_target_keeps_no_block(
         assert (len(full.taken), calls) == (wanted, wanted + 1)
 
 
-async def test_blocks_wait_for_the_adaptive_rate_but_never_longer_than_a_call(monkeypatch):
+async def test_blocks_wait_for_the_nodes_throttle(monkeypatch):
     node, full, waits = Node(), FullMember(), []
 
     async def sleep(seconds):
         waits.append(seconds)
 
     monkeypatch.setattr(executor.asyncio, "sleep", sleep)
-    node.down, node.share = {"b0", "c0"}, 1e-12
+    node.down, node.wait_s = {"b0", "c0"}, 2.0
     record = SimpleNamespace(
         deleted=False, policy=SimpleNamespace(at_writer=False, tier=1, replicas=3), id=SPACE
     )
@@ -158,7 +165,7 @@ async def test_blocks_wait_for_the_adaptive_rate_but_never_longer_than_a_call(mo
     node.links["a1"] = node.backfiller._comparers["a1"] = full
     request = BackfillRequest([SLOT], 1, 1 << 30, lambda: None, releasing=True)
     await node.backfiller.send_blocks(request, zone_only=True)
-    assert waits == [executor.WORK_S] * 3
+    assert waits == [2.0] * 3
 
 
 class Driver:

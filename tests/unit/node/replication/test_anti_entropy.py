@@ -17,6 +17,7 @@ from kvorum.node.engine.events import NamespaceId, Policy, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import anti_entropy
 from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.placement import ClusterMap, Member, SlotMap
 
 MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")
@@ -47,13 +48,9 @@ async def repairing(
     stream.offer = offered.put_nowait
     record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
     gone = SimpleNamespace(id=DELETED, deleted=False, policy=Policy(2))
+    limits: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
     made = partial(AntiEntropy, zone_copies=None)(
-        cast(
-            "Any",
-            SimpleNamespace(
-                repair_s=repair_s, repair_max=1, pipe_entries_max=100, pipe_bytes_max=1 << 20
-            ),
-        ),
+        cast("Any", SimpleNamespace(repair_s=repair_s)),
         cast(
             "Any",
             SimpleNamespace(
@@ -66,6 +63,7 @@ async def repairing(
                 streams={"nb": stream},
                 absences=SimpleNamespace(refresh=refresh_absences, names=frozenset({"nc"})),
                 hot=HotSlots(),
+                repair_throttle=BackfillThrottle(limits, 1),
             ),
         ),
         cast(

@@ -25,7 +25,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
-from kvorum.node.replication.stream import BackfillThrottle
+from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.client import virtual
 
