@@ -18,6 +18,9 @@ from kvorum.core.errors import FingerprintError, shown
 
 _MAGIC: Final = b"kvorum.fingerprint.v1\0"
 
+KEYED_ADAPTER: Final = "keyed-v1 "
+"""Internal: starts the `adapter` of a namespace in which an engine stores KV by its own keys."""
+
 DTYPE_BYTES: Final[Mapping[str, int]] = {
     "float32": 4,
     "float16": 2,

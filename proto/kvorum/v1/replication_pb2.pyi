@@ -510,6 +510,7 @@ class ReplicateEntry(_message.Message):
     OVERWRITE_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     PULLED_FIELD_NUMBER: _builtins.int
+    INVALIDATION_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Increasing sequence number, from 1; gaps are obsolete entries."""
     tenant: _builtins.str
@@ -540,6 +541,10 @@ class ReplicateEntry(_message.Message):
     """Whether the receiver reads the payload with a bulk PULL; no chunks follow then. Set only while
     the receiver reports `pulls`.
     """
+    invalidation: _builtins.bool
+    """Whether this entry only reports an overwrite at `clock`, so that the receiver drops an older
+    copy. It has no parts. Set only while the receiver reports `invalidates`.
+    """
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
         """The block."""
@@ -566,10 +571,11 @@ class ReplicateEntry(_message.Message):
         overwrite: _builtins.bool = ...,
         created: _builtins.int = ...,
         pulled: _builtins.bool = ...,
+        invalidation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "invalidation", b"invalidation", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -665,10 +671,13 @@ class ReplicateResponse(_message.Message):
     REFUSED_SEQUENCES_FIELD_NUMBER: _builtins.int
     WIRE_CODECS_FIELD_NUMBER: _builtins.int
     PULLS_FIELD_NUMBER: _builtins.int
+    INVALIDATES_FIELD_NUMBER: _builtins.int
     acknowledged_sequence: _builtins.int
     """All entries up to this position were applied, or will never be needed."""
     pulls: _builtins.bool
     """Whether this node can read payload from the sender's bulk port."""
+    invalidates: _builtins.bool
+    """Whether this node applies entries with `invalidation`."""
     @_builtins.property
     def refused_sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Entries that this node could not keep (no room, or a checksum failed), by position. They count
@@ -686,10 +695,11 @@ class ReplicateResponse(_message.Message):
         refused_sequences: _abc.Iterable[_builtins.int] | None = ...,
         wire_codecs: _abc.Iterable[Global___WireCodec.ValueType] | None = ...,
         pulls: _builtins.bool = ...,
+        invalidates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_sequence", b"acknowledged_sequence", "pulls", b"pulls", "refused_sequences", b"refused_sequences", "wire_codecs", b"wire_codecs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_sequence", b"acknowledged_sequence", "invalidates", b"invalidates", "pulls", b"pulls", "refused_sequences", b"refused_sequences", "wire_codecs", b"wire_codecs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
     CommitReplica,
+    DropOverwritten,
     Effect,
     Outcome,
     PersistTombstone,
@@ -52,6 +53,7 @@ class InvalidationLog:
             BeginReplica: self._begin_replica,
             CommitReplica: self._commit_replica,
             AbortReplica: self._abort_replica,
+            DropOverwritten: self._drop_overwritten,
         }
 
     def apply_effect(self, effect: Effect) -> None:
@@ -61,6 +63,11 @@ class InvalidationLog:
             or (isinstance(effect, Replicate) and effect.overwrite)
         ):
             self._append(Block(effect.namespace, effect.key, effect.slot))
+
+    def before_commit(self, block: ReplicaBlock) -> None:
+        """Log a peer's block that is an overwrite, or may replace another writer's copy."""
+        if self._is_followed and (block.overwrite or self._exists(block)):
+            self._append(Block(block.namespace, block.key, block.slot))
 
     async def read(self, request: ReadInvalidations) -> Invalidations:
         """Handle `ReadInvalidations`."""
@@ -98,10 +105,15 @@ class InvalidationLog:
         return reply
 
     def _commit_replica(self, event: CommitReplica) -> Outcome | KvorumError:
-        block = self._replicas.pop(event.grant_id, None)
-        if self._is_followed and block is not None and (block.overwrite or self._exists(block)):
-            self._append(Block(block.namespace, block.key, block.slot))
+        if (block := self._replicas.pop(event.grant_id, None)) is not None:
+            self.before_commit(block)
         return self._driver.apply(event)
+
+    def _drop_overwritten(self, event: DropOverwritten) -> None:
+        # A mirror may have filled from this node since the writer's node logged the overwrite.
+        if self._is_followed:
+            self._append(Block(event.namespace, event.key, event.slot))
+        self._driver.apply(event)
 
     def _abort_replica(self, event: AbortReplica) -> None:
         self._replicas.pop(event.grant_id, None)

@@ -151,7 +151,9 @@ class DataProcess:
         )
         self._bulk = self._bulk_server(arena) if settings.bulk else None
         self._peers = PeerReader(lambda: None if self._bulk is None else self._bulk.tls)
-        self._puller = ReplicaPuller(self._driver, settings.capacity_bytes, self._peers)
+        self._puller = ReplicaPuller(
+            self._driver, settings.capacity_bytes, self._peers, self._invalidations.before_commit
+        )
 
     async def serve(self, connection: socket.socket, boot: tuple[int, int]) -> None:
         """Start all components and serve until the IPC connection closes.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 
@@ -48,9 +48,16 @@ class _Target(NamedTuple):
 
 
 class ReplicaPuller:
-    """Serves `PullReplicas`."""
+    """Serves `PullReplicas`. `before_commit` is called with each block that has arrived."""
 
-    def __init__(self, driver: Driver, capacity_bytes: int, peers: PeerReader) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        capacity_bytes: int,
+        peers: PeerReader,
+        before_commit: Callable[[ReplicaBlock], None],
+    ) -> None:
+        self._before_commit = before_commit
         self._driver = driver
         self._round_bytes = capacity_bytes // _ARENA_SHARES
         self._peers = peers
@@ -115,9 +122,10 @@ class ReplicaPuller:
     ) -> dict[int, _Result]:
         """Commit the blocks that arrived intact, and release the memory of the others."""
         results: dict[int, _Result] = {}
-        for position, _, grant, _ in targets:
+        for position, block, grant, _ in targets:
             miss = arrived.get(position, Miss.TIMEOUT)
             if miss is None:
+                self._before_commit(block)
                 results[position] = self._driver.apply(CommitReplica(grant.id))
             else:
                 self._driver.apply(AbortReplica(grant.id))

@@ -232,6 +232,7 @@ class Engine:
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,
+            events.DropOverwritten: self._replicas.drop_overwritten,
             events.Pin: admin.pin,
             events.ListPins: pins.page,
             events.MergePins: pins.merge,

@@ -2,6 +2,8 @@
 
 It holds keys, not payload. A block is read when it is sent and skipped if it is gone, so a block
 queued twice is sent once, in its latest version.
+
+An overwrite that the peer does not get leaves an *invalidation*, so that it drops its older copy.
 """
 
 from __future__ import annotations
@@ -12,23 +14,24 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events import DropOverwritten, NamespaceId, Replicate, ReplicateTombstone
 
 REFUSALS_MAX: Final = 4_096
 _BlockName: TypeAlias = "tuple[NamespaceId, bytes]"
+Queued: TypeAlias = "Replicate | ReplicateTombstone | DropOverwritten"
 
 
 @dataclass(frozen=True, slots=True)
 class QueueEntry:
-    """A queued block or delete with its sequence number."""
+    """A queued block, delete or invalidation with its sequence number."""
 
     sequence: int
-    effect: Replicate | ReplicateTombstone
+    effect: Queued
     pushed_ms: int
 
     @property
     def size_bytes(self) -> int:
-        """Payload size; 0 for a delete."""
+        """Payload size; 0 unless it is a block."""
         return self.effect.size_bytes if isinstance(self.effect, Replicate) else 0
 
 
@@ -47,6 +50,9 @@ class ReplicationQueue:
     Beyond `capacity_entries` or `capacity_bytes`, the oldest unsent block is dropped and left to
     repair. Deletes are dropped last, because repair may not find a block that should be gone.
     `window_entries` and `window_bytes` bound what is in flight; a larger entry is sent alone.
+
+    Up to `capacity_entries` invalidations wait outside the queue until it has room, so that they
+    survive the overflow that caused them.
 
     Attributes:
         acknowledged: the last sequence number that the peer acknowledged.
@@ -77,6 +83,7 @@ class ReplicationQueue:
         self._waiting: OrderedDict[int, QueueEntry] = OrderedDict()
         self._sent: OrderedDict[int, QueueEntry] = OrderedDict()
         self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # unsent blocks, in order
+        self._invalidations: OrderedDict[_BlockName, tuple[DropOverwritten, int]] = OrderedDict()
         self._waiting_bytes = 0
         self._sent_bytes = 0
         self._sequence = 0
@@ -84,9 +91,13 @@ class ReplicationQueue:
         self.acknowledged = 0
         self.overflowed = 0
         self.refused = 0
-        self.refusals: deque[Replicate | ReplicateTombstone] = deque(maxlen=REFUSALS_MAX)
+        self.refusals: deque[Queued] = deque(maxlen=REFUSALS_MAX)
 
     def __len__(self) -> int:
+        return self._count + len(self._invalidations)
+
+    @property
+    def _count(self) -> int:
         return len(self._waiting) + len(self._sent)
 
     @property
@@ -98,7 +109,7 @@ class ReplicationQueue:
     def fill(self) -> float:
         """Fraction of the capacity in use, by entries or bytes, whichever is larger."""
         size_bytes = self._sent_bytes + self._waiting_bytes
-        return max(len(self) / self.capacity_entries, size_bytes / self.capacity_bytes)
+        return max(self._count / self.capacity_entries, size_bytes / self.capacity_bytes)
 
     @property
     def has_batch(self) -> bool:
@@ -106,25 +117,56 @@ class ReplicationQueue:
         is_long = 2 * len(self._waiting) >= self._window_entries
         return is_long or self._waiting_bytes >= self._batch_bytes
 
-    def push(self, effect: Replicate | ReplicateTombstone, now_ms: int) -> int:
-        """Append an entry, replacing an unsent one for the same block; return its number."""
+    def push(self, effect: Queued, now_ms: int) -> int:
+        """Append an entry, replacing an unsent one for the same block; return the last number."""
+        if isinstance(effect, DropOverwritten):
+            self._invalidate(effect, now_ms)
+        else:
+            self._append(effect, now_ms)
+        return self._sequence
+
+    def _append(self, effect: Queued, now_ms: int) -> None:
         self._sequence += 1
         entry = QueueEntry(self._sequence, effect, now_ms)
         if isinstance(effect, Replicate):
             name = (effect.namespace, effect.key)
             earlier = self._stores.get(name)
             if earlier is not None:
+                self._replace(self._waiting[earlier], effect)
                 self._remove(earlier)
             self._stores[name] = entry.sequence
         self._waiting[entry.sequence] = entry
         self._waiting_bytes += entry.size_bytes
         while self._waiting and self._is_over():
-            self._remove(next(iter(self._stores.values() or self._waiting)))
+            oldest = next(iter(self._stores.values() or self._waiting))
+            self._give_up(self._waiting[oldest])
+            self._remove(oldest)
             self.overflowed += 1
-        return self._sequence
+
+    def _replace(self, entry: QueueEntry, later: Queued) -> None:
+        """Let a later entry stand for `entry`, which only an overwrite does for an overwrite."""
+        if not (isinstance(later, Replicate) and later.overwrite):
+            self._give_up(entry)
+
+    def _give_up(self, entry: QueueEntry) -> None:
+        """Keep an invalidation if the entry, which the peer does not get, is an overwrite."""
+        if isinstance(entry.effect, Replicate) and entry.effect.overwrite:
+            self._invalidate(DropOverwritten.of(entry.effect), entry.pushed_ms)
+
+    def _invalidate(self, effect: DropOverwritten, now_ms: int) -> None:
+        name = (effect.namespace, effect.key)
+        known = self._invalidations.get(name)
+        if known is None or known[0].clock < effect.clock:
+            self._invalidations[name] = effect, now_ms
+        if len(self._invalidations) > self.capacity_entries:
+            self._invalidations.popitem(last=False)
+            self.overflowed += 1
 
     def take(self, windows: int = 1) -> tuple[QueueEntry, ...]:
         """Return the entries that fit `windows` windows of bytes, and mark them as sent."""
+        room = min(self.capacity_entries - self._count, self._window_entries)
+        for _ in range(min(room, len(self._invalidations))):
+            self._append(*self._invalidations.popitem(last=False)[1])
         taken = []
         while self._waiting and len(self._sent) < self._window_entries:
             entry = next(iter(self._waiting.values()))
@@ -160,9 +202,11 @@ class ReplicationQueue:
         while self._waiting and next(iter(self._waiting)) <= sequence:
             gone.append(next(iter(self._waiting.values())))
             self._remove(gone[-1].sequence)
-        rejected = [entry.effect for entry in gone if entry.sequence in refused]
-        self.refused += len(rejected)
-        self.refusals += rejected
+        for entry in gone:
+            if entry.sequence in refused:
+                self.refused += 1
+                self.refusals.append(entry.effect)
+                self._give_up(entry)
         self.acknowledged = max(self.acknowledged, sequence)
         return len(gone)
 
@@ -173,6 +217,7 @@ class ReplicationQueue:
             if isinstance(entry.effect, Replicate):
                 name = (entry.effect.namespace, entry.effect.key)
                 if name in self._stores:
+                    self._replace(entry, self._waiting[self._stores[name]].effect)
                     continue
                 self._stores[name] = position
                 self._stores.move_to_end(name, last=False)
@@ -185,11 +230,11 @@ class ReplicationQueue:
         """Return what the peer has not acknowledged."""
         oldest = next(iter(self._sent.values()), None) or next(iter(self._waiting.values()), None)
         age_ms = 0 if oldest is None else max(0, now_ms - oldest.pushed_ms)
-        return QueueLag(len(self), self._sent_bytes + self._waiting_bytes, age_ms)
+        return QueueLag(self._count, self._sent_bytes + self._waiting_bytes, age_ms)
 
     def _is_over(self) -> bool:
         return (
-            len(self) > self.capacity_entries
+            self._count > self.capacity_entries
             or self._sent_bytes + self._waiting_bytes > self.capacity_bytes
         )
 

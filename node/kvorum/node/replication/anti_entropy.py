@@ -20,7 +20,7 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events import DropOverwritten, NamespaceRecord
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
@@ -177,15 +177,16 @@ class AntiEntropy:
     async def _share_local(
         self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
     ) -> None:
-        """For local placement, apply a peer's deletes and offer it copies."""
+        """For local placement, apply a peer's deletes, and send it overwrites and copies."""
         records = [one for one in self._driver.records() if one.policy.local and not one.deleted]
         *_, auditor = self._auditors[stream.peer.name]
         auditor.retain([record.id for record in records])
         for record in records:
             if stream.connected and not stream.is_draining:
                 with _unless_deleted(record):
-                    async for _ in auditor.audit_pages(record.id, ALL_SLOTS):
-                        pass  # each zone keeps the group that it computed
+                    async for block in auditor.audit_pages(record.id, ALL_SLOTS):
+                        if block.overwrite:
+                            stream.offer(DropOverwritten.of(block))
                     await self._zone_copies.offer(record, stream, comparer, throttle)
 
     def _owns(self, slot: int) -> bool:

@@ -26,6 +26,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropCold,
+    DropOverwritten,
     Effect,
     NamespaceId,
     PersistTombstone,
@@ -282,7 +283,8 @@ class Replicator:
         """Queue an engine effect for the peers that need it.
 
         A block goes to its slot's replicas and their substitutes. A delete goes to every member of
-        the shard, because any of them may have accepted the store.
+        the shard, because any of them may have accepted the store. If blocks stay in the writer's
+        zone, the other zones get an invalidation for each overwrite.
         """
         if isinstance(effect, DropCold | PersistTombstone | SegmentEvicted):
             return  # local effects
@@ -291,6 +293,10 @@ class Replicator:
             return
         if isinstance(effect, ReplicateTombstone):
             targets = self._map.shard_members(self._shard)
+        elif (record := self._driver.record(effect.namespace)) and record.policy.at_writer:
+            for other in self.streams.values() if effect.overwrite else ():
+                other.offer(DropOverwritten.of(effect))
+            return
         else:
             targets = self._holders(effect)
         for member in targets:
@@ -303,9 +309,6 @@ class Replicator:
 
         An overwrite in a hot slot goes to all members, because each may hold the old version.
         """
-        record = self._driver.record(effect.namespace)
-        if record is not None and record.policy.at_writer:
-            return ()
         if effect.overwrite and effect.slot in self.hot.slots:
             return self._map.shard_members(self._shard)
         targets = self._map.homes(self._shard, effect.slot, effect.replicas)

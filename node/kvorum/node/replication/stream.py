@@ -5,8 +5,9 @@ connection is dropped when the peer stalls, and the next one resumes at the firs
 entry.
 
 Blocks are read from the arena when they are sent. A block that is gone by then is skipped, and
-counted as lost if the peer should have received it. Of a large block only the description is sent,
-if the peer can *pull* the payload from this node's data process.
+counted as lost if the peer should have received it. An invalidation takes the place of such an
+overwrite. Of a large block only the description is sent, if the peer can *pull* the payload from
+this node's data process.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     Corrupt,
+    DropOverwritten,
     EndRead,
     Miss,
     NamespaceId,
@@ -42,7 +44,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Snapshot,
 )
-from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
+from kvorum.node.engine.replication_queue import Queued, QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.lifecycle import Lifecycle
@@ -115,6 +117,7 @@ class ReplicationEncoder:
         compressor: None to send blocks uncompressed.
         may_pull: whether the peer pulls large uncompressed blocks.
         pulled_bytes: their payload, for the caller to reset.
+        may_invalidate: whether the peer applies invalidations, which release 0.3.0 does not.
 
     Args:
         driver: reads blocks.
@@ -128,6 +131,7 @@ class ReplicationEncoder:
     ) -> None:
         self.compressor: Compressor | None = None
         self.may_pull = False
+        self.may_invalidate = False
         self.pulled_bytes = 0
         self._driver = driver
         self._write = write
@@ -163,12 +167,16 @@ class ReplicationEncoder:
         """Send one entry; return False if it was skipped."""
         effect = entry.effect
         if isinstance(effect, ReplicateTombstone):
-            await self._send_tombstone(entry, effect)
+            await self._send_removal(entry, effect)
             return True
+        if isinstance(effect, DropOverwritten):
+            return await self._send_invalidation(entry, effect)
         snapshot = await self._read(entry)
         if isinstance(snapshot, Miss):
             if snapshot in LOST:
                 self._on_lost()
+            if effect.overwrite:
+                return await self._send_invalidation(entry, DropOverwritten.of(effect))
             return False
         await self._send_block(entry.sequence, snapshot)
         return True
@@ -272,7 +280,14 @@ class ReplicationEncoder:
         else:
             self._packed.append(snapshot.grant_id)
 
-    async def _send_tombstone(self, entry: QueueEntry, effect: ReplicateTombstone) -> None:
+    async def _send_invalidation(self, entry: QueueEntry, effect: DropOverwritten) -> bool:
+        if self.may_invalidate:
+            await self._send_removal(entry, effect)
+        return self.may_invalidate
+
+    async def _send_removal(
+        self, entry: QueueEntry, effect: ReplicateTombstone | DropOverwritten
+    ) -> None:
         message = replication_pb2.ReplicateEntry(
             sequence=entry.sequence,
             tenant=effect.namespace.tenant,
@@ -280,7 +295,8 @@ class ReplicationEncoder:
             block=common_pb2.BlockRef(key=effect.key, slot=effect.slot),
             clock=effect.clock,
             age_ms=max(self._driver.clock.now_ms() - entry.pushed_ms, 0),
-            tombstone=True,
+            tombstone=isinstance(effect, ReplicateTombstone),
+            invalidation=isinstance(effect, DropOverwritten),
         )
         await self._begin(message, 0)
 
@@ -339,7 +355,7 @@ class ReplicationStream:
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
         self._responded = asyncio.Event()
-        self._peer_supports_codecs = self._peer_pulls = False
+        self._peer_supports_codecs = self._peer_pulls = self._peer_invalidates = False
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
@@ -363,11 +379,11 @@ class ReplicationStream:
         """The peer's latest known incarnation; 0 if unknown."""
         return self._membership.incarnation(self.peer.name)
 
-    def offer(self, effect: Replicate | ReplicateTombstone) -> None:
-        """Queue a block or a tombstone."""
+    def offer(self, effect: Queued) -> None:
+        """Queue a block, a tombstone or an invalidation."""
         self.queue.push(effect, self._driver.clock.now_ms())
         self._wake.set()
-        if self.queue.has_batch or isinstance(effect, ReplicateTombstone):
+        if self.queue.has_batch or not isinstance(effect, Replicate):
             self.flush()
 
     def flush(self) -> None:
@@ -457,6 +473,7 @@ class ReplicationStream:
         await _write(call, Frame(replication_pb2.ReplicateRequest()))
         await _wait_acknowledged(call)
         await self._responded.wait()
+        writer.may_invalidate = self._peer_invalidates
         replace_at_s = time.monotonic() + GRPC_S_MIN
         while not self._should_replace(call, replace_at_s):
             self._batch_ready.clear()
@@ -528,6 +545,7 @@ class ReplicationStream:
                 _LOG.info("replication stream connected: peer=%s", self.peer.name)
             self._peer_supports_codecs = set(response.wire_codecs) >= set(WIRE_CODECS)
             self._peer_pulls = response.pulls
+            self._peer_invalidates = response.invalidates
             self._responded.set()
             self._acknowledge(response.acknowledged_sequence, set(response.refused_sequences))
 

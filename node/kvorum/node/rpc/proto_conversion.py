@@ -216,12 +216,12 @@ def _check_put_item(item: cache_pb2.PutItem, field: str) -> None:
 
 
 def check_replica(entry: replication_pb2.ReplicateEntry) -> None:
-    """Check a replication entry. A tombstone must have no parts."""
+    """Check a replication entry. A tombstone or an invalidation must have no parts."""
     check_name(entry.tenant, "entries.tenant")
     check_name(entry.namespace, "entries.namespace")
     check_block(entry.block, "entries.block")
     check_range(entry.clock, 1, 2**63 - 1, "entries.clock")
-    if entry.tombstone:
+    if entry.tombstone or entry.invalidation:
         check_count(entry.parts, 0, "entries.parts", low=0)
         return
     check_key(entry.fingerprint_digest, "entries.fingerprint_digest")

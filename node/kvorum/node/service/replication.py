@@ -50,6 +50,7 @@ from kvorum.node.engine.events import (
     CheckClaims,
     Claim,
     CommitReplica,
+    DropOverwritten,
     Extent,
     GetDigest,
     GetSketch,
@@ -75,6 +76,8 @@ from kvorum.v1.frames import Frame
 _LOG: Final = logging.getLogger(__name__)
 
 _Reply: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
+
+_Event: TypeAlias = "ApplyTombstone | DropOverwritten | BeginReplica"
 
 _AGE_MS_MAX: Final = 2**62
 _CODING: Final = "kvorum.node.replication.wire_codec"
@@ -274,7 +277,7 @@ class ReplicaStream:
         if self._coding is None and any(part.wire_sizes for one in run for part in one.parts):
             # Slow to import, and needed only on nodes that receive compressed blocks.
             self._coding = await asyncio.to_thread(importlib.import_module, _CODING)
-        wanted: dict[int, ApplyTombstone | BeginReplica] = {}
+        wanted: dict[int, _Event] = {}
         for message in run:
             try:
                 check_replica(message)
@@ -353,10 +356,12 @@ class ReplicaStream:
         expand = self._coding.expander(part.wire_codec, fingerprint, self._driver.offloader)
         return CompressedPartWriter(*whole, WireEncoding(tuple(part.wire_sizes), expand))
 
-    def _event(self, message: replication_pb2.ReplicateEntry) -> ApplyTombstone | BeginReplica:
+    def _event(self, message: replication_pb2.ReplicateEntry) -> _Event:
         namespace, block = NamespaceId(message.tenant, message.namespace), message.block
         if message.tombstone:
             return ApplyTombstone(namespace, block.key, block.slot, message.clock)
+        if message.invalidation:
+            return DropOverwritten(namespace, block.key, block.slot, message.clock)
         return BeginReplica(self._block(namespace, message))
 
     def _block(
@@ -446,7 +451,7 @@ class ReplicaStream:
 
 
 def _is_pulled(entry: replication_pb2.ReplicateEntry) -> bool:
-    return entry.pulled and not entry.tombstone
+    return entry.pulled and not (entry.tombstone or entry.invalidation)
 
 
 def _missed(reason: Miss) -> _Reply:
@@ -465,7 +470,7 @@ def independent_prefix(
     for entry in entries:
         if run and (entry.tombstone != run[0].tombstone or entry.sequence <= run[-1].sequence):
             break
-        if run and entry.pulled != run[0].pulled:
+        if run and _is_pulled(entry) != _is_pulled(run[0]):
             break
         if not entry.tombstone and entry.block.key in keys:
             break
@@ -644,6 +649,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
                     refused_sequences=stream.pop_rejected(),
                     wire_codecs=WIRE_CODECS,
                     pulls=peer is not None and peer.pull_source() is not None,
+                    invalidates=True,
                 )
                 async with asyncio.timeout(SILENCE_S_MAX):
                     await context.write(reply)

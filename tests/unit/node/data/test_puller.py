@@ -34,7 +34,7 @@ class PullingDriver(DirectDriver):
     def __init__(self, target):
         super().__init__(target.driver)
         self.peers = PeerReader(lambda: None)
-        self.puller = ReplicaPuller(target.driver, target.arena.capacity, self.peers)
+        self.puller = ReplicaPuller(target.driver, target.arena.capacity, self.peers, Mock())
 
     async def apply(self, event):
         if isinstance(event, PullReplicas):

@@ -24,7 +24,7 @@ from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.fingerprint import Fingerprint, opaque_fingerprint
+from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
 from kvorum.core.keys import OpaqueKeys
 
 _LOG: Final = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def keyed_fingerprint(model: str, page_format: str) -> Fingerprint:
         model[-limits.NAME_CHARS_MAX :],
         weights_revision=hashlib.sha3_256(model.encode()).hexdigest(),  # the name may be cut
         tokenizer="in the key",
-        adapter=f"keyed-v1 {page_format}",
+        adapter=KEYED_ADAPTER + page_format,
         block_tokens=limits.SEGMENT_TOKENS,
     )
 

@@ -25,6 +25,7 @@ from kvorum.node.engine.events.base import (
     NamespaceRecord,
     Outcome,  # noqa: F401  # likewise
     ReplicaBlock,
+    Replicate,
     WriteItem,
     WriteReply,
 )
@@ -287,6 +288,24 @@ class ApplyTombstone(Event[None]):
     key: bytes
     slot: int
     clock: int
+
+
+@dataclass(frozen=True, slots=True)
+class DropOverwritten(Event[None]):
+    """Drop the copy that an overwrite at `clock` replaced, because the new block will not arrive.
+
+    Unlike a delete it leaves no tombstone, which would cost a disk write and end the block's pin.
+    """
+
+    namespace: NamespaceId
+    key: bytes
+    slot: int
+    clock: int
+
+    @classmethod
+    def of(cls, overwrite: Replicate) -> DropOverwritten:
+        """Return the invalidation that stands in for an overwrite."""
+        return cls(overwrite.namespace, overwrite.key, overwrite.slot, overwrite.clock)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from kvorum.node.engine.events import (
     DROPPED_MAX,
     SEARCHED_MAX,
     CheckClaims,
+    Claim,
     ClaimResults,
     DropBlocks,
     DropSlots,
@@ -254,14 +255,23 @@ class AntiEntropyHandler:
                 continue
             if (deleted := self._tombstones.latest(namespace, claim.key)) >= claim.clock:
                 found.deleted[at] = deleted
-            elif self._tombstones.may_cover(claim.slot, claim.clock):
+                continue
+            # A delete after the claim would also have removed an earlier version.
+            has_earlier = row is not None and self._rows.clock[row] < claim.clock
+            if self._tombstones.may_cover(claim.slot, claim.clock) and not has_earlier:
                 found.doubtful.append(at)
-            elif row is not None:
-                group, clock, overwrite = self._store.rank(row)
-                ours = rank(group, clock, overwrite=overwrite)
-                if rank(claim.group, claim.clock, overwrite=claim.overwrite) > ours:
-                    found.better.append(at)
+            elif row is not None and self._wins(namespace, claim, row):
+                found.better.append(at)
         return found
+
+    def _wins(self, namespace: Namespace, claim: Claim, row: int) -> bool:
+        """Whether a peer's group must replace the local one."""
+        group, clock, overwrite = self._store.rank(row)
+        if namespace.record.policy.at_writer:  # each zone keeps the group that it computed
+            # Earlier releases marked every keyed store as an overwrite.
+            return claim.overwrite and claim.clock > clock and not namespace.is_keyed_per_zone
+        ours = rank(group, clock, overwrite=overwrite)
+        return rank(claim.group, claim.clock, overwrite=claim.overwrite) > ours
 
     def _select(self, namespace: Namespace, slots: Sequence[int], rows: slice) -> NDArray[np.int64]:
         """Return the offsets within `rows` of the blocks in `slots`."""

@@ -301,7 +301,7 @@ class BatchWriteHandler:
         runs = list(map(batch.runs.pop, positions))
         groups = groups_of(keys, batch.writer, frames, map(packed, checksums))
         first_clock = self._clock.tick_many(len(keys))
-        overwrite = batch.condition is not Condition.IF_ABSENT
+        overwrite = namespace.is_overwrite(batch.condition, is_present=False)
         cost = self._reservations.unstage_many(namespace, runs)
         insert = InsertBatch(
             keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite

@@ -11,6 +11,8 @@ from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
     CommitReplica,
+    DropOverwritten,
+    Miss,
     Outcome,
     ReplicaBlock,
     ReplicaGrant,
@@ -35,7 +37,7 @@ class _Grant:
 
 
 class ReplicaHandler:
-    """Handles `BeginReplica`, `CommitReplica` and `AbortReplica`."""
+    """Handles `BeginReplica`, `CommitReplica`, `AbortReplica` and `DropOverwritten`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -103,6 +105,19 @@ class ReplicaHandler:
         self._counters.corrupt_writes += event.is_corrupt
         self._discard(grant)
 
+    def drop_overwritten(self, event: DropOverwritten) -> None:
+        """Drop a block and its descendants if the overwrite wins over it."""
+        namespace = self._namespaces.get(event.namespace)
+        self._clock.observe(event.clock)
+        row = namespace.rows.get(event.key)
+        if row is None:
+            return
+        _, clock, overwrite = self._store.rank(row)
+        # Replicas converge on an overwrite even against a later plain write. Zones need not.
+        has_lost = not overwrite and not namespace.record.policy.at_writer
+        if clock < event.clock or has_lost:
+            self._store.drop(row, Miss.INVALIDATED)
+
     def is_obsolete(self, namespace: Namespace, block: ReplicaBlock) -> bool:
         """Whether the block loses to the local copy, was deleted or has expired.
 
@@ -156,12 +171,17 @@ class ReplicaHandler:
         """Whether an expired tombstone may have covered the block.
 
         A pinned block is exempt, or any old delete in its slot would keep it from being copied. Its
-        own delete would have left an unpin, which does not expire.
+        own delete would have left an unpin, which does not expire. So is a block of which this node
+        has an earlier version, because the delete would have removed that.
         """
-        is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
-        is_doubtful = is_doubtful and not self._pins.waiting_at(namespace, block.key)
-        self._counters.replica_doubtful += is_doubtful
-        return is_doubtful
+        if not self._tombstones.may_cover(block.slot, block.clock):
+            return False
+        row = namespace.rows.get(block.key)
+        has_earlier = row is not None and self._rows.clock[row] < block.clock
+        if has_earlier or self._pins.waiting_at(namespace, block.key):
+            return False
+        self._counters.replica_doubtful += 1
+        return True
 
     def _is_too_old(self, namespace: Namespace, block: ReplicaBlock) -> bool:
         ttl_ms = namespace.record.policy.ttl_ms

@@ -199,7 +199,8 @@ class WriteHandler:
         if row is not None and self._rows.group[row] == number:
             self._staging.end(group)
             return self.already_stored(namespace, row)
-        payload = self._payload(number, group.condition, runs)
+        overwrite = namespace.is_overwrite(group.condition, is_present=row is not None)
+        payload = self._payload(number, runs, overwrite=overwrite)
         if row is not None:
             growth = sum(map(parts.arena_bytes, runs)) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
@@ -239,7 +240,8 @@ class WriteHandler:
         if stored is not None:
             self._reservations.release(namespace, (run,))
             return stored
-        payload = self._payload(number, condition, [run])
+        overwrite = namespace.is_overwrite(condition, is_present=row is not None)
+        payload = self._payload(number, [run], overwrite=overwrite)
         if row is not None:
             growth = self._parts.arena_bytes(run) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
@@ -254,11 +256,11 @@ class WriteHandler:
         fields = ((parts.frame_sizes(run), parts.checksums(run)) for run in runs)
         return group_of(item.key, writer, fields)
 
-    def _payload(self, number: int, condition: Condition, runs: list[int]) -> Payload:
+    def _payload(self, number: int, runs: list[int], *, overwrite: bool) -> Payload:
         return Payload(
             number,
             self._clock.tick(),
-            overwrite=condition is not Condition.IF_ABSENT,
+            overwrite=overwrite,
             stored_ms=self._clock.now_ms,
             runs=runs,
         )

@@ -20,9 +20,10 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     TooLargeError,
 )
+from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.keys import blocks_per_segment
 from kvorum.core.layout import BlockLayout
-from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events import BUCKETS, Condition, NamespaceId, NamespaceRecord
 
 _FACTOR: Final = 0x9E3779B97F4A7C15
 _MASK: Final = (1 << 64) - 1
@@ -80,6 +81,8 @@ class Namespace:
         record: the latest definition; set by `define`.
         has_ttl: whether blocks expire.
         has_fast_path: whether blocks are eventual, single-part and never expire.
+        is_keyed_per_zone: whether each zone's engines store their own KV by key. They always
+            overwrite, but a key's first store in a zone leaves the other zones' copies valid.
         adaptive: whether the idle TTL is predicted per block.
         number: unique within this engine and never reused; `tag` is its 8-byte form.
         name_tag: 8 bytes that stay the same when the namespace is invalidated or recreated.
@@ -103,6 +106,7 @@ class Namespace:
         "frame_sizes",
         "has_fast_path",
         "has_ttl",
+        "is_keyed_per_zone",
         "lookup_hits",
         "lookup_misses",
         "name_tag",
@@ -149,6 +153,8 @@ class Namespace:
         self.raw_bytes = sum(self.frame_sizes or ()) * self.parts if is_raw else 0
         self.has_ttl = policy.ttl_ms > 0 or policy.idle_ttl_ms > 0
         self.has_fast_path = policy.tier == EVENTUAL and self.parts == 1 and not self.has_ttl
+        is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
+        self.is_keyed_per_zone = is_keyed and policy.at_writer
         self.adaptive = policy.adaptive_ttl and policy.ttl_ms > 0 and policy.idle_ttl_ms > 0
 
     def expires_ms(self, stored_ms: int, used_ms: int) -> int:
@@ -159,6 +165,10 @@ class Namespace:
             idle_ends = used_ms + policy.idle_ttl_ms
             ends = min(ends, idle_ends) if ends else idle_ends
         return ends
+
+    def is_overwrite(self, condition: Condition, *, is_present: bool) -> bool:
+        """Whether a write must replace the block's copies on other nodes."""
+        return condition is not Condition.IF_ABSENT and (is_present or not self.is_keyed_per_zone)
 
     def first_in_segment(self, index: int) -> bool:
         """Whether the block at `index` of a chain begins a segment."""

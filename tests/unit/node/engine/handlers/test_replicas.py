@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from kvorum.core.errors import FingerprintError, NamespaceNotFoundError
 from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import (
     ApplyNamespace,
     BeginReplica,
@@ -27,6 +28,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.index.parts import rank
+from kvorum.node.engine.index.tombstones import RestoreTombstones
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
 from tests.unit.node.engine.steps import WriteGrant, write_answers
@@ -189,3 +191,15 @@ def test_expired_replica_is_not_stored() -> None:
     assert answer is Outcome.ALREADY_STORED
     answer, _ = engine.handle(BeginReplica(block(stored_ms=2)), 1_001)
     assert isinstance(answer, ReplicaGrant)
+
+
+def test_overwrite_replaces_an_earlier_copy_in_a_slot_with_a_discarded_tombstone() -> None:
+    shard = Shard()
+    shard.store(1, 2, Condition.IF_ABSENT, 10)
+    shard.store(0, 4, Condition.OVERWRITE, 20)
+    watermark = RestoreTombstones(SPACE, (), [(item("a").slot, 30 << COUNTER_BITS)])
+    shard.engines[1].handle(watermark, 30)
+    shard.deliver(0, 1, 40)
+    snapshot = shard.engines[1].snapshot(SPACE, key_of("a"), 40)
+    assert isinstance(snapshot, Snapshot)
+    assert snapshot.block.overwrite
