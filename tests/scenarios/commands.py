@@ -75,6 +75,7 @@ class Commands(Stage):
                 evictions_max=command.number("evictions", 8_192),
             )
         )
+        self.engine.attach(self.arena.copy)
         return []
 
     def do_namespace(self, command: Command) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError, UnavailableError
@@ -111,6 +112,7 @@ class Driver:
         self.on_effect: Callable[[Effect], None] = _no_handler
         self.offloader: Offloader | None = None
         self._arena = arena
+        engine.attach(partial(_copy, arena))
 
     def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Apply an event, execute its effects and return its reply.
@@ -192,6 +194,11 @@ def not_synced(error: NamespaceNotFoundError) -> UnavailableError:
         field=error.field,
         hint="retry, or use another node",
     )
+
+
+def _copy(arena: Arena, source: int, target: int, size: int) -> None:
+    # Assignment between memoryviews is a `memmove`, so the ranges may overlap.
+    arena.view(target, size)[:] = arena.view(source, size)
 
 
 def _no_handler(effect: Effect) -> None:

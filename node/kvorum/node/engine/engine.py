@@ -44,7 +44,7 @@ from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.memory.allocator import GenerationTable
+from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
 from kvorum.node.engine.status import EngineStatus, NamespaceUsage
@@ -119,6 +119,13 @@ class Engine:
     def publish(self, ledger: GenerationTable) -> None:
         """Store generation counters in `ledger`; see `Allocator.bump_generation`."""
         self._state.parts.allocator.ledger = ledger
+
+    def attach(self, copy: ArenaCopy) -> None:
+        """Move payloads with `copy` when the arena is compacted.
+
+        A move is not an effect, because it must also happen if its event is then rejected.
+        """
+        self._state.parts.allocator.copy = copy
 
     def catch_up(self) -> None:
         """Apply the policy updates that the last event deferred; see `AccessBuffer`."""

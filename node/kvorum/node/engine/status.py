@@ -37,6 +37,7 @@ class Counters:
         restamped: blocks and tombstones whose future timestamp was corrected.
         evicted_blocks: blocks dropped to free memory.
         evicted_bytes: their arena bytes.
+        compacted_bytes: arena bytes moved to make contiguous room for a larger part.
         pruned_blocks: evictions caused by the eviction of a prefix.
         chilled_blocks: blocks evicted from the arena that remain in the cold tier.
         mended_blocks: corrupt resident blocks that fell back to their cold copy.
@@ -77,6 +78,7 @@ class Counters:
     restamped: int = 0
     evicted_blocks: int = 0
     evicted_bytes: int = 0
+    compacted_bytes: int = 0
     pruned_blocks: int = 0
     chilled_blocks: int = 0
     mended_blocks: int = 0

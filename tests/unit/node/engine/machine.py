@@ -97,6 +97,7 @@ class Machine(RuleBasedStateMachine):
         )
         self.now_ms = 1_000_000
         self.arena = TaggedArena()
+        self.engine.attach(self.arena.copy)
         self.effects: tuple[Effect, ...] = ()
         self.models: dict[str, Model] = {}
         self.earlier = dict.fromkeys(PARTS, frozenset[str]())

@@ -84,8 +84,8 @@ class EvictAhead(Event["int | None"]):
     """Evict one bounded step ahead of a large write, so that no single event runs long.
 
     The driver repeats this event and yields in between. `parts` holds the key and size of each
-    part; `freed_bytes` is the previous reply, 0 at first. Reply: bytes freed so far, or None if the
-    write should proceed.
+    part; `freed_bytes` is the previous reply, 0 at first. Reply: bytes evicted or moved so far, or
+    None if the write should proceed.
     """
 
     namespace: NamespaceId

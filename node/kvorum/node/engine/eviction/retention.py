@@ -27,6 +27,7 @@ from kvorum.node.engine.index.table import (
     COLD,
     LINKED,
     LIVE,
+    LOCATED,
     NO_ROW,
     ORPHANED,
     PARKED,
@@ -281,6 +282,18 @@ class Retention:
         """Extend the leases of `rows` to at least `until_ms`."""
         for row in rows:
             self.leases.extend(row, until_ms)
+
+    def locate(self, rows: Iterable[int]) -> None:
+        """Record that a client knows the offsets of `rows`."""
+        flags = self._rows.flags
+        for row in rows:
+            flags[row] |= LOCATED
+
+    def is_accessed(self, row: int) -> bool:
+        """Whether a read, or a view under a lease, may be using the block's arena bytes."""
+        if self._rows.readers[row]:
+            return True
+        return bool(self._rows.flags[row] & LOCATED) and not self.leases.is_over(row)
 
     def hold(self, row: int) -> None:
         """Protect `row` from eviction until `release`."""

@@ -101,6 +101,7 @@ class LookupHandler:
         spans = self._spans(namespace, rows) if event.locate else ()
         if spans:
             self._count_reads(rows)
+            self._retention.locate(rows)
         return LookupReply(count, tuple(views), until_ms, spans)
 
     def lookup_one(
@@ -131,6 +132,7 @@ class LookupHandler:
         if lease_ms:
             until_ms = self._clock.now_ms + lease_ms
             self._retention.leases.extend(row, until_ms)
+            self._retention.locate((row,))
         return span, until_ms
 
     def touch(self, event: Touch) -> tuple[tuple[Miss | None, ...], int | None]:

@@ -51,6 +51,8 @@ NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048
 """`SegmentLinks` may have entries for it."""
+LOCATED: Final = 8_192
+"""A lookup returned the block's offset, so a client may view those bytes during a lease."""
 
 
 class ColumnTable:

@@ -3,13 +3,15 @@
 See Masmano, Ripoll, Crespo and Real, "TLSF: a new dynamic memory allocator for real-time systems",
 ECRTS 2004. Free extents are listed by size class, two levels of bitmaps find a fitting list in
 constant time, and freed extents merge with their neighbours immediately. An allocation is
-identified by its *run*, a row of `RunTable`. The allocator never touches arena bytes.
+identified by its *run*, a row of `RunTable`. The allocator has no access to arena bytes; to move a
+run, it calls `Allocator.copy`.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import ClassVar, Final, TypeAlias
 
 import numpy as np
@@ -32,13 +34,14 @@ _SPLITS: Final = 1 << _SPLIT_BITS
 # Extents of the request's own size class to try when all larger classes are empty. That class may
 # hold an exact fit among smaller extents.
 _OWN_CLASS_TRIES: Final = 8
-_LOWEST: Final = 0
 _CAPACITY_BYTES_MAX: Final = GRANULE_BYTES << 31
 _ENTRY_MAX: Final = (1 << 32) - 1
 _SPREAD: Final = 0x9E37_79B1  # Fibonacci hashing, because block offsets are evenly spaced
 
 
 GenerationTable: TypeAlias = "list[int] | memoryview[int]"
+ArenaCopy: TypeAlias = Callable[[int, int, int], None]
+"""Copies arena bytes, given the source offset, target offset and size; the ranges may overlap."""
 
 
 class RunTable(ColumnTable):
@@ -166,14 +169,15 @@ class Allocator:
         self.capacity_bytes = capacity_bytes
         self.runs = runs = RunTable()
         self.ledger: GenerationTable = [1]
+        self.copy: ArenaCopy = lambda _source, _target, _size: None
         granules = capacity_bytes // GRANULE_BYTES
         levels = _class_fitting(granules) // _SPLITS + 1
         self._heads = [NO_ROW] * (levels * _SPLITS)
         self._levels = 0
         self._splits = [0] * levels
         self._used = 0
-        # The first run is always row 0, because splits and merges keep the lower run's row.
-        lowest = runs.acquire()
+        # Splits and merges keep the lower run's row, so only a move changes the first run.
+        self._lowest = lowest = runs.acquire()
         runs.start[lowest], runs.size[lowest] = 0, granules
         runs.below[lowest] = runs.above[lowest] = NO_ROW
         self._list(lowest)
@@ -270,24 +274,59 @@ class Allocator:
         self._list(run)
         return size * GRANULE_BYTES
 
-    def neighbours(self, run: int) -> tuple[int, int]:
-        """Return the nearest allocated runs below and above `run`, or `NO_ROW` at either end."""
+    def holes(self) -> Iterator[int]:
+        """Yield the free runs, from the largest size class down."""
+        for level in reversed(range(self._levels.bit_length())):
+            for split in reversed(range(self._splits[level].bit_length())):
+                run = self._heads[level * _SPLITS + split]
+                while run != NO_ROW:
+                    yield run
+                    run = self.runs.older[run]
+
+    def vacate(self, run: int) -> None:
+        """Move an allocated run that follows a hole to another hole, or else below that one.
+
+        The hole then borders the next allocated run. It keeps its row, and so does `run`.
+        """
         runs = self.runs
-        below, above = runs.below[run], runs.above[run]
-        # Free runs merge, so there is at most one on either side.
-        if below != NO_ROW and runs.state[below] == FREE:
-            below = runs.below[below]
-        if above != NO_ROW and runs.state[above] == FREE:
-            above = runs.above[above]
-        return below, above
+        hole, above, size = runs.below[run], runs.above[run], runs.size[run]
+        source = self.offset(run)
+        self.bump_generation(run)
+        self._unlist(hole)
+        # Sliding joins the next hole in one move, and that hole must not become the target.
+        is_between = above != NO_ROW and runs.state[above] == FREE and runs.size[above] >= size
+        target = None if is_between else self.allocate(size * GRANULE_BYTES)
+        if target is None:
+            runs.start[run] = runs.start[hole]
+            runs.start[hole] += size
+            self._chain(runs.below[hole], run, hole, above)
+            self._used += runs.size[hole]
+            self.free(hole)
+        else:
+            runs.start[run], runs.start[target] = runs.start[target], runs.start[run]
+            self._chain(runs.below[target], run, runs.above[target])
+            self._chain(hole, target, above)
+            self._list(hole)
+            self.free(target)
+        self.copy(source, self.offset(run), size * GRANULE_BYTES)
 
     def extents(self) -> Iterator[tuple[int, int, bool]]:
         """Yield (offset, bytes, whether it is free) of every run, in order of offset."""
-        runs, run = self.runs, _LOWEST
+        runs, run = self.runs, self._lowest
         while run != NO_ROW:
             size = runs.size[run] * GRANULE_BYTES
             yield self.offset(run), size, runs.state[run] == FREE
             run = runs.above[run]
+
+    def _chain(self, *ascending: int) -> None:
+        """Link runs as neighbours; `NO_ROW` stands for an end of the arena."""
+        for below, above in pairwise(ascending):
+            if below == NO_ROW:
+                self._lowest = above
+            else:
+                self.runs.above[below] = above
+            if above != NO_ROW:
+                self.runs.below[above] = below
 
     def _split(self, run: int, size: int) -> None:
         """Split an unlisted run after `size` granules and add the rest to its free list."""

@@ -6,7 +6,8 @@ and tenant quotas, and is released if the write aborts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
@@ -31,6 +32,7 @@ from kvorum.node.engine.index.table import (
     CANDIDATE,
     HAS_COPY,
     LIVE,
+    LOCATED,
     NO_ROW,
     ORPHANED,
     OVERWRITE,
@@ -39,17 +41,21 @@ from kvorum.node.engine.index.table import (
     BlockTable,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
+from kvorum.node.engine.memory.compaction import Compactor
 from kvorum.node.engine.settings import EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
 _SKIPPED_MAX: Final = 8
 _PLAIN: Final = LIVE | CANDIDATE | TRACKED | REACHABLE
-_BELOW: Final = 0
-_ABOVE: Final = 1
 _RECLAIM_STEP: Final = 64
-# About one millisecond of evictions.
+# About one millisecond of evictions, and of copying.
 _STEP_BLOCKS: Final = 64
-_EVICT_AHEAD_FACTOR: Final = 4
+_STEP_BYTES: Final = 4 << 20
+_EVICT_AHEAD_FACTOR: Final = 16
+# Bytes that a part may copy for each byte that it evicts beyond its own size.
+_COPY_FACTOR: Final = 4
+# Holes of up to 1/32 of the arena are tolerated, because parts that fit one need no copying.
+_SLACK_SHIFT: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +177,11 @@ class RunReuse:
         """
         rows, runs = self._rows, self._parts.runs
         flags, run = rows.flags[row], rows.run[row]
-        if flags & ~OVERWRITE != _PLAIN or runs.size[run] != size or runs.next[run] != NO_ROW:
+        if (
+            flags & ~(OVERWRITE | LOCATED) != _PLAIN
+            or runs.size[run] != size
+            or runs.next[run] != NO_ROW
+        ):
             return NO_ROW
         if rows.child[row] != NO_ROW or rows.holds[row]:
             return NO_ROW
@@ -234,6 +244,7 @@ class Reservations:
         self._store = store
         self._sweeper = sweeper
         self._run_reuse = run_reuse
+        self._compactor = Compactor(context, retention)
         self._stamp = 0
         self._evicted = 0
         self.quotas = Quotas(context.namespaces)
@@ -350,36 +361,44 @@ class Reservations:
             self._allocator.free(run)
         return None
 
-    def evict_ahead(self, sizes: Sequence[int], freed: int) -> int | None:
-        """Evict one step ahead of a write of parts with `sizes`; see `EvictAhead`.
-
-        A single part needs contiguous memory. Once more than its size was freed without a fit,
-        adjacent blocks are evicted in one step.
-        """
-        need, is_single = sum(map(granule_bytes, sizes)), len(sizes) == 1
+    def evict_ahead(self, sizes: Sequence[int], done: int) -> int | None:
+        """Evict or compact one step ahead of a write of parts with `sizes`; see `EvictAhead`."""
+        need = sum(map(granule_bytes, sizes))
+        # Give up if other writes keep taking the freed memory; the write then evicts for itself.
+        if done > _EVICT_AHEAD_FACTOR * need or not self._may_fit(need):
+            return None
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
-        average = max(allocator.used_bytes // blocks, GRANULE_BYTES)
-        lacking = need if is_single else need - allocator.free_bytes
-        # Give up if other writes keep taking the freed memory; the write then evicts for itself.
-        is_futile = freed > _EVICT_AHEAD_FACTOR * need or not self._may_fit(need)
-        if is_futile or lacking <= _STEP_BLOCKS * average:
+        step_bytes = _STEP_BLOCKS * max(allocator.used_bytes // blocks, GRANULE_BYTES)
+
+        def is_ready() -> bool:
+            """Whether the write can do the rest within one step."""
+            if len(sizes) > 1:
+                return need - allocator.free_bytes <= step_bytes
+            return need <= min(step_bytes, _STEP_BYTES) or allocator.fits(need)
+
+        if is_ready():
             return None
         if self._sweeper.reclaim(_RECLAIM_STEP):
-            return freed
-        before = freed
-        try:
+            return done
+        hole = self._compactor.choose(need, self._copy_limit(need, done))
+        if hole != NO_ROW:
+            step = self._compactor.grow(hole, need, _STEP_BYTES, _STEP_BLOCKS)
+        else:
+            step = self._evict_step(need - done if done < need else need // 4, is_ready)
+        return done + step if step and not is_ready() else None
+
+    def _evict_step(self, enough_bytes: int, is_ready: Callable[[], bool]) -> int:
+        """Evict a few blocks, and return their bytes."""
+        freed = 0
+        # The write itself reports the error.
+        with suppress(OverloadedError):
             for victim in islice(self._victims(None), _STEP_BLOCKS):
                 freed += self._store.arena_bytes(victim)
-                run = self._evict_for(victim, need, contiguous=is_single and freed > need)
-                if run is not None:
-                    allocator.free(run)
-                    return None
-                if not is_single and need - allocator.free_bytes <= _STEP_BLOCKS * average:
-                    return None
-        except OverloadedError:
-            return None  # the write itself reports the error
-        return freed if freed > before else None
+                self._evict(victim)
+                if freed >= enough_bytes or is_ready():
+                    break
+        return freed
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> int:
         """Vectorised `unstage`; return the index memory of the runs."""
@@ -484,17 +503,8 @@ class Reservations:
             run = self._allocator.allocate(need)
         if run is not None:
             return run
-        if self._may_fit(need):
-            freed = 0
-            for victim in self._victims(None):
-                run = self._reuse_run(victim, need // GRANULE_BYTES)
-                if run != NO_ROW:
-                    return run
-                freed += self._store.arena_bytes(victim)
-                contiguous = freed > need or self._evicted > self._settings.evictions_max // 4
-                run = self._evict_for(victim, need, contiguous=contiguous)
-                if run is not None:
-                    return run
+        if self._may_fit(need) and (run := self._evict_and_compact(need)) is not None:
+            return run
         self._counters.refused_arena_full += 1
         raise ArenaFullError(
             f"cannot allocate {need} bytes: all blocks are pinned, leased, in use, "
@@ -510,37 +520,39 @@ class Reservations:
         unevictable = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
         return self._settings.capacity_bytes - unevictable >= need
 
-    def _evict_for(self, victim: int, need: int, *, contiguous: bool) -> int | None:
-        """Evict `victim`; return a run of `need` bytes if one fits now.
+    def _evict_and_compact(self, need: int) -> int | None:
+        """Evict in policy order until `need` bytes are free, and join them into one run.
 
-        `contiguous` also evicts its arena neighbours. With fragmented memory, evicting in policy
-        order alone could empty the arena before two holes merge.
+        If that would copy too much, more is evicted: holes merge, and the copy limit rises.
         """
-        start = self._store.rows.run[victim]
-        ends = (
-            [self._next_foreign_run(start, side, victim) for side in (_BELOW, _ABOVE)]
-            if contiguous
-            else []
-        )
-        self._evict(victim)
-        run = self._allocator.allocate(need)
-        for side in (_ABOVE, _BELOW) if contiguous else ():
-            while run is None and (neighbour := self._free_owner(ends[side])) != NO_ROW:
-                ends[side] = self._next_foreign_run(ends[side], side, neighbour)
-                self._evict(neighbour)
-                run = self._allocator.allocate(need)
-        return run
+        allocator = self._allocator
+        freed = retry_at = 0
+        for victim in self._victims(None):
+            run = self._reuse_run(victim, need // GRANULE_BYTES)
+            if run != NO_ROW:
+                return run
+            freed += self._store.arena_bytes(victim)
+            self._evict(victim)
+            limit = self._copy_limit(need, freed)
+            if limit and freed >= retry_at and not allocator.fits(need):
+                self._compact(need, limit)
+                retry_at = freed + need // 4
+            if allocator.fits(need):
+                return allocator.allocate(need)
+        self._compact(need, _EVICT_AHEAD_FACTOR * need)
+        return allocator.allocate(need)
 
-    def _free_owner(self, run: int) -> int:
-        """Return the block that owns `run` if it is evictable, else `NO_ROW`."""
-        owner = NO_ROW if run == NO_ROW else self._parts.runs.owner[run]
-        return owner if owner != NO_ROW and self._retention.is_evictable(owner) else NO_ROW
+    def _copy_limit(self, need: int, freed: int) -> int:
+        """Return how many bytes a part may copy after it has evicted `freed` bytes."""
+        if freed >= need:
+            return need + _COPY_FACTOR * (freed - need)
+        slack = self._settings.capacity_bytes >> _SLACK_SHIFT
+        return need if self._allocator.free_bytes >= need + slack else 0
 
-    def _next_foreign_run(self, run: int, side: int, owner: int) -> int:
-        """Return the nearest allocated run on one side that does not belong to `owner`."""
-        while run != NO_ROW and self._parts.runs.owner[run] == owner:
-            run = self._allocator.neighbours(run)[side]
-        return run
+    def _compact(self, need: int, copy_bytes_max: int) -> None:
+        hole = self._compactor.choose(need, copy_bytes_max)
+        if hole != NO_ROW:
+            self._compactor.grow(hole, need, copy_bytes_max, self._settings.evictions_max)
 
     def _victims(self, namespace: Namespace | None) -> Iterator[int]:
         self._retention.expire_leases(self._settings.evictions_max)

@@ -100,16 +100,34 @@ def test_an_exact_fit_is_found_behind_a_smaller_extent_of_its_class() -> None:
     assert allocator.allocate(65 * GRANULE_BYTES) == exact
 
 
-def test_neighbours_skip_free_space() -> None:
-    allocator = Allocator(8 * GRANULE_BYTES)
-    first, second, third = (allocator.allocate(GRANULE_BYTES) for _ in range(3))
-    assert first is not None
-    assert second is not None
-    assert third is not None
-    assert allocator.neighbours(second) == (first, third)
-    allocator.free(second)
-    assert allocator.neighbours(first) == (NO_ROW, third)
-    assert allocator.neighbours(third) == (first, NO_ROW)
+@given(
+    sizes=st.lists(st.integers(1, 9), min_size=2, max_size=30),
+    steps=st.lists(st.tuples(st.integers(0, 1_000), st.booleans()), max_size=60),
+)
+def test_vacated_runs_keep_their_bytes(sizes: list[int], steps: list[tuple[int, bool]]) -> None:
+    """Method: each granule of a model arena holds its run; free and move runs at random."""
+    allocator = Allocator(sum(sizes) * GRANULE_BYTES)
+    live = dict(zip(allocator.allocate_many(sizes), sizes, strict=True))
+    arena = [run for run, size in live.items() for _ in range(size)]
+
+    def copy(*in_bytes: int) -> None:
+        source, target, size = (one // GRANULE_BYTES for one in in_bytes)
+        arena[target : target + size] = arena[source : source + size]
+
+    allocator.copy = copy
+    for pick, is_free in steps:
+        movable = [allocator.runs.above[hole] for hole in allocator.holes()]
+        movable = [run for run in movable if run != NO_ROW]
+        if is_free and live:
+            freed = list(live)[pick % len(live)]
+            allocator.free(freed)
+            del live[freed]
+        elif movable:
+            allocator.vacate(movable[pick % len(movable)])
+        check(allocator, {allocator.offset(run): live[run] * GRANULE_BYTES for run in live})
+        for run, size in live.items():
+            start = allocator.runs.start[run]
+            assert arena[start : start + size] == [run] * size
 
 
 def test_double_free_and_zero_size_allocation_raise() -> None:
