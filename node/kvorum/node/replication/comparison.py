@@ -46,7 +46,6 @@ from kvorum.node.engine.events import (
     Stat,
     slots_of,
 )
-from kvorum.node.engine.memory.allocator import granule_bytes
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.pins import PinSender
 from kvorum.placement import Member
@@ -155,7 +154,7 @@ class ReplicaComparer:
             if not is_limited:
                 yield found
                 continue
-            totals = list(accumulate(granule_bytes(block.size_bytes) for block in found))
+            totals = list(accumulate(block.size_bytes for block in found))
             count = bisect_right(totals, room_bytes)
             yield found[:count]
             if count < len(found):
