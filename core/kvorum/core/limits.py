@@ -161,6 +161,8 @@ LEASE_S_DEFAULT: Final = 10.0
 """Default duration of a lease."""
 LEASE_S_MAX: Final = 60.0
 """A lease."""
+PIN_TTL_MS_MAX: Final = 1 << 48
+"""The TTL of a pin."""
 CALL_S_MAX: Final = 60.0
 """A call's deadline, and the default for a call without one."""
 LOOKUP_BUDGET_S_DEFAULT: Final = 0.025

@@ -988,6 +988,11 @@ class PinRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    ttl_ms: _builtins.int
+    """Milliseconds after which the node unpins them, at most 2^48; 0 for never. It replaces the TTL of
+    an earlier pin. Release 0.3.0 ignores it.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1006,10 +1011,11 @@ class PinRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         namespace: _common_pb2.NamespaceRef | None = ...,
         blocks: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "namespace", b"namespace", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

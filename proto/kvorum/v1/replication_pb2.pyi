@@ -1030,6 +1030,7 @@ class PinMark(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     PINNED_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Its key, 64 bytes."""
     slot: _builtins.int
@@ -1040,6 +1041,8 @@ class PinMark(_message.Message):
     """Whether it is a pin."""
     size_bytes: _builtins.int
     """Arena bytes of a pinned block; 0 if it is only in the cold tier."""
+    ttl_ms: _builtins.int
+    """Milliseconds until a pin expires, at most 2^48; 0 for never."""
     def __init__(
         self,
         *,
@@ -1048,10 +1051,11 @@ class PinMark(_message.Message):
         clock: _builtins.int = ...,
         pinned: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "key", b"key", "pinned", b"pinned", "size_bytes", b"size_bytes", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "key", b"key", "pinned", b"pinned", "size_bytes", b"size_bytes", "slot", b"slot", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

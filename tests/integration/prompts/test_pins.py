@@ -1,5 +1,6 @@
 """Named pins and shared contexts overlap without unpinning each other's blocks."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -176,7 +177,7 @@ def test_contexts_share_one_quota(pins, client):
 def test_idle_contexts_are_released_and_used_ones_are_kept(pins, client, monkeypatch):
     used, idle = compute(client, text(2, 20)), compute(client, SYSTEM)
     pins.pin("template", SYSTEM[: 5 * BLOCK])
-    now = [1e9]
+    now = [time.time()]
     monkeypatch.setattr("kvorum.client.prompts.contexts.time", SimpleNamespace(time=lambda: now[0]))
     with SharedContexts(pins) as contexts:
         observe_all(contexts, requests(used, 10) + requests(idle, 10))
@@ -220,6 +221,33 @@ def test_expired_pins_of_a_namespace_without_workers_are_released(cluster, pins,
     with open_client(cluster) as other:
         upgraded = PinnedPrefixes(store, other)
         upgraded.release_abandoned(1e4)
-        assert pinned(client, SYSTEM) == 20
+        assert pins.names() == {"a": len(SYSTEM)}
         upgraded.release_abandoned(0.0)
     assert (pinned(client, SYSTEM), pins.names()) == (0, {})
+
+
+@pytest.mark.slow
+def test_nodes_expire_the_blocks_that_no_longer_pin_needs(pins, client):
+    """Nothing calls `release_expired` after the last pin, as if the worker were gone."""
+    long = compute(client, SYSTEM + text(2, 3))
+    renewed, released = compute(client, text(3, 2)), compute(client, text(4, 2))
+    pins.pin("system", SYSTEM)
+    pins.pin("released", released)
+    assert pins.pin("renewed", renewed, ttl_s=3)
+    assert pins.pin("renewed", renewed, ttl_s=3_600)
+    assert pins.pin("outlives", released, ttl_s=3)
+    assert pins.pin("long", long, ttl_s=3)
+    pins.unpin("released")
+    eventually(lambda: (pinned(client, long), pinned(client, released)) == (20, 0), "expiry")
+    assert pinned(client, renewed) == 2
+
+
+@pytest.mark.slow
+def test_nodes_expire_a_context_whose_workers_are_gone(pins, client):
+    compute(client, SYSTEM)
+    with SharedContexts(pins, ContextSettings(idle_s=2)) as contexts:
+        for tokens in requests(SYSTEM, 10):
+            contexts.observe(tokens)
+        contexts.sync()
+        assert pinned(client, SYSTEM) == 20
+    eventually(lambda: not pinned(client, SYSTEM), "expiry")

@@ -423,16 +423,29 @@ class AsyncDriver:
         return await self._block_ops.touch(meta, blocks, lease_s, deadline)
 
     async def pin(
-        self, tokens: Prompt, extras: KeyExtras | None, *, pinned: bool, first_block: int = 0
+        self,
+        tokens: Prompt,
+        extras: KeyExtras | None,
+        *,
+        pinned: bool,
+        first_block: int = 0,
+        ttl_ms: int = 0,
     ) -> int:
-        """Pin or unpin a prompt's blocks from `first_block` on; return how many are present."""
+        """Pin or unpin a prompt's blocks from `first_block` on; return how many are present.
+
+        The nodes end the pins after `ttl_ms`, unless that is 0.
+        """
         with self.unless_deleted():
             meta, deadline = await self.begin()
             return await self.with_redirects(
                 meta,
                 deadline,
                 lambda meta: self._block_ops.pin(
-                    meta, block_ids(meta, tokens, extras)[first_block:], deadline, pinned=pinned
+                    meta,
+                    block_ids(meta, tokens, extras)[first_block:],
+                    deadline,
+                    pinned=pinned,
+                    ttl_ms=ttl_ms,
                 ),
             )
         return 0

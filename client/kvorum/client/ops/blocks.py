@@ -187,13 +187,19 @@ class BlockOps:
         return replace(hit, blocks=tuple(blocks))
 
     async def pin(
-        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float, *, pinned: bool
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        deadline: float,
+        *,
+        pinned: bool,
+        ttl_ms: int = 0,
     ) -> int:
         """Pin or unpin blocks; return how many are present on at least one replica."""
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
             if pinned:
-                return link.cache.Pin, cache_pb2.PinRequest(**common)
+                return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
             return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
 
         # A replica that has not received a recent store yet says nothing about the one that has.

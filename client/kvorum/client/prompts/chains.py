@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
@@ -61,9 +62,16 @@ class ChainOps:
             lambda driver: driver.stat(self._known(keys), None, Consistency.LINEARIZABLE)
         )
 
-    def pin(self, keys: Sequence[bytes]) -> int:
-        """Pin the blocks and return how many are present."""
-        return self._run(lambda driver: driver.pin(self._known(keys), None, pinned=True))
+    def pin(self, keys: Sequence[bytes], first_block: int = 0, ttl_s: float = math.inf) -> int:
+        """Pin the blocks from `first_block` on for `ttl_s`, and return how many are present."""
+        known = self._known(keys)
+        is_endless = ttl_s * 1000 > limits.PIN_TTL_MS_MAX
+        ttl_ms = 0 if is_endless else max(math.ceil(ttl_s * 1000), 1)
+        return self._run(
+            lambda driver: driver.pin(
+                known, None, pinned=True, first_block=first_block, ttl_ms=ttl_ms
+            )
+        )
 
     def unpin(self, keys: Sequence[bytes], first_block: int) -> None:
         """Unpin the blocks from `first_block` on."""

@@ -125,18 +125,24 @@ class SharedContexts:
                 candidates, self._candidates = self._candidates, {}
                 used_at = dict(self._used_at)
             self._pins.release_expired()
+            before = self._pins.read()
             pins = self._pins.update(partial(self._with_uses, used_at))
+            for name, pin in _contexts(pins).items():
+                if name in used_at and pin != before.get(name):
+                    self._pins.reconcile(pin.keys, pins)
             for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
                 self._pins.release(name, self._is_idle)
             for name, (prefix, extras) in candidates.items():
                 keys = self._pins.chains.keys(prefix, extras)
-                pin = Pin(keys, self._pins.external_blocks(keys), time.time(), terms_of(prefix))
-                if name in self._pins.update(partial(self._with_context, name, pin)):
-                    self._pins.chains.pin(keys)
+                pin = Pin(keys, self._pins.external_blocks(keys), terms=terms_of(prefix))
+                pin = self._used(pin, time.time())
+                pins = self._pins.update(partial(self._with_context, name, pin))
+                if name in pins:
+                    self._pins.reconcile(keys, pins)
             self._load(_contexts(self._pins.read()))
 
     def close(self) -> None:
-        """Stop the background thread. Contexts stay pinned until some worker releases them."""
+        """Stop the background thread. Contexts stay pinned while other workers use them."""
         self._closed = True
         self._wakeup.set()
         self._thread.join()
@@ -175,10 +181,15 @@ class SharedContexts:
         idle_s = 1.25 * self._settings.idle_s
         return pin.used_at is not None and time.time() - pin.used_at > idle_s
 
+    def _used(self, pin: Pin, used_at: float) -> Pin:
+        """Record a use. The expiry only matters if no worker is left to release the context."""
+        expires_at = used_at + 2 * self._settings.idle_s
+        return msgspec.structs.replace(pin, used_at=used_at).until(expires_at)
+
     def _with_uses(self, used_at: dict[str, float], pins: Pins) -> Pins:
         interval_s = self._settings.idle_s / 8
         return pins | {
-            name: msgspec.structs.replace(pins[name], used_at=at)
+            name: self._used(pins[name], at)
             for name, at in used_at.items()
             if name in pins and at > (pins[name].used_at or 0) + interval_s
         }

@@ -2,6 +2,9 @@
 
 A node has one pin flag per block, but prefixes overlap. The registry records who needs which
 blocks, so that releasing one prefix leaves the others pinned.
+
+Each block is pinned until the latest expiry of its prefixes. The nodes enforce that, so a pin ends
+even if no worker is left to remove its entry.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
+from itertools import groupby
 from typing import Final, TypeAlias
 
 import msgspec
@@ -96,7 +100,7 @@ class PinnedPrefixes:
             prefill: called with the token ids if blocks are missing; it must run them through an
                 engine that stores their KV, such as `CachedGenerator.prefill`.
             extras: the key extras that the engine uses.
-            ttl_s: seconds from now after which `release_expired` unpins it; None for never.
+            ttl_s: seconds from now after which the nodes unpin it; None for never.
             owner: each owner has its own names, so that it cannot end another's pin.
 
         Returns:
@@ -127,15 +131,22 @@ class PinnedPrefixes:
 
         `admit` gets the registry as it would become, and may raise to refuse the pin.
         """
+        was_current = False
 
         def renew(pins: Pins) -> Pins:
-            is_same = name in pins and pins[name].keys == keys
-            return pins | {name: pins[name].until(expires_at)} if is_same else pins
+            nonlocal was_current
+            if name not in pins or pins[name].keys != keys:
+                return pins
+            renewed = pins[name].until(expires_at)
+            was_current = renewed == pins[name]
+            return pins | {name: renewed}
 
         pins = self.update(renew)
         is_registered = name in pins and pins[name].keys == keys
         # A strong block has a version, and needs no pin.
         if is_registered and all(x.pinned or x.version for x in self.chains.stat(keys)):
+            if not was_current or expires_at == math.inf:
+                self.reconcile(keys, pins)
             return pins
         # Pin under a temporary name, swap the two entries, and release the temporary name.
         pin = Pin(keys, self.external_blocks(keys)).until(expires_at)
@@ -145,15 +156,17 @@ class PinnedPrefixes:
             return {staged: entry.until(time.time() + _STAGED_S)}
 
         admit(pins | {name: pin})
-        self.update(lambda pins: pins | stage(pin))
+        pins = self.update(lambda pins: pins | stage(pin))
         try:
-            if self.chains.pin(keys) < len(keys):
+            if self._pin_until(keys, _expiries(keys, [*pins.values(), pin])) < len(keys):
                 raise UnavailableError(f"a block of {name} was evicted before it was pinned")
-            return self.update(
+            pins = self.update(
                 lambda pins: admit(pins | {name: pin}) | stage(pins.get(name, Pin([])))
             )
         finally:
             self.unpin(staged)
+        self.reconcile(keys, self.read())  # the temporary name had its own expiry
+        return pins
 
     def unpin(self, name: str, *, owner: Id | None = None) -> bool:
         """Release a prefix and return whether it was registered; raises `KvorumError`."""
@@ -204,15 +217,32 @@ class PinnedPrefixes:
         # Unpinning comes first, so that a crash leaves no pinned block without an entry.
         self._unpin_except(pin, _needed(pin.keys, pins.values()))
         pins = self.update(lambda old: {n: p for n, p in old.items() if (n, p) != (name, pin)})
+        self.reconcile(pin.keys, pins, pin)
+        return True
+
+    def reconcile(self, keys: list[bytes], pins: Pins, released: Pin | None = None) -> None:
+        """Internal: pin blocks for as long as the registry needs them, after it changed to `pins`.
+
+        The blocks of `released` that it does not need are unpinned.
+        """
         # Other workers may be adding or removing prefixes with the same blocks.
         applied = None
         for _ in range(_RECONCILE_ATTEMPTS):
-            if (needed := _needed(pin.keys, pins.values())) == applied:
+            if (expiries := _expiries(keys, pins.values())) == applied:
                 break
-            self.chains.pin(needed)
-            self._unpin_except(pin, needed)
-            applied, pins = needed, self.read()
-        return True
+            self._pin_until(keys, expiries)
+            if released is not None:
+                self._unpin_except(released, _needed(keys, pins.values()))
+            applied, pins = expiries, self.read()
+
+    def _pin_until(self, keys: list[bytes], expiries: list[float]) -> int:
+        """Pin the blocks that have an expiry; return how many of them are present."""
+        present = end = 0
+        for expires_at, run in groupby(expiries):
+            first, end = end, end + len(list(run))
+            if expires_at:
+                present += self.chains.pin(keys[:end], first, expires_at - time.time())
+        return present
 
     def _unpin_except(self, pin: Pin, needed: list[bytes]) -> None:
         # In a chain of tokens `needed` is a prefix. Opaque keys may have any order.
@@ -260,6 +290,17 @@ def _needed(keys: Sequence[bytes], pins: Iterable[Pin]) -> list[bytes]:
     """Return those of `keys` that any of `pins` has."""
     held = {key for pin in pins for key in pin.keys}
     return [key for key in keys if key in held]
+
+
+def _expiries(keys: Sequence[bytes], pins: Iterable[Pin]) -> list[float]:
+    """Return the Unix time until which `pins` need each of `keys`; 0 if none does."""
+    latest = dict.fromkeys(keys, 0.0)
+    for pin in pins:
+        for key in latest.keys() & pin.keys:
+            latest[key] = max(latest[key], pin.expires_at)
+        for key in latest.keys() & pin.keys[: pin.external]:
+            latest[key] = math.inf
+    return [latest[key] for key in keys]
 
 
 def _held(keys: Sequence[bytes], pins: Iterable[Pin]) -> int:

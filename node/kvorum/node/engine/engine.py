@@ -316,6 +316,7 @@ class Engine:
             state.sweeper.expire,
             state.retention.expire_leases,
             state.tombstones.expire,
+            state.pins.expire,
             state.sweeper.reclaim,
             self._clock_skew.step,
             self._filters.step,

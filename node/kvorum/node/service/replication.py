@@ -577,7 +577,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._node.authorizer.peer(request.context, context)
         check_count(request.marks, PINS_MAX, "marks", low=0)
         marks = tuple(
-            PinMark(one.key, one.slot, one.clock, one.pinned, one.size_bytes)
+            PinMark(one.key, one.slot, one.clock, one.pinned, one.size_bytes, one.ttl_ms)
             for one in request.marks
         )
         name = NamespaceId(request.tenant, request.namespace)

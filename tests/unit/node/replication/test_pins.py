@@ -241,3 +241,35 @@ def test_all_nodes_end_with_the_latest_change_of_each_block(steps):
         source.send(target, periodic=True)
     depth = max((len(word) for word, is_pinned in latest.items() if is_pinned), default=0)
     assert {node.shows("abc") for node in nodes} == {("P" * depth).ljust(3, "b")}
+
+
+def pin_for(node, word, ttl_ms):
+    node.handle(events.Pin(SPACE, DIGEST, (key_of(word),), pinned=True, ttl_ms=ttl_ms))
+    return node
+
+
+def wait(time_ms, *nodes):
+    for node in nodes:
+        node.ahead_ms += time_ms
+        node.handle(events.Tick())
+
+
+@pytest.mark.parametrize("has_block", [True, False])
+def test_a_copied_pin_expires_with_the_original(has_block):
+    source, target = pin_for(Node().store("a"), "a", 10_000), Node().store("a" * has_block)
+    wait(6_000, source, target)
+    assert source.send(target).shows("a") == "P"
+    wait(6_000, source, target)
+    assert (source.shows("a"), target.shows("a")) == ("b", "b")
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 60_000])
+def test_an_expiry_does_not_end_a_renewal_that_the_node_missed(ttl_ms):
+    missed = pin_for(Node().store("a"), "a", 10_000)
+    renewed = missed.send(Node())
+    for _ in range(200):
+        pin_for(renewed, "a", 10_000)
+    pin_for(renewed, "a", ttl_ms)
+    wait(20_000, missed, renewed)
+    assert missed.send(renewed).shows("a") == "P"
+    assert renewed.send(missed).shows("a") == "P"

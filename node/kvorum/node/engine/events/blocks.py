@@ -323,6 +323,7 @@ class Pin(Event["tuple[Miss | None, ...] | KvorumError"]):
     """Pin or unpin blocks. If the pins would exceed their limit, no block is pinned.
 
     With `slots`, one per key, the unpin of an absent block is recorded for peers that hold it.
+    A pin ends after `ttl_ms` unless that is 0, whatever the TTL of an earlier pin was.
     """
 
     namespace: NamespaceId
@@ -330,6 +331,7 @@ class Pin(Event["tuple[Miss | None, ...] | KvorumError"]):
     keys: tuple[bytes, ...]
     pinned: bool
     slots: tuple[int, ...] = ()
+    ttl_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

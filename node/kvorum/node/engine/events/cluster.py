@@ -150,13 +150,19 @@ class CheckClaims(Event[ClaimResults]):
 
 
 class PinMark(NamedTuple):
-    """A pin or unpin at HLC timestamp `clock`; `size_bytes` is a pinned block's arena memory."""
+    """A pin or unpin at HLC timestamp `clock`.
+
+    Attributes:
+        size_bytes: a pinned block's arena memory.
+        ttl_ms: time until a pin expires; 0 for never.
+    """
 
     key: bytes
     slot: int
     clock: int
     pinned: bool
     size_bytes: int = 0
+    ttl_ms: int = 0
 
 
 class PinPage(NamedTuple):

@@ -49,7 +49,8 @@ class AdminHandler:
             found = [self._reachable(namespace, key) for key in event.keys]
             rows = [one for one in found if not isinstance(one, Miss)]
             if event.pinned:
-                self._pins.pin(rows, self._clock.tick())
+                check_range(event.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "ttl_ms")
+                self._pins.pin(rows, self._clock.tick(), self._pins.end_of(event.ttl_ms))
         except KvorumError as error:
             return error
         if not event.pinned:

@@ -34,6 +34,7 @@ class PinHandler:
         check_keys([mark.key for mark in event.marks], PINS_MAX)
         for mark in event.marks:
             check_range(mark.slot, 0, limits.SLOTS - 1, "marks.slot")
+            check_range(mark.ttl_ms, 0, limits.PIN_TTL_MS_MAX, "marks.ttl_ms")
         if event.created != namespace.record.created:
             return found
         for at, mark in enumerate(event.marks):

@@ -4,12 +4,16 @@ A block's latest pin or unpin is its *mark*. The later mark wins, and an unpin w
 lists the pins that it holds and the unpins that it remembers. A peer's pin of an absent block waits
 for the block's copy and is not listed, so a pin ends with the last copy of its block.
 
+A pin with a TTL expires as an unpin with the pin's own timestamp. That ends the same pin on a peer,
+but not a renewal that this node missed.
+
 Unpins are bounded in number. Discarding one raises its slot's watermark, and a peer's pin at or
 below the watermark is ignored.
 """
 
 from __future__ import annotations
 
+import heapq
 import itertools
 from array import array
 from bisect import bisect_right
@@ -39,6 +43,15 @@ class _Mark(NamedTuple):
     slot: int
     clock: int
     pinned: bool
+    ends_ms: int  # 0 for never
+
+
+class _Waiting(NamedTuple):
+    """A peer's pin of an absent block. It is discarded at `waits_until_ms`."""
+
+    clock: int
+    ends_ms: int
+    waits_until_ms: int
 
 
 @dataclass(slots=True)
@@ -55,6 +68,7 @@ class PinTable:
     def __init__(
         self, context: EngineContext, retention: Retention, tombstones: Tombstones, unpins_max: int
     ) -> None:
+        self._namespaces = context.namespaces
         self._rows = context.rows
         self._parts = context.parts
         self._clock = context.clock
@@ -64,17 +78,34 @@ class PinTable:
         self._unpins_max = unpins_max
         self._marks: dict[int, _Marks] = {}
         self._unpins: OrderedDict[tuple[int, bytes], None] = OrderedDict()
-        self._waiting: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
+        self._waiting: OrderedDict[tuple[int, bytes], _Waiting] = OrderedDict()
         self._forgotten = array("Q", bytes(8 * limits.SLOTS))
+        self._expiries: list[tuple[int, int, _Mark]] = []  # heap, with superseded marks
+        self._expiries_max = _SLACK
         self._serials = itertools.count(1)
         retention.on_unpin = lambda row: self._remove(self._rows.ns_id[row], self._rows.key[row])
 
-    def pin(self, rows: Collection[int], hlc: int) -> None:
-        """Pin reachable blocks at `hlc`; raises as `Retention.pin` does."""
+    def end_of(self, ttl_ms: int) -> int:
+        """Return when a pin with this TTL ends; 0 for never."""
+        return self._clock.now_ms + ttl_ms if ttl_ms else 0
+
+    def pin(self, rows: Collection[int], hlc: int, ends_ms: int) -> None:
+        """Pin reachable blocks at `hlc` until `ends_ms`; raises as `Retention.pin` does."""
         self._retention.pin(rows)
         table = self._rows
         for row in rows:
-            self._set(table.ns_id[row], table.key[row], table.slot[row], hlc, pinned=True)
+            number, key, slot = table.ns_id[row], table.key[row], table.slot[row]
+            self._set(number, key, slot, hlc, pinned=True, ends_ms=ends_ms)
+
+    def expire(self, count_max: int) -> int:
+        """Handle at most `count_max` expiries that are due; return how many."""
+        count, now_ms = 0, self._clock.now_ms
+        while count < count_max and self._expiries and self._expiries[0][0] <= now_ms:
+            _, number, mark = heapq.heappop(self._expiries)
+            count += 1
+            if self._find(number, mark.key) is mark:
+                self.unpin(self._namespaces.numbered(number), mark.key, mark.slot, mark.clock)
+        return count
 
     def unpin(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
         """Unpin a block at `hlc`, even if it is absent here: a peer may hold its pin."""
@@ -105,12 +136,15 @@ class PinTable:
             return False
         if mark.clock <= self.unpinned_at(namespace, mark.key):
             return False
-        hlc = max(mark.clock, self._pinned_at(namespace, mark.key))
+        pin = _Waiting(mark.clock, self.end_of(mark.ttl_ms), self._clock.now_ms + WAITING_MS)
+        if self.waiting_at(namespace, mark.key) > mark.clock:
+            later = self._waiting[namespace.number, mark.key]
+            pin = later._replace(waits_until_ms=pin.waits_until_ms)
         row = namespace.rows.get(mark.key)
         if row is not None and self._rows.flags[row] & REACHABLE:
-            self._pin_if_room(row, hlc)
+            self._pin_if_room(row, pin)
             return False
-        self._waiting[namespace.number, mark.key] = hlc, self._clock.now_ms + WAITING_MS
+        self._waiting[namespace.number, mark.key] = pin
         if len(self._waiting) > WAITING_MAX:
             self._waiting.popitem(last=False)
         return 0 < mark.size_bytes <= self._retention.pinnable_bytes
@@ -122,13 +156,14 @@ class PinTable:
         reached = [row]
         for one in reached:  # breadth-first: the list grows during iteration
             reached.extend(self._rows.children(one))
-            if hlc := self.waiting_at(namespace, self._rows.key[one]):
-                self._pin_if_room(one, hlc)
+            key = self._rows.key[one]
+            if self.waiting_at(namespace, key):
+                self._pin_if_room(one, self._waiting[namespace.number, key])
 
     def waiting_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of the pin that waits for a block; 0 if there is none."""
-        hlc, ends_ms = self._waiting.get((namespace.number, key), (0, 0))
-        return hlc if self._clock.now_ms < ends_ms else 0
+        pin = self._waiting.get((namespace.number, key))
+        return pin.clock if pin is not None and self._clock.now_ms < pin.waits_until_ms else 0
 
     def unpinned_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of a block's latest unpin or delete; 0 if there is none."""
@@ -160,14 +195,17 @@ class PinTable:
         hlc = mark.clock
         if hlc > self._clock.limit:  # made while the local clock was ahead; peers would ignore it
             hlc = self._clock.tick()
-            self._set(namespace.number, mark.key, mark.slot, hlc, pinned=mark.pinned)
+            self._set(
+                namespace.number, mark.key, mark.slot, hlc, pinned=mark.pinned, ends_ms=mark.ends_ms
+            )
         run = self._rows.run[namespace.rows[mark.key]] if mark.pinned else None
         size_bytes = 0 if run is None else self._parts.arena_bytes(run)
-        return PinMark(mark.key, mark.slot, hlc, mark.pinned, size_bytes)
+        ttl_ms = max(mark.ends_ms - self._clock.now_ms, 1) if mark.ends_ms else 0
+        return PinMark(mark.key, mark.slot, hlc, mark.pinned, size_bytes, ttl_ms)
 
-    def _pin_if_room(self, row: int, hlc: int) -> None:
+    def _pin_if_room(self, row: int, pin: _Waiting) -> None:
         if self._retention.unprotected_bytes((row,)) <= self._retention.pinnable_bytes:
-            self.pin((row,), hlc)
+            self.pin((row,), pin.clock, pin.ends_ms)
         else:
             self._counters.replica_pins_refused += 1
 
@@ -181,16 +219,27 @@ class PinTable:
         marks = self._marks.get(number)
         return None if marks is None else marks.by_key.get(key)
 
-    def _set(self, number: int, key: bytes, slot: int, hlc: int, *, pinned: bool) -> None:
+    def _set(
+        self, number: int, key: bytes, slot: int, hlc: int, *, pinned: bool, ends_ms: int = 0
+    ) -> None:
         self._waiting.pop((number, key), None)
         self._remove(number, key)
         marks = self._marks.get(number) or self._marks.setdefault(number, _Marks())
-        mark = marks.by_key[key] = _Mark(next(self._serials), key, slot, hlc, pinned)
+        mark = marks.by_key[key] = _Mark(next(self._serials), key, slot, hlc, pinned, ends_ms)
         marks.log.append(mark)
+        if ends_ms:
+            self._schedule(number, mark)
         if not pinned:
             self._unpins[number, key] = None
             if len(self._unpins) > self._unpins_max:
                 self._forget(*next(iter(self._unpins)))
+
+    def _schedule(self, number: int, mark: _Mark) -> None:
+        heapq.heappush(self._expiries, (mark.ends_ms, number, mark))
+        if len(self._expiries) > self._expiries_max:  # renewals would grow it without a limit
+            self._expiries = [x for x in self._expiries if self._find(x[1], x[2].key) is x[2]]
+            heapq.heapify(self._expiries)
+            self._expiries_max = len(self._expiries) * 3 // 2 + _SLACK
 
     def _forget(self, number: int, key: bytes) -> None:
         mark = self._marks[number].by_key[key]

@@ -338,7 +338,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
 
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
         """Protect blocks from eviction."""
-        misses = await self._pin(request, context, pinned=True)
+        misses = await self._pin(request, context, pinned=True, ttl_ms=request.ttl_ms)
         return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Unpin(
@@ -374,6 +374,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         context: Context,
         *,
         pinned: bool,
+        ttl_ms: int = 0,
     ) -> list[common_pb2.MissReason.ValueType]:
         namespace = self._blocks_of(request, context)
         digest = request.namespace.fingerprint_digest
@@ -385,7 +386,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
 
         async def pin(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:
             slots = tuple(slot_of[key] for key in keys)
-            misses = await self._driver.apply(Pin(namespace, digest, keys, pinned, slots))
+            misses = await self._driver.apply(Pin(namespace, digest, keys, pinned, slots, ttl_ms))
             if isinstance(misses, KvorumError):
                 raise misses
             return misses
