@@ -20,6 +20,7 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import ApplyNamespace, Cold, NamespaceRecord, Policy
+from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers
 from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
@@ -65,12 +66,10 @@ async def node(folder: Path, url: str) -> AsyncIterator[TieredDriver]:
     """A node's engine and tiers with that store behind them."""
     time_, arena = Time(), Arena(8 * MIB)
     driver = ReadThroughDriver(Engine(EngineSettings(capacity_bytes=8 * MIB)), arena, Clock(time_))
-    tiers = Tiers(
-        driver,
-        SegmentSettings(directory=folder, bytes_max=64 * MIB),
-        EAGER,
-        lambda local: RemoteTier(driver, local, open_store(url, BOUNDS), BOUNDS, folder),
-    )
+    segments = SegmentSettings(directory=folder, bytes_max=64 * MIB)
+    drives = Drives([segments], driver.clock.now_ms, driver.apply)
+    remote = RemoteTier(driver, drives, open_store(url, BOUNDS), BOUNDS, folder)
+    tiers = Tiers(driver, drives, EAGER, remote)
     driver.on_effect = tiers.apply_effect
     await tiers.start()
     driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))

@@ -31,7 +31,12 @@ from kvorum.core.parsing.values import (
 )
 from kvorum.core.validation import check_name
 from kvorum.core.zone_prices import PRICE_MAX
-from kvorum.node.engine.settings import DEFAULT_EVICTION, EVICTIONS, PAGE_BYTES
+from kvorum.node.engine.settings import (
+    DEFAULT_EVICTION,
+    EVICTIONS,
+    PAGE_BYTES,
+    default_read_buffer_bytes,
+)
 
 _MIB: Final = 1 << 20
 _PARTS_MIN: Final = 4
@@ -47,6 +52,7 @@ COMPRESSIONS: Final = ("auto", "on", "off")
 LOG_FORMATS: Final = ("text", "json")
 BACKENDS: Final = ("embedded", "etcd")
 HEARTBEAT_DEADLINE_S: Final = 1.0
+DRIVES_MAX: Final = 64
 
 
 _RANGES: Final[dict[str, tuple[float, float]]] = {
@@ -62,6 +68,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "poll_s": (0.0, SPAN_S_MAX),
     "io_threads": (0, 64),
     "cold_max": (0, 1 << 60),
+    "cold_daily_max": (0, 1 << 60),
     "payload_max": (0, 1 << 60),
     "concurrent_calls_max": (1, 65_536),
     "concurrent_gets_max": (1, 65_536),
@@ -90,6 +97,7 @@ AWAIT_READINESS_VARIABLE: Final = "_KVORUM_AWAIT_READINESS"
 
 SIZES: Final = frozenset(
     {
+        "cold_daily_max",
         "cold_max",
         "index_max",
         "memory",
@@ -180,8 +188,11 @@ class NodeConfig:
             disables them, and so does having one CPU.
         poll_s: how long the bulk plane busy-polls for the next request before it sleeps, when
             polling is effective; 0 disables polling.
-        cold_dir: directory of the cold tier, which keeps evicted blocks on disk; empty disables it.
-        cold_max: size of the cold tier; 0 if it is disabled.
+        cold_dir: comma-separated directories of the cold tier, one per drive; empty disables it.
+            It keeps a copy of every block, serves those that left memory, and outlasts a restart.
+        cold_max: size of the cold tier on all drives together; 0 if it is disabled.
+        cold_daily_max: bytes that the cold tier may write to all drives in 24 hours, to preserve
+            their endurance; 0 for no limit.
         cold_store: URL of a remote store behind the cold tier, s3://... or redis://...; empty for
             none.
         offload: name of the engine that takes over checksum, compression and decompression work.
@@ -259,6 +270,7 @@ class NodeConfig:
     poll_s: float = SPAN_S_DEFAULT
     cold_dir: str = ""
     cold_max: int = 0
+    cold_daily_max: int = 0
     cold_store: str = ""
     offload: str = "software"
     tls_cert: str = ""
@@ -304,6 +316,18 @@ class NodeConfig:
     def capacity_bytes(self) -> int:
         """Size of the arena: `memory` rounded down to whole allocator pages."""
         return self.memory - self.memory % PAGE_BYTES
+
+    @property
+    def cold_dirs(self) -> tuple[str, ...]:
+        """The directories in `cold_dir`. An existing directory whose name has a comma is one."""
+        if "," not in self.cold_dir or os.path.isdir(self.cold_dir):  # noqa: PTH112  # never raises
+            return (self.cold_dir,) if self.cold_dir else ()
+        return tuple(filter(None, map(str.strip, self.cold_dir.split(","))))
+
+    @property
+    def read_buffer_bytes(self) -> int:
+        """Size of the cold tier's read buffers, which follow the arena in its memory file."""
+        return default_read_buffer_bytes(self.capacity_bytes) if self.cold_dir else 0
 
     @property
     def part_bytes_max(self) -> int:
@@ -441,11 +465,18 @@ class NodeConfig:
                 field="cold_max" if self.cold_dir else "cold_dir",
                 hint="set both cold_dir and cold_max, or neither",
             )
-        if self.cold_store and not self.cold_dir:
+        for name in ("cold_store", "cold_daily_max"):
+            if getattr(self, name) and not self.cold_dir:
+                raise InvalidArgumentError(
+                    f"{name} requires a cold tier", field=name, hint="set cold_dir and cold_max"
+                )
+        distinct = set(map(os.path.normpath, self.cold_dirs))
+        is_list = 0 < len(distinct) == len(self.cold_dirs) <= DRIVES_MAX
+        if self.cold_dir and not is_list:
             raise InvalidArgumentError(
-                "cold_store requires a cold tier",
-                field="cold_store",
-                hint="set cold_dir and cold_max",
+                f"invalid cold_dir {shown(self.cold_dir)}",
+                field="cold_dir",
+                limit=f"1 to {DRIVES_MAX} different directories, separated by commas",
             )
 
     def _check_offload(self) -> None:
@@ -583,6 +614,8 @@ def _parse(name: str, value: object) -> object:
     kind = "size" if name in SIZES else "price" if name.endswith("_price") else types[name]
     if name == "resp_port" and type(value) is int:
         value = str(value)
+    if name == "cold_dir" and type(value) is list and all(type(one) is str for one in value):
+        value = ",".join(value)
     if isinstance(value, str):
         return _FROM_TEXT[kind](value, name)
     wanted: dict[str, type | tuple[type, ...]] = {

@@ -53,7 +53,7 @@ from kvorum.node.hot.mirror import HotMirror
 from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.http import AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.node.ipc.messages import EndWrites, SetBehind, SetDraining
+from kvorum.node.ipc.messages import EndWrites, FlushCold, SetBehind, SetDraining
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.replication.anti_entropy import AntiEntropy
@@ -121,7 +121,7 @@ class Node:
             round(config.down_after_s * 1000),
             HotSlots(enabled=config.spread_max > 0),
         )
-        self._arena = Arena(config.capacity_bytes)
+        self._arena = Arena(config.capacity_bytes + config.read_buffer_bytes)
         self._driver = RemoteDriver(self._arena, clock)
         self._channels = PeerChannels(
             config,
@@ -412,7 +412,7 @@ class Node:
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:
-        """Reject new stores, keep serving reads, and give every block a copy on a peer.
+        """Reject new stores, keep serving reads, and give every block a copy on a peer and on disk.
 
         Args:
             timeout_s: timeout for the copies; None for the `drain_s` setting.
@@ -432,9 +432,22 @@ class Node:
         await self.health.publish()
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + (self._config.drain_s if timeout_s is None else timeout_s)
+        uncopied, _ = await asyncio.gather(self._copy_to_peers(ends_s), self._copy_to_disk(ends_s))
+        return uncopied
+
+    async def _copy_to_peers(self, ends_s: float) -> int:
+        loop = asyncio.get_running_loop()
         await self._replicator.flush(ends_s - loop.time())
         uncopied = await self.health.backfill.evacuate(ends_s - loop.time())
         return max(uncopied, await self._replicator.flush(ends_s - loop.time()))
+
+    async def _copy_to_disk(self, ends_s: float) -> None:
+        if not self._config.cold_dir:
+            return
+        try:
+            await self._driver.apply(FlushCold(ends_s - asyncio.get_running_loop().time()))
+        except KvorumError as error:
+            _LOG.warning("failed to write the remaining blocks to disk: %s", error)
 
     def reload(self) -> None:
         """Read the certificate files now and log the outcome."""

@@ -225,7 +225,8 @@ class Connection:
 
     def _pause(self) -> bool:
         """Stop reading if the receiver has no buffer yet, and return whether that is so."""
-        is_paused = isinstance(self._receiver, StrongPutReceiver) and self._receiver.is_paused
+        receiver = self._receiver
+        is_paused = isinstance(receiver, StrongPutReceiver | PutReceiver) and receiver.is_paused
         if is_paused:
             self._watch.read(on=False)  # `_send` resumes reading
         return is_paused
@@ -326,6 +327,7 @@ class Connection:
             task = self._task(header, None)
             self._tasks.add(task)
             self._receiver, self._put_request = answer, task
+            answer.wake = self._tasks.wake
         elif isinstance(answer, CallReceiver | DiscardReceiver):
             self._receiver = answer
         elif isinstance(answer, StrongPutReceiver):

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from itertools import cycle
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.node.arena import Arena
+from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.io_threads import IoThreads, usable_cpus
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
 from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
@@ -25,8 +26,6 @@ from kvorum.node.engine.events import EndRead, NamespaceId
 from kvorum.v1.bulk import Opcode
 
 _now: Final = time.monotonic
-Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
-"""Reads cold blocks back into the arena, skipping any that are corrupt or do not fit."""
 
 SCRATCH_BYTES = 256 << 10
 TURNS_PER_SAMPLE: Final = 13
@@ -73,7 +72,7 @@ class ServerContext:
         board: generation counters in shared memory; None without a Unix socket and
             without one-sided reads.
         copy_pool: threads that copy from staging buffers.
-        promote: None if there is no cold tier.
+        cold_tier: None if there is no cold tier.
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
         durations: time from a data request's header to its last response frame, by opcode.
@@ -91,7 +90,7 @@ class ServerContext:
     settings: BulkSettings
     board: LeaseBoard | None
     copy_pool: Executor
-    promote: Promote | None
+    cold_tier: ColdTier | None
     granted: GrantLimit
     staged: ByteLimit
     counters: Counters = field(default_factory=Counters)
@@ -111,7 +110,7 @@ class ServerContext:
     _readers: dict[int, str] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
-        limit = min(PINNED_BYTES_MAX, self.arena.capacity // 8)
+        limit = min(PINNED_BYTES_MAX, self.driver.engine.settings.capacity_bytes // 8)
         self.pins = SendfilePins(self._uncharge, limit, self._end)
         self.tenants = TenantConnections(self.settings.connections_max)
         threads = self.settings.io_threads if usable_cpus() > 1 else 0

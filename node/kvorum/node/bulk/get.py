@@ -16,6 +16,7 @@ from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
 from kvorum.node.bulk.channel import Run
+from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.outbox import STEP_BYTES, OutgoingFrame
 from kvorum.node.bulk.role import reply
@@ -28,6 +29,7 @@ from kvorum.node.engine.events import (
     NamespaceId,
     PartSpan,
 )
+from kvorum.node.engine.events.tiers import Purpose
 from kvorum.v1 import bulk
 
 Step: TypeAlias = "OutgoingFrame | asyncio.Future[Any] | None"
@@ -65,6 +67,7 @@ class BatchRead:
         self.items = request.items
         self._context = context
         self._ns = ns
+        self._reads_ahead = False
         self._lease_broken = request.lease_incarnation not in (0, context.role.incarnation)
 
     def estimate_count(self, items_max: int) -> int:
@@ -72,7 +75,9 @@ class BatchRead:
         return max(1, min(items_max, _BYTES // self._ns.part_bytes))
 
     def begin(self, start: int, count: int, bytes_max: int) -> Generator[Step, None, GrantedParts]:
-        """Grant up to `count` items of about `bytes_max` in total, promoting cold blocks.
+        """Grant up to `count` items of about `bytes_max` in total.
+
+        It waits for a cold block only if that is the first, so sending overlaps the disk reads.
 
         Raises:
             KvorumError: the engine or the grant limit rejects the read, or a frame range is
@@ -81,11 +86,14 @@ class BatchRead:
         context = self._context
         requested = self.items[start : start + count]
         grant_id, answers = self._request(requested)
-        cold = [answer.key for answer in answers if type(answer) is Cold]
-        if cold and context.promote is not None:
-            self._end_read(grant_id)
-            yield from promote(context, self._ns.namespace, cold)
-            grant_id, answers = self._request(requested)
+        if type(answers[-1]) is Cold and context.cold_tier is not None:
+            self._read_ahead(context.cold_tier, start + len(answers) - 1)
+            if len(answers) == 1:
+                yield from promote(context, self._ns.namespace, requested[0].key, Purpose.READ)
+                grant_id, answers = self._request(requested)
+            if len(answers) > 1 and type(answers[-1]) is Cold:
+                answers.pop()
+        requested = requested[: len(answers)]
         kept = _count_fitting(answers, bytes_max)
         if kept < len(requested):  # larger than estimated
             self._end_read(grant_id)
@@ -104,6 +112,12 @@ class BatchRead:
         context.begin_read(self._ns.namespace.tenant, grant_id, granted)
         return GrantedParts(grant_id, granted, parts)
 
+    def _read_ahead(self, cold_tier: ColdTier, start: int) -> None:
+        if not self._reads_ahead:
+            self._reads_ahead = True
+            keys = [item.key for item in self.items[start:]]
+            cold_tier.read_ahead(self._ns.namespace, keys, Purpose.READ)
+
     def _end_read(self, grant_id: int) -> None:
         if grant_id:
             self._context.driver.apply(EndRead(grant_id))
@@ -111,11 +125,12 @@ class BatchRead:
     def _request(
         self, requested: Sequence[bulk.GetItem]
     ) -> tuple[int, list[PartSpan | Miss | Cold]]:
+        """Open a read of the items up to the first cold one, whose `Cold` is the last answer."""
         driver, owns = self._context.driver, self._context.role.owns
         mirrors, now_ms = driver.engine.serves_mirror, driver.clock.now_ms()
         served = [owns(item[3]) or mirrors(item[3], now_ms) for item in requested]
         ours = [item[:3] for item in compress(requested, served)]
-        event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours)
+        event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours, True)
         try:
             grant_id, answers = driver.apply(event)
         except NamespaceNotFoundError:
@@ -124,8 +139,12 @@ class BatchRead:
             return 0, [Miss.STALE_EPOCH] * len(requested)  # restarted and not synced yet
         if len(ours) == len(requested):
             return grant_id, answers
-        mine = iter(answers)
-        return grant_id, [next(mine) if is_served else Miss.STALE_EPOCH for is_served in served]
+        mine, merged = iter(answers), list[PartSpan | Miss | Cold]()
+        for is_served in served:
+            merged.append(next(mine) if is_served else Miss.STALE_EPOCH)
+            if type(merged[-1]) is Cold:
+                break
+        return grant_id, merged
 
     def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
         if type(answer) is PartSpan:
@@ -151,11 +170,11 @@ def _count_fitting(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) ->
     return len(answers)
 
 
-def promote(context: ServerContext, namespace: NamespaceId, keys: Sequence[bytes]) -> Job:
-    """Wait for the promotion of cold blocks; those that fail become misses."""
-    if context.promote is None:
+def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose: Purpose) -> Job:
+    """Wait until a cold block is readable; if that fails, it becomes a miss."""
+    if context.cold_tier is None:
         return
-    work = context.promote(namespace, list(dict.fromkeys(keys)))
+    work = context.cold_tier.promote(namespace, [key], purpose)
     task = asyncio.ensure_future(work, loop=context.loop)
     context.track(task)
     yield task

@@ -227,6 +227,8 @@ class RequestHandler:
         mode = _MODES[(flags & bulk.MODE) >> bulk.MODE_SHIFT]
         describe = flags & bulk.DESCRIBE if mode <= LookupMode.PEEK else 0
         locate = bool(describe and flags & bulk.LOCATE and self.views is not None)
+        if lease_ms and self._context.cold_tier is not None:
+            locate = False  # a client may map located blocks, but here a lease lets them leave
         segment = ns.segment_blocks or self._segment_blocks(ns)
         count, mine = len(keys), role.shard
         if count <= segment:  # a single segment has a single shard

@@ -16,6 +16,7 @@ from kvorum.node.bulk.get import Job, promote
 from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import EndRead, Miss, NamespaceId, Snapshot
+from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.storage.files import read_all
 from kvorum.node.storage.payload_paths import segment_path
 from kvorum.placement.credentials import PEER
@@ -26,10 +27,15 @@ from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs
 def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
     """Respond with one frame per block. A block that has changed counts as evicted."""
     driver, namespace = context.driver, NamespaceId(request.tenant, request.namespace)
+    reads_ahead = False
     for number, (key, group, size) in enumerate(request.items, 1):
         found = driver.snapshot(namespace, key)
-        if found is Miss.OFFLOADED:
-            yield from promote(context, namespace, (key,))
+        if found is Miss.OFFLOADED and context.cold_tier is not None:
+            if not reads_ahead:
+                reads_ahead = True
+                keys = [item.key for item in request.items[number - 1 :]]
+                context.cold_tier.read_ahead(namespace, keys, Purpose.COPY)
+            yield from promote(context, namespace, key, Purpose.COPY)
             found = driver.snapshot(namespace, key)
         runs, grant_id, miss = [], 0, found if isinstance(found, Miss) else 0
         if isinstance(found, Snapshot):

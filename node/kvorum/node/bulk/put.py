@@ -7,17 +7,18 @@ they are in the CPU cache. Payload of rejected items is discarded.
 
 from __future__ import annotations
 
+import asyncio
 import struct
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, chain
-from typing import Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
-from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
+from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.engine.events import (
     AbortWriteBatch,
@@ -36,6 +37,8 @@ WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
 WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
 EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
 """Smaller windows evict too few blocks to need `EvictAhead`."""
+DISK_WAIT_S: Final = 2.0
+"""How long a window that does not fit waits for the cold tier to write more blocks."""
 
 CONDITIONS: Final = {
     bulk.IF_ABSENT: Condition.IF_ABSENT,
@@ -56,11 +59,14 @@ class BatchWrite:
 
     Attributes:
         spans: the arena range of each accepted item in the open window, by item index.
+        disk_wait: the latest wait for the cold tier; see `is_waiting`.
     """
 
     def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.PutArgs) -> None:
         self.items = put.items
         self.spans: dict[int, WriteSpan] = {}
+        self.disk_wait: asyncio.Future[Any] | None = None
+        self._wait_until_s: float | None = None
         self._context = context
         self._ns = ns
         self._put = put
@@ -70,6 +76,11 @@ class BatchWrite:
         self._freed = 0
         self._positions: dict[int, int] = {}
         self._starts = [0, *accumulate([item.size for item in put.items])]
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `open` opened no window, and must be called again once `disk_wait` is done."""
+        return self.disk_wait is not None and not self.disk_wait.done()
 
     def open(self, start: int) -> tuple[int, list[memoryview | int]]:
         """Open the window that starts at item `start`.
@@ -89,6 +100,8 @@ class BatchWrite:
         except KvorumError as error:
             for index in requested:
                 self.refuse(index, error)
+        if self.is_waiting:
+            return start, []
         return end, self._ranges(start, end)
 
     def evict_ahead(self, start: int) -> bool:
@@ -195,6 +208,8 @@ class BatchWrite:
             [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
         )
         self._grant_id, answers = self._context.driver.apply(event)
+        if self._context.cold_tier is not None and self._wait_for_disk(answers):
+            return
         granted = 0
         self._positions = dict(zip(requested, range(len(requested)), strict=True))
         for index, answer in zip(requested, answers, strict=True):
@@ -205,6 +220,31 @@ class BatchWrite:
                 self._results[index] = result_of(self._context, answer)
         self._granted = granted
         self._context.granted.acquire(self._ns.namespace.tenant, granted)
+
+    def _wait_for_disk(self, answers: Sequence[object]) -> bool:
+        """Give up a window that lacks memory, if blocks that hold it are being written to disk."""
+        context = self._context
+        is_full = any(isinstance(answer, ArenaFullError | QuotaError) for answer in answers)
+        if not is_full or context.cold_tier is None:
+            self._wait_until_s = None
+            return False
+        if self._wait_until_s is None:
+            self._wait_until_s = context.loop.time() + DISK_WAIT_S
+        left_s = self._wait_until_s - context.loop.time()
+        if left_s <= 0 or (written := context.cold_tier.next_round()) is None:
+            return False
+        if any(isinstance(answer, WriteSpan) for answer in answers):
+            context.driver.apply(AbortWriteBatch(self._grant_id))
+        self._grant_id = 0
+
+        async def wait() -> None:
+            done, _ = await asyncio.wait([written], timeout=left_s)
+            if not done or not written.result():
+                self._wait_until_s = 0.0
+
+        self.disk_wait = asyncio.ensure_future(wait())
+        context.track(self.disk_wait)
+        return True
 
     def _ranges(self, start: int, end: int) -> list[memoryview | int]:
         """Return the destinations of a window's payload; see `open`."""
@@ -325,6 +365,7 @@ class PutReceiver:
 
     Attributes:
         failure: why the request was abandoned; its remaining payload is discarded.
+        wake: called when `is_paused` has become false.
     """
 
     def __init__(
@@ -332,6 +373,7 @@ class PutReceiver:
     ) -> None:
         self.left = size
         self.failure: KvorumError | None = None
+        self.wake: Callable[[], object] = lambda: None
         self._write = write
         self._scratch = scratch
         self._trailer = memoryview(bytearray(trailer_bytes))
@@ -340,16 +382,17 @@ class PutReceiver:
         self._yielded = False
         self._ranges: deque[memoryview | int] = deque()
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the next window waits for the cold tier."""
+        return self._write.is_waiting
+
     def targets(self, size: int) -> Targets:
         """See `PayloadReceiver`."""
         if self.failure is not None:
             return [self._scratch[: min(size, self.left)]], None
-        if self._sums is None:
-            if not self._may_open():
-                return [], None
-            self._next_item, ranges = self._write.open(self._next_item)
-            self._ranges.extend(ranges)
-            self._sums = self._write.new_sums()
+        if self._sums is None and not self._open_window():
+            return [], None
         if not self._ranges:
             return [self._trailer[-self.left :][:size]], None
         views: list[memoryview] = []
@@ -395,6 +438,20 @@ class PutReceiver:
         """Release uncommitted memory and discard the remaining payload."""
         self.failure = error
         self._write.abort()
+
+    def _open_window(self) -> bool:
+        """Open the next window; return False if the caller must yield first."""
+        write = self._write
+        if write.is_waiting or not self._may_open():
+            return False
+        start = self._next_item
+        self._next_item, ranges = write.open(start)
+        if self._next_item == start and write.disk_wait is not None:
+            write.disk_wait.add_done_callback(lambda _: self.wake())
+            return False
+        self._ranges.extend(ranges)
+        self._sums = write.new_sums()
+        return True
 
     def _may_open(self) -> bool:
         """Return whether the next window may be opened in this turn.

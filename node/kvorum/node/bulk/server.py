@@ -22,8 +22,9 @@ from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.calls import CallRelay
 from kvorum.node.bulk.channel import Channel, limit_unsent_bytes
+from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
 from kvorum.node.bulk.connection import Connection
-from kvorum.node.bulk.context import Promote, ServerContext
+from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.io_threads import started_pool, usable_cpus
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
 from kvorum.node.bulk.listeners import listen
@@ -144,9 +145,10 @@ class Endpoints(NamedTuple):
 class BulkServer:
     """The bulk plane of one node.
 
-    `arena` must be a memory file. Without `promote`, cold blocks are reported as EVICTED.
+    `arena` must be a memory file. Without a cold tier, cold blocks are reported as EVICTED.
 
     Attributes:
+        cold_tier: replaces `promote`, if set before `start`.
         forwarder: forwards strong-tier writes, if set before `start`.
         relay: serves CALL, if set before `start`.
         tls: the node's certificates, after `start`.
@@ -167,7 +169,7 @@ class BulkServer:
         self._role = role
         self._settings = settings
         self.tenants = settings.tenants
-        self._promote = promote
+        self.cold_tier: ColdTier | None = None if promote is None else OnDemandTier(promote)
         self.forwarder: StrongPutForwarder | None = None
         self.relay: CallRelay | None = None
         self._context: ServerContext | None = None
@@ -198,8 +200,10 @@ class BulkServer:
             settings=settings,
             board=self._board() if settings.unix or settings.one_sided_transport else None,
             copy_pool=started_pool(min(_COPY_THREADS_MAX, usable_cpus()), "kvorum-copy"),
-            promote=self._promote,
-            granted=GrantLimit(min(settings.granted_bytes_max, self._arena.capacity // 2)),
+            cold_tier=self.cold_tier,
+            granted=GrantLimit(
+                min(settings.granted_bytes_max, self._driver.engine.settings.capacity_bytes // 2)
+            ),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
         )
         field = "bulk.tls_cert"

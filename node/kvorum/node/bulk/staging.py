@@ -129,6 +129,9 @@ def commit(
             while not write.evict_ahead(start):
                 yield None
             end, _ = write.open(start)
+            if write.is_waiting:
+                yield write.disk_wait
+                continue
             targets = list(starmap(context.arena.view, write.spans.values()))
             copies = [sources[index] for index in write.spans], targets
             sums = write.new_sums()

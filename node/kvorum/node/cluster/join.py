@@ -124,7 +124,7 @@ def _check_certificate(config: NodeConfig, member: Member) -> None:
 def _discard(config: NodeConfig) -> None:
     """Empty the directories. The file that records the retirement goes last, in case of a crash."""
     marker = config.state_folder / FILE
-    directories = [config.state_folder, *([Path(config.cold_dir)] if config.cold_dir else [])]
+    directories = [config.state_folder, *map(Path, config.cold_dirs)]
     try:
         for directory in filter(Path.is_dir, directories):
             for path in directory.iterdir():

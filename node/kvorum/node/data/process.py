@@ -49,7 +49,9 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
+from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.cluster import Invalidate
+from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
@@ -57,6 +59,7 @@ from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.messages import (
     EndWrites,
+    FlushCold,
     GetOneSided,
     GetStatus,
     GetTimings,
@@ -78,6 +81,7 @@ from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
 from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.metrics.requests import DataTimings
 from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
+from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
@@ -113,6 +117,7 @@ class DataProcess:
         engine = (EdgeEngine if settings.is_edge else Engine)(
             EngineSettings(
                 capacity_bytes=settings.capacity_bytes,
+                read_buffer_bytes=settings.read_buffer_bytes,
                 index_bytes_max=settings.index_bytes_max,
                 pinned_bytes_max=settings.pinned_bytes_max,
                 eviction=settings.eviction,
@@ -130,12 +135,15 @@ class DataProcess:
         self._sessions = Sessions(clock.now_ms)
         self._tiers = build_tiers(
             self._driver,
-            cold_dir=settings.cold_dir,
+            cold_dirs=settings.cold_dirs,
             cold_bytes_max=settings.cold_bytes_max,
             cold_store=settings.cold_store,
-            settings=TieringSettings(restore_after_s=settings.restore_after_s),
+            state_dir=Path(settings.state_dir),
+            settings=TieringSettings(
+                restore_after_s=settings.restore_after_s, daily_bytes_max=settings.cold_daily_bytes
+            ),
         )
-        self._namespaces = NamespaceFile(Path(settings.cold_dir)) if settings.cold_dir else None
+        self._namespaces = {Path(one): NamespaceFile(Path(one)) for one in settings.cold_dirs}
         self._save_lock = asyncio.Lock()
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._watermarks_restored = False
@@ -189,6 +197,8 @@ class DataProcess:
         """Start the components and return the bulk plane's addresses."""
         if self._tiers is not None:
             await self._tiers.start()
+        elif not self._settings.is_edge:
+            DriveList(Path(self._settings.state_dir)).clear()
         self._deletes.open(self._driver.clock.now_ms())
         self._restore_namespaces()
         self._warm_tier.start()
@@ -221,6 +231,7 @@ class DataProcess:
             ),
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
+            FlushCold: self._flush_cold,
             TakeSnapshot: self._snapshot,
             PullReplicas: self._puller.pull,
             WritePayloads: self._write_payloads,
@@ -296,15 +307,19 @@ class DataProcess:
         if self._tiers is not None:
             await self._tiers.promote(request.namespace, request.keys)
 
+    async def _flush_cold(self, request: FlushCold) -> None:
+        if self._tiers is not None:
+            await self._tiers.demoter.flush(request.timeout_s)
+
     def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
-        """Open a snapshot for replication, promoting the block first if it is cold."""
+        """Open a snapshot for replication, reading the block first if it is cold."""
         found = self._driver.snapshot(request.namespace, request.key)
         if found is not Miss.OFFLOADED or self._tiers is None or not request.promote:
             return found
         return self._snapshot_of_cold(self._tiers, request)
 
     async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
-        await tiers.promote(request.namespace, (request.key,))
+        await tiers.promote(request.namespace, (request.key,), Purpose.COPY)
         return self._driver.snapshot(request.namespace, request.key)
 
     async def _write_payloads(self, request: WritePayloads) -> tuple[bytes, ...] | int:
@@ -321,12 +336,17 @@ class DataProcess:
 
     def _restore_namespaces(self) -> None:
         """Apply the saved namespaces; the cold tier must already hold the directory lock."""
-        for record in () if self._namespaces is None else self._namespaces.read():
+        for record in [record for file in self._namespace_files() for record in file.read()]:
             try:
                 self._driver.apply(ApplyNamespace(record))
                 self._restore_tombstones(record.id)
             except KvorumError as error:
                 _LOG.warning("cannot restore namespace: name=%s: %s", record.id.name, error)
+
+    def _namespace_files(self) -> list[NamespaceFile]:
+        """Return the files on the drives that work."""
+        directories = () if self._tiers is None else self._tiers.directories
+        return [self._namespaces[directory] for directory in directories]
 
     def _apply_namespace(self, request: ApplyNamespace) -> bool | Awaitable[bool]:
         """Apply a namespace immediately; with a cold tier, reply once it is saved."""
@@ -336,9 +356,7 @@ class DataProcess:
         if self._bulk is not None:
             self._bulk.check_tenants()
         self._restore_tombstones(request.record.id)
-        return (
-            changed if self._namespaces is None else self._save_namespaces(request, changed=changed)
-        )
+        return changed if self._tiers is None else self._save_namespaces(request, changed=changed)
 
     def _restore_tombstones(self, name: NamespaceId) -> None:
         """Load a namespace's persisted tombstones into the engine."""
@@ -352,17 +370,19 @@ class DataProcess:
             self._watermarks_restored = True
 
     async def _save_namespaces(self, request: ApplyNamespace, *, changed: bool) -> bool:
-        """Save all namespaces; a failure raises only if the request was a deletion."""
-        if self._namespaces is None:
-            return changed
-        try:
-            async with self._save_lock:
-                records = self._driver.engine.namespaces()
-                await asyncio.to_thread(self._namespaces.write, records)
-        except ColdStoreError as error:
-            if request.record.deleted:
-                raise
-            _LOG.warning("cannot save namespaces: %s", error)
+        """Save all namespaces on every drive; raises only if no drive has recorded a deletion."""
+        errors: list[ColdStoreError] = []
+        async with self._save_lock:
+            records, files = self._driver.engine.namespaces(), self._namespace_files()
+            for file in files:
+                try:
+                    await asyncio.to_thread(file.write, records)
+                except ColdStoreError as error:
+                    errors.append(error)
+        if errors and request.record.deleted and len(errors) == len(files):
+            raise errors[0]
+        if errors:
+            _LOG.warning("cannot save namespaces: %s", errors[0])
         return changed
 
     async def _sync_deletes(self) -> None:
@@ -399,9 +419,9 @@ class DataProcess:
             self._log_tombstone(effect)
             if isinstance(effect, PersistTombstone):
                 return
-        if isinstance(effect, DropCold):
+        if isinstance(effect, DropCold | ReadAhead):
             if self._tiers is None:
-                raise InternalError("received DropCold, but the node has no cold tier")
+                raise InternalError(f"received {type(effect).__name__} without a cold tier")
         elif self._ipc is not None and self._has_peers:
             self._ipc.push(effect)  # earlier effects come only from the cold restore
 
@@ -436,8 +456,8 @@ class DataProcess:
         if not is_sealed:
             _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)
-        promote = None if self._tiers is None else self._tiers.promote
-        server = BulkServer(self._driver, arena, self._sessions, self._role, bulk, promote)
+        server = BulkServer(self._driver, arena, self._sessions, self._role, bulk)
+        server.cold_tier = self._tiers
         server.forwarder, server.relay = self._forwarder, self._relay
         return server
 

@@ -7,6 +7,7 @@ has the same outcome.
     memory/    arena allocation and reservations for writes in progress
     index/     visible blocks, namespaces, pins and tombstones
     eviction/  which blocks are evictable, and in which order
+    tiers/     the order of disk writes, and memory for disk reads
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ from kvorum.node.engine.events.cluster import (
     ListMostUsed,
     SetMirroredSlots,
 )
+from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
 from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler
 from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
 from kvorum.node.engine.handlers.pins import PinHandler
+from kvorum.node.engine.handlers.promotion import PromotionHandler
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
 from kvorum.node.engine.handlers.tiers import ColdRestoreHandler, ColdTierHandler, RecodeHandler
@@ -65,6 +68,7 @@ class Engine:
         self._writes = WriteHandler(state)
         self._replicas = ReplicaHandler(state)
         self._cold_tier = ColdTierHandler(state, self._reads, self._replicas)
+        self._promotions = PromotionHandler(state, self._reads)
         self._recode = RecodeHandler(state, self._reads)
         self._scrub = reads.ScrubHandler(state, self._reads)
         self._cold_restore = ColdRestoreHandler(state, self._replicas, self._cold_tier)
@@ -106,6 +110,16 @@ class Engine:
     def is_switching(self) -> bool:
         """Whether the eviction policy is being replaced, which every `Tick` advances."""
         return self._eviction.active != self._eviction.wanted
+
+    @property
+    def unwritten_blocks(self) -> int:
+        """Number of blocks without a cold copy."""
+        return self._state.store.blocks - len(self._state.store.copies)
+
+    @property
+    def free_bytes(self) -> int:
+        """Arena bytes that are not allocated."""
+        return self._state.parts.allocator.free_bytes
 
     @property
     def mirrored(self) -> Collection[int]:
@@ -205,7 +219,7 @@ class Engine:
             open_reads=len(self._reads),
             open_writes=len(self._writes)
             + len(self._replicas)
-            + len(self._cold_tier)
+            + len(self._promotions)
             + len(self._recode)
             + len(self._batch_writes),
             history_blocks=len(state.history),
@@ -257,11 +271,13 @@ class Engine:
             events.BeginDemote: self._cold_tier.begin_demote,
             events.DemoteBlocks: self._cold_tier.demote_blocks,
             events.SetCold: self._cold_tier.set_cold,
-            events.BeginPromote: self._cold_tier.begin_promote,
-            events.CommitPromote: self._cold_tier.commit_promote,
-            events.AbortPromote: self._cold_tier.abort_promote,
+            events.BeginPromote: self._promotions.begin,
+            events.CommitPromote: self._promotions.commit,
+            events.AbortPromote: self._promotions.abort,
             events.RestoreColdBatch: self._cold_restore.restore,
             events.ForgetCold: self._cold_tier.forget,
+            ListInUse: self._cold_tier.list_in_use,
+            MarkInUse: self._cold_tier.mark_in_use,
             events.BeginRecode: self._recode.begin,
             events.StageRecode: self._recode.stage,
             events.CommitRecode: self._recode.commit,
@@ -315,6 +331,7 @@ class Engine:
             state.staging.expire,
             state.sweeper.expire,
             state.retention.expire_leases,
+            state.unread.expire,
             state.tombstones.expire,
             state.pins.expire,
             state.sweeper.reclaim,

@@ -11,6 +11,7 @@ from kvorum.node.engine.clock import AHEAD_MS_MAX
 
 PAGE_BYTES: Final = 4096
 """The arena capacity must be a multiple of this."""
+READ_BUFFER_BYTES_MAX: Final = 256 << 20
 
 DEFAULT_EVICTION: Final = tuning.DEFAULT_EVICTION
 EVICTIONS: Final = tuning.EVICTIONS
@@ -23,6 +24,7 @@ class EngineSettings:
 
     Attributes:
         capacity_bytes: size of the arena; a multiple of 4,096.
+        read_buffer_bytes: size of the read buffers, which follow the arena; a multiple of 4,096.
         eviction: name of the eviction policy; one of `EVICTIONS`.
         staged_bytes_max: memory for writes that are not visible yet; 0 for half of the arena.
         staged_ttl_ms: how long a committed part waits for the other parts of its block.
@@ -41,6 +43,7 @@ class EngineSettings:
     """
 
     capacity_bytes: int
+    read_buffer_bytes: int = 0
     eviction: str = DEFAULT_EVICTION
     staged_bytes_max: int = 0
     staged_ttl_ms: int = 30_000
@@ -94,3 +97,8 @@ def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
 def default_index_bytes(capacity_bytes: int) -> int:
     """Return the default limit on the index of an arena."""
     return max(capacity_bytes // 16, 48 << 20)
+
+
+def default_read_buffer_bytes(capacity_bytes: int) -> int:
+    """Return the size of the read buffers of a node that has a cold tier and such an arena."""
+    return min(READ_BUFFER_BYTES_MAX, capacity_bytes // 2 // PAGE_BYTES * PAGE_BYTES)

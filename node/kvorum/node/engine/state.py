@@ -26,6 +26,7 @@ from kvorum.node.engine.memory.staging import StagingArea
 from kvorum.node.engine.reuse_sampler import ReuseSampler
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import Counters
+from kvorum.node.engine.tiers.read_buffers import ReadBuffers, UnreadBlocks
 
 
 class AccessBuffer:
@@ -111,6 +112,8 @@ class State:
     sweeper: Sweeper = field(init=False)
     reservations: Reservations = field(init=False)
     staging: StagingArea = field(init=False)
+    read_buffers: ReadBuffers = field(init=False)
+    unread: UnreadBlocks = field(init=False)
     grant_ids: Iterator[int] = field(init=False)
     effects: list[Effect] = field(init=False)
 
@@ -152,4 +155,7 @@ class State:
         self.staging = StagingArea(
             context, self.reservations, self.retention, settings.staged_ttl_ms
         )
+        self.read_buffers = ReadBuffers(settings.capacity_bytes, settings.read_buffer_bytes)
+        self.unread = UnreadBlocks(self.retention, self.read_buffers, clock)
+        self.store.unread = self.unread.rows
         self.grant_ids = itertools.count(1)

@@ -41,7 +41,8 @@ class Counters:
         pruned_blocks: evictions caused by the eviction of a prefix.
         chilled_blocks: blocks evicted from the arena that remain in the cold tier.
         mended_blocks: corrupt resident blocks that fell back to their cold copy.
-        promoted_blocks: blocks read back from the cold tier.
+        promoted_blocks: blocks read from the cold tier into the arena.
+        buffered_blocks: blocks read from the cold tier into a read buffer.
         recoded_blocks: blocks encoded by the warm tier.
         restored_blocks: cold blocks registered at startup.
         expired_blocks: blocks dropped by TTL.
@@ -83,6 +84,7 @@ class Counters:
     chilled_blocks: int = 0
     mended_blocks: int = 0
     promoted_blocks: int = 0
+    buffered_blocks: int = 0
     recoded_blocks: int = 0
     restored_blocks: int = 0
     expired_blocks: int = 0

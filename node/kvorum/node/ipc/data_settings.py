@@ -35,8 +35,10 @@ class DataSettings:
         poll_s: seconds that the bulk plane busy-polls after a request.
         io_threads: most threads for large transfers.
         state_dir: directory of the node's persistent state.
-        cold_dir: directory of the cold tier; empty disables it.
+        cold_dirs: the cold tier's directories, one per drive; none disables it.
         cold_bytes_max: disk quota of the cold tier.
+        cold_daily_bytes: bytes that the cold tier may write per day; 0 for no limit.
+        read_buffer_bytes: size of the read buffers, which follow the arena in its memory file.
         restore_after_s: delay before cold blocks are restored after startup.
         cold_store: URL of the remote store; empty for none.
         offload: name of the offload engine.
@@ -73,8 +75,10 @@ class DataSettings:
     poll_s: float
     io_threads: int = 0
     state_dir: str
-    cold_dir: str
+    cold_dirs: tuple[str, ...]
     cold_bytes_max: int
+    cold_daily_bytes: int
+    read_buffer_bytes: int
     restore_after_s: float
     cold_store: str
     offload: str

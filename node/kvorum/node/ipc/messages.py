@@ -110,10 +110,17 @@ class WritePayloads(Event[tuple[bytes, ...] | int]):
 
 @dataclass(frozen=True, slots=True)
 class PromoteCold(Event[None]):
-    """Promote cold blocks into the arena, as far as they fit."""
+    """Read cold blocks into memory for a client."""
 
     namespace: NamespaceId
     keys: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class FlushCold(Event[None]):
+    """Write the blocks that have no cold copy, those in use first, for at most `timeout_s`."""
+
+    timeout_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +232,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     PullReplicas,
     WritePayloads,
     PromoteCold,
+    FlushCold,
     OpenSession,
     SetDraining,
     EndWrites,

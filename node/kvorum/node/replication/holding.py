@@ -1,7 +1,8 @@
 """Keeps the blocks that only one zone has across a restart of that zone's member.
 
 A draining member offers them to the other members of its shard. Those *hold* as many as they have
-free room for, send them back when the member has restarted, and then drop their copies.
+free room for, send them back when the member has restarted, and then drop their copies. A member
+with a cold tier offers nothing, because it restarts from its own disk.
 """
 
 from __future__ import annotations
@@ -111,6 +112,8 @@ class HoldRequester:
 
     async def offer_all(self, peers: Sequence[str], mirrored: Collection[int]) -> None:
         """Offer the blocks that stay in the writer's zone, except those of `mirrored` slots."""
+        if (await self._driver.status()).counters.get("cold_capacity_bytes"):
+            return
         usable, slots = list(peers), tuple(slot for slot in ALL_SLOTS if slot not in mirrored)
         for record in self._driver.records():
             start, left = 0, 0

@@ -36,6 +36,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Stat,
 )
+from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
@@ -286,7 +287,7 @@ class Replicator:
         the shard, because any of them may have accepted the store. If blocks stay in the writer's
         zone, the other zones get an invalidation for each overwrite.
         """
-        if isinstance(effect, DropCold | PersistTombstone | SegmentEvicted):
+        if isinstance(effect, DropCold | PersistTombstone | ReadAhead | SegmentEvicted):
             return  # local effects
         if isinstance(effect, Refetch):
             (self._hot_refetcher if effect.is_extra else self._refetcher).offer(effect)

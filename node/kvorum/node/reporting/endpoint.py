@@ -72,7 +72,9 @@ class MetricsEndpoint:
         expiry_s: Callable[[], Mapping[str, float]],
     ) -> None:
         self.routes = {"/metrics": Route(self._serve, Access.METRICS)}
-        self._directories = {"state_dir": str(config.state_folder), "cold_dir": config.cold_dir}
+        self._directories = {"state_dir": str(config.state_folder)}
+        for number, directory in enumerate(config.cold_dirs):
+            self._directories[f"cold_dir_{number}" if number else "cold_dir"] = directory
         self._node = node
         self._membership = membership
         self._monitor = monitor

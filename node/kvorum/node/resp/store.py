@@ -43,12 +43,11 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceRecord,
     Snapshot,
-    Stat,
     Touch,
     WriteItem,
     WriteSpan,
 )
-from kvorum.node.ipc.messages import TakeSnapshot
+from kvorum.node.ipc.messages import PromoteCold, TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.resp.buffers import MemoryBudget
 from kvorum.node.resp.operations import (
@@ -209,10 +208,8 @@ class KeyStore:
     ) -> AsyncIterator[_Entry | Miss]:
         found = await self._driver.apply(TakeSnapshot(record.id, key, promote=False))
         if found is Miss.OFFLOADED and promote:
-            # A promotion without room fails, which would turn a key on disk into a miss.
-            (info,) = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (key,)))
-            async with self._staging.hold(info.size_bytes):
-                found = await self._driver.snapshot(record.id, key)
+            await self._driver.apply(PromoteCold(record.id, (key,)))
+            found = await self._driver.snapshot(record.id, key)
         if isinstance(found, Miss):
             yield found
             return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name
 
 
@@ -16,6 +16,10 @@ class ColdSpaceError(ColdStoreError):
 
 class ColdDiskError(ColdStoreError):
     """The disk failed or lost data."""
+
+
+class DirectoryInUseError(InvalidArgumentError):
+    """Another process has locked a directory of `cold_dir`."""
 
 
 def disk_error(error: OSError, action: str) -> ColdStoreError:

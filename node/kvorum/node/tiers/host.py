@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -39,12 +40,15 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     RestoreColdBatch,
 )
+from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.handlers.reads import ColdCopy
 from kvorum.node.runtime import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
+from kvorum.node.tiers.cold.drives import Drives, divide_quota
 from kvorum.node.tiers.cold.promotion import Promoter
-from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.warming import Warmer
+from kvorum.node.tiers.cold.working_set import WorkingSet
 from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings, TieringSettings
@@ -54,7 +58,7 @@ _MISSED_MAX: Final = 16
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 0.5
-_FAILED_S: Final = 2.0
+_REQUESTED_BYTES: Final = 16 << 20
 
 
 class ReadThroughDriver(Driver):
@@ -80,67 +84,88 @@ class ReadThroughDriver(Driver):
 
 
 class Tiers:
-    """Owns the segment store and the demotion, promotion and remote-copy tasks."""
+    """Owns the drives and the demotion, promotion and remote-copy tasks.
+
+    Attributes:
+        promoter: reads cold blocks.
+        demoter: writes blocks to the drives.
+    """
 
     def __init__(
         self,
         driver: Driver,
-        segments: SegmentSettings,
+        drives: Drives,
         settings: TieringSettings,
-        remote: Callable[[SegmentStore], RemoteTier] | None = None,
+        remote: RemoteTier | None = None,
     ) -> None:
         self._driver = driver
         self._settings = settings
-        self._store = SegmentStore(segments, driver.clock.now_ms, self._on_lost, driver.offloader)
-        self._promoter = Promoter(driver, self._store, settings)
-        self._demoter = Demoter(driver, self._store, settings)
-        self._warmer = Warmer(driver, self._promoter)
-        self._remote = None if remote is None else remote(self._store)
-        if self._remote is not None:
-            self._demoter.on_copied = self._upload
+        self._drives = drives
+        self.promoter = Promoter(driver, drives, settings)
+        self.demoter = Demoter(driver, drives, settings)
+        self._warmer = Warmer(driver, self.promoter)
+        self._working_set = WorkingSet(driver, drives, self.promoter)
+        self._remote = remote
+        if remote is not None:
+            self.demoter.on_copied = self._upload
+            drives.on_failed = partial(self._move_watermark, remote)
             if isinstance(driver, ReadThroughDriver):
-                driver.on_missed = self._remote.recall_soon
+                driver.on_missed = remote.recall_soon
         self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
-        self._known: set[NamespaceId] = set()
-        self._records: tuple[NamespaceRecord, ...] = ()
+        self._known: set[NamespaceId] | None = None
+        self._records: tuple[NamespaceRecord, ...] | None = None
         self._restore_from_s = 0.0
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def directories(self) -> list[Path]:
+        """The directories of the drives that work."""
+        return [drive.store.settings.directory for drive in self._drives.working]
+
     async def start(self) -> None:
-        """Lock the directory and start; existing blocks are restored as their namespaces appear.
+        """Lock the directories and start; existing blocks are restored as their namespaces appear.
 
         Raises:
-            InvalidArgumentError: the directory is unusable.
+            InvalidArgumentError: no directory is usable, or another process uses one.
         """
-        await self._store.start()
+        await self._drives.start()
         if self._remote is not None:
             self._remote.start()
+        self.demoter.start()
         loop = asyncio.get_running_loop()
         self._restore_from_s = loop.time() + self._settings.restore_after_s
         self._task = loop.create_task(self._run(), name="tiers")
 
-    async def promote(self, namespace: NamespaceId, keys: Sequence[bytes]) -> None:
-        """Read cold blocks back into the arena; see `Promoter.promote`."""
-        await self._promoter.promote(namespace, keys)
+    async def promote(
+        self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose = Purpose.READ
+    ) -> None:
+        """See `Promoter.promote`."""
+        await self.promoter.promote(namespace, keys, purpose)
+
+    def read_ahead(self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose) -> None:
+        """See `Promoter.read_ahead`."""
+        self.promoter.read_ahead(namespace, keys, purpose)
+
+    def next_round(self) -> asyncio.Future[bool] | None:
+        """See `Demoter.next_round`."""
+        return self.demoter.next_round()
 
     def demote_soon(self, namespace: NamespaceId, keys: tuple[bytes, ...]) -> None:
-        """Move blocks out of the arena ahead of the eviction order, if it is nearly full."""
-        self._requested.append(DemoteBlocks(namespace, keys, self._settings.demote_bytes_max))
+        """Move blocks out of the arena ahead of the eviction order, if it is half full."""
+        self._requested.append(DemoteBlocks(namespace, keys, _REQUESTED_BYTES))
 
-    async def _demote_requested(self) -> int:
-        """Run one round of the oldest request that has blocks left; return how many it copied."""
-        while self._requested:
+    async def _demote_requested(self) -> None:
+        engine = self._driver.engine
+        while self._requested and not self._closing.is_set():
             request = self._requested.popleft()
-            if copied := await self._demoter.run_once(first=request):
+            is_full = 2 * engine.free_bytes < engine.settings.capacity_bytes
+            if is_full and await self.demoter.copy_requested(request):
                 self._requested.appendleft(request)
-                return copied
             await asyncio.sleep(0)
-        return 0
 
     def tune(self, tuning: Tuning) -> None:
-        """Switch early demotion and warming on or off."""
-        self._demoter.compacts = tuning.compact
+        """Switch warming on or off."""
         self._warmer.set_enabled(is_enabled=tuning.warm)
 
     async def scrub(self, copies: Sequence[ColdCopy]) -> int:
@@ -148,7 +173,7 @@ class Tiers:
         wrong = 0
         for handle, block in copies:
             parts = [memoryview(bytearray(sum(sizes))) for sizes in block.frame_sizes]
-            (answer,) = await self._store.read([(handle, block, parts)], is_use=False)
+            (answer,) = await self._drives.read([(handle, block, parts)])
             if answer is not None:
                 is_corrupt = isinstance(answer, ChecksumError)
                 self._driver.apply(ForgetCold([handle], is_corrupt=is_corrupt))
@@ -156,9 +181,11 @@ class Tiers:
         return wrong
 
     def apply_effect(self, effect: Effect) -> None:
-        """Delete the cold or remote copies that an engine effect makes obsolete."""
+        """Start the reads that an engine effect asks for, or delete the copies that it outdates."""
         if isinstance(effect, DropCold):
-            self._store.drop(effect.handle)
+            self._drives.drop(effect.handle)
+        elif isinstance(effect, ReadAhead):
+            self.promoter.read_ahead(effect.namespace, effect.keys, Purpose.LOOKUP)
         elif self._remote is not None and (
             isinstance(effect, ReplicateTombstone)
             or (isinstance(effect, Replicate) and effect.overwrite)
@@ -168,7 +195,7 @@ class Tiers:
     @property
     def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped copy."""
-        return self._store.needs_sync or (
+        return self._drives.needs_sync or (
             self._remote is not None and self._remote.watermark.needs_sync
         )
 
@@ -187,22 +214,20 @@ class Tiers:
         syncing.result()
 
     async def _sync(self) -> None:
-        await self._store.sync()
+        await self._drives.sync()
         if self._remote is not None:
             await self._remote.watermark.sync()
 
     def status(self) -> dict[str, int]:
         """Return the tiers' gauges and counters by name."""
-        catalog = self._store.catalog
         return {
-            "records": len(catalog),
-            "segments": len(catalog.segments),
-            "file_bytes": catalog.file_bytes,
-            "live_bytes": catalog.live_bytes,
-            "warmed_blocks": self._warmer.warmed_blocks,
-            **asdict(self._store.counters),
-            **{f"promotion_{name}": n for name, n in asdict(self._promoter.counters).items()},
-            **{f"demotion_{name}": n for name, n in asdict(self._demoter.counters).items()},
+            **self._drives.status(),
+            "restoring": int(self._drives.is_restoring),
+            "unwritten_blocks": self._driver.engine.unwritten_blocks,
+            "over_budget": int(self.demoter.is_over_budget),
+            "warmed_blocks": self._warmer.warmed_blocks + self._working_set.loaded_blocks,
+            **{f"promotion_{name}": n for name, n in asdict(self.promoter.counters).items()},
+            **{f"demotion_{name}": n for name, n in asdict(self.demoter.counters).items()},
             **(
                 {}
                 if self._remote is None
@@ -213,48 +238,43 @@ class Tiers:
     async def close(self) -> None:
         """Stop, demote the remaining blocks for up to `drain_s`, and close the files.
 
-        The first round always completes. Later rounds start only if they are expected to finish in
-        time. Blocks that are not copied are lost with the arena.
+        A round that has begun is completed. Blocks that are not copied are lost with the arena.
         """
         self._closing.set()
         self._warmer.set_enabled(is_enabled=False)
         if self._task is not None:
-            await self._task
-        loop = asyncio.get_running_loop()
-        begun_s = loop.time()
-        deadline_s, round_s = begun_s + self._settings.drain_s, 0.0
-        try:
-            while begun_s + round_s < deadline_s and await self._demoter.run_once(is_forced=True):
-                round_s, begun_s = loop.time() - begun_s, loop.time()
-        except KvorumError as error:
-            _LOG.warning("final demotion failed: %s", error)
-        await self._promoter.close()
+            if self._drives.is_restoring:
+                self._task.cancel()
+            await asyncio.wait([self._task])
+            await self.demoter.flush(self._settings.drain_s)
+        await self.demoter.close()
+        await self._working_set.close()
+        await self.promoter.close()
         if self._remote is not None:
             await self._remote.close()
-        await self._store.close()
+        await self._drives.close()
+
+    def _move_watermark(self, remote: RemoteTier) -> None:
+        if self.directories and remote.watermark.directory not in self.directories:
+            remote.watermark.move(self.directories[0])
 
     def _upload(self, block: ReplicaBlock, handle: int) -> None:
         """A mirror's upload could follow the owner's delete and undo it."""
         if self._remote is not None and block.slot not in self._driver.engine.mirrored:
             self._remote.put_soon(block, handle)
 
-    def _on_lost(self, handles: Sequence[int]) -> None:
-        self._driver.apply(ForgetCold(handles))
-
     async def _run(self) -> None:
         idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
             await self._restore_known()
             try:
-                copied = await self._demote_requested() + await self._demoter.run_once()
-                if copied:
-                    idle.reset()
-                wait_s = 0.0 if copied else idle.next_s()
+                # A requested demotion must not be cancelled, but a restore is at shutdown.
+                if not self._drives.is_restoring:
+                    await self._demote_requested()
             except KvorumError as error:
                 _LOG.warning("demotion failed: %s", error)
-                wait_s = _FAILED_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
+                async with asyncio.timeout(idle.next_s()):
                     await self._closing.wait()
 
     async def _restore_known(self) -> None:
@@ -270,23 +290,25 @@ class Tiers:
                 self._remote.purge_soon(record.id)
         if known != self._known:
             self._known = known
-            await self._store.restore(self._offer)
+            await self._drives.restore(self._offer)
+            self._working_set.start()
 
     def _offer(self, rows: ColdRows) -> list[bool] | None:
-        if rows.namespace not in self._known:
+        if self._known is None or rows.namespace not in self._known:
             return None
         return self._driver.apply(RestoreColdBatch(rows))
 
 
-def build_tiers(
+def build_tiers(  # the node's settings
     driver: Driver,
     *,
-    cold_dir: str,
+    cold_dirs: Sequence[str],
     cold_bytes_max: int,
     cold_store: str = "",
+    state_dir: Path | None = None,
     settings: TieringSettings | None = None,
 ) -> Tiers | None:
-    """Return a node's tiers, or None if `cold_dir` is empty.
+    """Return a node's tiers, or None if it has no `cold_dirs`.
 
     `cold_store` is the URL of an optional remote store; reading from it requires a
     `ReadThroughDriver`.
@@ -294,12 +316,19 @@ def build_tiers(
     Raises:
         InvalidArgumentError: a setting or the URL is invalid.
     """
-    if not cold_dir:
+    if not cold_dirs:
         return None
-    directory = Path(cold_dir)
-    segments = SegmentSettings(directory=directory, bytes_max=cold_bytes_max)
+    directories, settings = list(map(Path, cold_dirs)), settings or TieringSettings()
+    quotas = zip(directories, divide_quota(directories, cold_bytes_max), strict=True)
+    drives = Drives(
+        [SegmentSettings(directory=directory, bytes_max=size) for directory, size in quotas],
+        driver.clock.now_ms,
+        driver.apply,
+        state_dir=state_dir,
+        offloader=driver.offloader,
+    )
     if not cold_store:
-        return Tiers(driver, segments, settings or TieringSettings())
+        return Tiers(driver, drives, settings)
     bounds = RemoteSettings()
 
     def lifetime_ms(block: ReplicaBlock) -> int:
@@ -309,9 +338,5 @@ def build_tiers(
         return max(block.stored_ms + record.policy.ttl_ms - driver.clock.now_ms(), 1)
 
     store = open_store(cold_store, bounds, lifetime_ms)
-    return Tiers(
-        driver,
-        segments,
-        settings or TieringSettings(),
-        lambda local: RemoteTier(driver, local, store, bounds, directory),
-    )
+    remote = RemoteTier(driver, drives, store, bounds, directories[0])
+    return Tiers(driver, drives, settings, remote)

@@ -30,7 +30,7 @@ class SegmentSettings:
         batch_records_max: records per group commit.
         batch_delay_s: how long a write waits for others to share its `fdatasync`.
         queue_bytes_max: payload that may be queued for writing.
-        threads: I/O threads; each has a 1 MiB buffer.
+        threads: I/O threads, started on demand; each has a 1 MiB buffer.
         compact_below: live fraction below which a segment is compacted.
         compact_bytes_s: compaction rate in bytes per second; 0 disables compaction.
         is_direct: whether to use `O_DIRECT` where the file system supports it.
@@ -44,7 +44,7 @@ class SegmentSettings:
     batch_records_max: int = 256
     batch_delay_s: float = 0.002
     queue_bytes_max: int = 128 * _MIB
-    threads: int = 2
+    threads: int = 12
     compact_below: float = 0.5
     compact_bytes_s: int = 64 * _MIB
     is_direct: bool = True
@@ -81,36 +81,33 @@ class TieringSettings:
     """Settings of demotion and promotion.
 
     Attributes:
-        demote_above: arena usage, 0 to 1, above which the next victims get cold copies.
-        compact_above: the same while compaction is on.
-        demote_bytes_max: payload per demotion round.
-        period_s: interval between checks of arena usage.
-        promotions_max: concurrent block promotions; further blocks stay cold.
-        promote_s_max: how long a read waits for promotion.
+        demote_bytes_max: payload per demotion round of one drive.
+        daily_bytes_max: bytes written to all drives in any 24 hours; 0 for no limit.
+        period_s: interval between checks for unwritten blocks.
+        reads_max: reads per drive beyond which none is started ahead of its reader.
+        read_bytes_max: the same in bytes.
+        promote_s_max: how long a read waits for memory and for the drive.
         settle_s_max: how long a delete waits for its tombstones to be synced.
         restore_after_s: delay before cold blocks are restored after startup, so that namespace
             deletions can arrive first.
-        drain_s: time spent demoting the remaining blocks at shutdown; 0 disables it.
+        drain_s: time spent demoting the blocks that the node's drain has left.
     """
 
-    demote_above: float = 0.5
-    compact_above: float = 0.25
-    demote_bytes_max: int = 16 * _MIB
-    period_s: float = 0.05
-    promotions_max: int = 2_048
-    promote_s_max: float = 2.0
+    demote_bytes_max: int = 64 * _MIB
+    daily_bytes_max: int = 0
+    period_s: float = 0.02
+    reads_max: int = 8
+    read_bytes_max: int = 48 * _MIB
+    promote_s_max: float = 10.0
     settle_s_max: float = 2.0
     restore_after_s: float = 0.0
     drain_s: float = 3.0
 
     def __post_init__(self) -> None:
-        for name in ("demote_above", "compact_above"):
-            if not 0.0 <= getattr(self, name) <= 1.0:
-                raise invalid_setting(name, getattr(self, name), "0 to 1")
         for name in ("drain_s", "restore_after_s"):
             if not 0.0 <= getattr(self, name) <= 120.0:
                 raise invalid_setting(name, getattr(self, name), "0 to 120")
-        for name in ("demote_bytes_max", "promotions_max"):
+        for name in ("demote_bytes_max", "reads_max", "read_bytes_max"):
             if getattr(self, name) < 1:
                 raise invalid_setting(name, getattr(self, name), "a positive integer")
         for name in ("period_s", "promote_s_max", "settle_s_max"):
@@ -138,7 +135,7 @@ class RemoteSettings:
     call_s_max: float = 5.0
     attempts_max: int = 3
     backoff_s: float = 0.05
-    queue_bytes_max: int = 64 * _MIB
+    queue_bytes_max: int = 256 * _MIB
     deletes_max: int = 65_536
     recalls_max: int = 1_024
     batch_items_max: int = 16

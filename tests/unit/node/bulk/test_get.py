@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -66,15 +67,13 @@ class ColdEngine:
         monkeypatch.setattr(Driver, "apply", lambda _, event: self.apply(event))
 
     def apply(self, event: object) -> object:
-        reply = self._send(event)
         if isinstance(event, BeginReadBatch):
-            assert isinstance(reply, ReadBatch)
-            answers = [
-                Cold(key, part) if key in self.cold else answer
-                for (key, part, _), answer in zip(event.items, reply.answers, strict=True)
-            ]
-            return reply._replace(answers=answers)
-        return reply
+            for at, (key, part, _) in enumerate(event.items):
+                if key in self.cold:
+                    before = replace(event, items=event.items[:at])
+                    reply = self._send(before) if at else ReadBatch(0, [])
+                    return reply._replace(answers=[*reply.answers, Cold(key, part)])
+        return self._send(event)
 
     async def promote(self, keys: Sequence[bytes]) -> None:
         await asyncio.sleep(0.01)
@@ -112,8 +111,7 @@ async def test_cold_blocks_are_promoted_or_are_misses(
         hook.append(engine)
         engine.error = error
         got = await cold_read(rig, engine, client)
-        assert len(engine.promoted) == 1
-        assert len(engine.promoted[0]) == 1  # once, although it was requested twice
+        assert len(engine.promoted) == (2 if error else 1)  # it was requested twice
         miss = Miss.EVICTED if error else 0
         assert [part.miss for part, _ in got] == [0, miss, miss, 0]
         assert error or b"".join(data for _, data in got) == DATA[:2_000] + DATA[1_000:3_000]

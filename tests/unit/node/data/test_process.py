@@ -49,8 +49,8 @@ def process_of(
         pinned_bytes_max=0, eviction="learned", bulk=False,
         bulk_host="127.0.0.1", bulk_port=0, unix_dir="", staging_bytes_max=MIB, tls_cert="",
         tls_key="", tls_ca="", tenants=(), share_arena_across_tenants=False, poll_s=0.0,
-        state_dir=str(state or directory / "state"), cold_dir=str(directory),
-        cold_bytes_max=64 * MIB, restore_after_s=0.0,
+        state_dir=str(state or directory / "state"), cold_dirs=(str(directory),),
+        cold_bytes_max=64 * MIB, cold_daily_bytes=0, read_buffer_bytes=0, restore_after_s=0.0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,
     )  # fmt: skip
     return DataProcess(settings, Arena(4 * MIB), Clock(Time()))

@@ -38,7 +38,8 @@ def _blocks(engine: Engine) -> list[Block]:
             assert block.namespace is ns_id
     held = {row for group in state.staging for row in group.held}
     held |= {row for grant in engine._replicas._grants.values() for row in grant.held}
-    held |= {grant.row for grant in engine._cold_tier._grants.values()}
+    held |= {row for grant in engine._promotions._grants.values() for row in grant.held}
+    held |= set(state.unread.rows)
     held |= {row for batch in engine._batch_writes._batches.values() for row in batch.held}
     assert len(state.rows) == len({block.row for block in blocks} | held)
     return blocks
@@ -111,6 +112,13 @@ def _check_copies(engine: Engine, blocks: list[Block]) -> None:
         assert handle or not block.cold
         assert not handle or copies.row(handle) == block.row
     assert len(copies) == sum(copies.handle(block.row) > 0 for block in blocks)
+    state = engine._state
+    users = Counter(grant.buffer for grant in engine._promotions._grants.values())
+    users.update(entry.buffer for entry in state.unread.rows.values())
+    users.update(buffer for grant in engine._reads._grants.values() for buffer in grant.buffers)
+    del users[None]
+    assert all(buffer.users == count for buffer, count in users.items())
+    assert state.read_buffers.used_bytes == sum(buffer.size_bytes for buffer in users)
 
 
 def _staged(engine: Engine) -> list[int]:
@@ -121,7 +129,7 @@ def _staged(engine: Engine) -> list[int]:
     staged = [run for group in groups for run in group.parts.values()]
     staged += [grant.run for grant in engine._writes._grants.values()]
     staged += [run for grant in engine._replicas._grants.values() for run in grant.runs]
-    staged += [run for grant in engine._cold_tier._grants.values() for run in grant.runs]
+    staged += [run for grant in engine._promotions._grants.values() for run in grant.runs]
     staged += [
         run for batch in engine._batch_writes._batches.values() for run in batch.runs.values()
     ]
@@ -186,7 +194,8 @@ def _holds(engine: Engine) -> Counter[int]:
         holds.update(group.held)
     for replica in engine._replicas._grants.values():
         holds.update(replica.held)
-    holds.update(grant.row for grant in engine._cold_tier._grants.values())
+    holds.update(row for grant in engine._promotions._grants.values() for row in grant.held)
+    holds.update(list(engine._state.unread.rows))
     holds.update(row for batch in engine._batch_writes._batches.values() for row in batch.held)
     holds.update(engine._state.retention.links.anchors.values())
     return holds

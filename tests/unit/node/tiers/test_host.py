@@ -32,21 +32,12 @@ from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, key, open_ti
 
 
 def crash(tiered: TieredDriver) -> None:
-    crash_store(OpenStore(tiered.tiers._store))
-
-
-async def fill(tiered: TieredDriver, count: int) -> None:
-    """Store `count` blocks, waiting for their cold copies after every ten."""
-    for number in range(count):
-        tiered.put(number)
-        if number % 10 == 9:
-            await tiered.copied()
-    await tiered.copied()
+    crash_store(OpenStore(tiered.tiers._drives.all[0].store))
 
 
 async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 100)
+    await tiered.fill(range(100))
     assert isinstance(tiered.ask(0), Cold)
     for number in range(100):
         assert tiered.is_present(number)
@@ -60,7 +51,7 @@ async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) ->
 
 async def test_many_readers_promote_a_block_once(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 60)
+    await tiered.fill(range(60))
     found = await asyncio.gather(*(tiered.get(0) for _ in range(20)))
     assert found == [payload(0, SIZE)] * 20
     status = tiered.tiers.status()
@@ -69,23 +60,12 @@ async def test_many_readers_promote_a_block_once(tmp_path: Path) -> None:
     await tiered.tiers.close()
 
 
-async def test_more_promotions_than_allowed_stay_cold(tmp_path: Path) -> None:
-    settings = TieringSettings(demote_above=0.0, period_s=0.005, promotions_max=4)
-    tiered = await open_tiered(tmp_path, settings=settings)
-    await fill(tiered, 60)
-    await tiered.tiers.promote(SPACE, [key(number) for number in range(10)])
-    found = [tiered.ask(number) for number in range(10)]
-    assert [isinstance(one, Cold) for one in found] == [False] * 4 + [True] * 6
-    assert tiered.tiers.status()["promotion_refused"] == 6
-    await tiered.tiers.close()
-
-
 async def test_promotion_timeout_leaves_the_block_cold_until_the_read_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = TieringSettings(demote_above=0.0, period_s=0.005, promote_s_max=0.05)
+    settings = TieringSettings(period_s=0.005, promote_s_max=0.05)
     tiered = await open_tiered(tmp_path, settings=settings)
-    await fill(tiered, 60)
+    await tiered.fill(range(60))
     real, release = os.preadv, threading.Event()
 
     def slow(fd: int, views: list[memoryview], offset: int) -> int:
@@ -103,7 +83,7 @@ async def test_promotion_timeout_leaves_the_block_cold_until_the_read_completes(
 @pytest.mark.parametrize("how", ["close", "crash"])
 async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: str) -> None:
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 60)
+    await tiered.fill(range(60))
     gone = [key(number) for number in range(0, 60, 3)]
     tiered.driver.apply(
         Delete(SPACE, OPAQUE.digest(), tuple(gone), tuple(slot_of(one) for one in gone))
@@ -128,9 +108,9 @@ async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: 
 async def test_delete_is_durable_after_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = TieringSettings(demote_above=0.0, period_s=0.005, settle_s_max=0.05)
+    settings = TieringSettings(period_s=0.005, settle_s_max=0.05)
     tiered = await open_tiered(tmp_path, settings=settings)
-    await fill(tiered, 10)
+    await tiered.fill(range(10))
     await tiered.tiers.sync()
     real, release, synced = os.fsync, threading.Event(), list[str]()
 
@@ -156,7 +136,7 @@ async def test_delete_is_durable_after_sync(
 
 async def test_a_flipped_bit_is_a_checksum_miss(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 60)
+    await tiered.fill(range(60))
     for path in tmp_path.glob("*.seg"):
         damaged = bytearray(path.read_bytes())
         damaged[20_000] ^= 1  # in the first record's payload
@@ -175,7 +155,7 @@ async def test_disk_errors_cause_misses_and_failed_demotions_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 60)
+    await tiered.fill(range(60))
 
     def fail(*_: object) -> int:
         raise OSError(5, "no")
@@ -198,7 +178,7 @@ async def test_disk_errors_cause_misses_and_failed_demotions_only(
 
 async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path, cold_bytes_max=8 * MIB)
-    copying = tiered.tiers._demoter.counters
+    copying = tiered.tiers.demoter.counters
     for number in range(200):
         tiered.put(number)
         if number % 10 == 9:
@@ -213,7 +193,7 @@ async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
 
 async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path, policy=Policy(2, ttl_ms=10_000))
-    await fill(tiered, 20)
+    await tiered.fill(range(20))
     await tiered.tiers.close()
     again = await open_tiered(tmp_path, policy=Policy(2, ttl_ms=10_000))
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 20)
@@ -221,7 +201,7 @@ async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -
     again.driver.apply(Tick())
     assert not again.is_present(3)
     await eventually_async(lambda: again.tiers.status()["records"] == 0)
-    await fill(again, 5)
+    await again.fill(range(5))
     again.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 2, deleted=True)))
     again.driver.apply(Tick())
     await eventually_async(lambda: again.tiers.status()["records"] == 0)
@@ -231,7 +211,7 @@ async def test_expiry_and_namespace_deletion_drop_cold_records(tmp_path: Path) -
 async def test_blocks_of_a_recreated_namespace_are_not_restored(tmp_path: Path) -> None:
     """Goal: a namespace recreated while the node was down does not get its old blocks back."""
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 20)
+    await tiered.fill(range(20))
     crash(tiered)
     again = await open_tiered(tmp_path, created=3)
     await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
@@ -248,9 +228,9 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
     Method: the node remembers the namespace, and later learns that it was recreated.
     """
     tiered = await open_tiered(tmp_path)
-    await fill(tiered, 20)
+    await tiered.fill(range(20))
     crash(tiered)
-    delayed = TieringSettings(demote_above=0.0, period_s=0.005, restore_after_s=0.3)
+    delayed = TieringSettings(period_s=0.005, restore_after_s=0.3)
     again = await open_tiered(tmp_path, settings=delayed)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
@@ -260,20 +240,20 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
     await again.tiers.close()
 
 
-async def test_close_starts_no_demotion_round_that_would_exceed_the_drain_time(
+async def test_close_starts_no_demotion_round_after_the_drain_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: a node exits before it is killed. Method: a round takes over half the drain time."""
-    settings = TieringSettings(demote_above=1.0, demote_bytes_max=1, drain_s=1.0)
+    """Goal: a node exits before it is killed. Method: a round outlasts the drain time."""
+    settings = TieringSettings(demote_bytes_max=1, drain_s=0.1)
     tiered = await open_tiered(tmp_path, settings=settings)
     for number in range(8):
         tiered.put(number)
-    store, rounds = tiered.tiers._store, list[int]()
+    store, rounds = tiered.tiers._drives.all[0].store, list[int]()
     write = store.write
 
     async def write_slowly(items: Any) -> Any:
         rounds.append(len(items))
-        await asyncio.sleep(0.6)
+        await asyncio.sleep(0.3)
         return await write(items)
 
     monkeypatch.setattr(store, "write", write_slowly)
@@ -285,7 +265,7 @@ async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tiered = await open_tiered(tmp_path)
-    store = tiered.tiers._store
+    store = tiered.tiers._drives.all[0].store
     write = store.write
 
     async def delete_meanwhile(items: Any) -> Any:
@@ -300,25 +280,13 @@ async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
     monkeypatch.undo()
     await tiered.tiers.close()
     again = await open_tiered(tmp_path)
-    await eventually_async(lambda: again.tiers._known != set())
+    await eventually_async(lambda: again.tiers._known)
     assert again.tiers.status()["records"] == 0
     await again.tiers.close()
 
 
-async def test_below_the_watermark_nothing_is_copied(tmp_path: Path) -> None:
-    settings = TieringSettings(demote_above=0.5, period_s=0.005)
-    tiered = await open_tiered(tmp_path, settings=settings)
-    tiered.put(0)
-    await asyncio.sleep(0.1)
-    assert tiered.tiers.status()["records"] == 0
-    for number in range(1, 30):
-        tiered.put(number)
-    await eventually_async(lambda: tiered.tiers.status()["records"] > 0)
-    await tiered.tiers.close()
-
-
 async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> None:
-    tiered = await open_tiered(tmp_path, settings=TieringSettings(demote_above=1.0))
+    tiered = await open_tiered(tmp_path)
     for number in range(20):
         tiered.put(number)
     await tiered.tiers.close()
@@ -330,8 +298,8 @@ async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> Non
 
 async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    assert build_tiers(tiered.driver, cold_dir="", cold_bytes_max=0) is None
+    assert build_tiers(tiered.driver, cold_dirs=[], cold_bytes_max=0) is None
     with pytest.raises(InvalidArgumentError) as caught:
-        build_tiers(tiered.driver, cold_dir=str(tmp_path), cold_bytes_max=MIB - 1)
+        build_tiers(tiered.driver, cold_dirs=[str(tmp_path)], cold_bytes_max=MIB - 1)
     assert caught.value.field == "tiers.bytes_max"
     await tiered.tiers.close()

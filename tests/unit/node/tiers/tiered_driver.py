@@ -29,6 +29,7 @@ from kvorum.node.engine.events import (
     WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.settings import default_read_buffer_bytes
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.offload import Offloader
@@ -37,7 +38,7 @@ from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
 
 SIZE = 100_000
-EAGER = TieringSettings(demote_above=0.0, period_s=0.005)
+EAGER = TieringSettings(period_s=0.005)
 
 
 def key(number: int) -> bytes:
@@ -52,11 +53,13 @@ class TieredDriver:
     tiers: Tiers
     time: Time
 
-    def put(self, number: int, condition: Condition = Condition.IF_ABSENT, salt: int = 0) -> None:
-        """Store a block of one part."""
-        data = payload(number + salt, SIZE)
+    def put(
+        self, number: int, condition: Condition = Condition.IF_ABSENT, salt: int = 0, index: int = 0
+    ) -> None:
+        """Store a block of one part; with an `index`, it follows that many lower numbers."""
+        data, parent = payload(number + salt, SIZE), key(number - 1) if index else ROOT
         item = WriteItem(
-            key(number), ROOT, 0, slot_of(key(number)), 0, 1, (SIZE,),
+            key(number), parent, index, slot_of(key(number - index)), 0, 1, (SIZE,),
             frame_checksums(memoryview(data), (SIZE,)),
         )  # fmt: skip
         grant, [span] = self.driver.apply(
@@ -91,19 +94,35 @@ class TieredDriver:
         reply = self.driver.apply(Lookup(SPACE, OPAQUE.digest(), (key(number),), (True,), 0))
         return reply.present == 1
 
+    def look_up(self, numbers, lease_ms=0):
+        """Look up a prompt; return how many of its blocks are present."""
+        keys = tuple(map(key, numbers))
+        event = Lookup(SPACE, OPAQUE.digest(), keys, (True,) * len(keys), lease_ms)
+        return self.driver.apply(event).present
+
+    def count(self, name):
+        """Return a counter of the tiers or of the engine."""
+        return (self.driver.engine.status().counters | self.tiers.status())[name]
+
+    async def fill(self, numbers):
+        """Store blocks, waiting for their cold copies after every ten."""
+        for count, number in enumerate(numbers, 1):
+            self.put(number)
+            if count % 10 == 0:
+                await self.copied()
+        await self.copied()
+
     async def copied(self) -> None:
         """Wait until every block has a copy."""
 
         def is_copied() -> bool:
-            status = self.driver.engine.status()
-            return not status.open_reads and self.tiers.status()["records"] >= status.blocks
+            return not self.tiers.demoter._writers and not self.driver.engine.unwritten_blocks
 
         await eventually_async(is_copied)
 
 
 async def open_tiered(
-    directory: Path,
-    *,
+    *directories: Path,
     memory: int = 4 * MIB,
     cold_bytes_max: int = 64 * MIB,
     settings: TieringSettings = EAGER,
@@ -114,12 +133,19 @@ async def open_tiered(
 ) -> TieredDriver:
     """Start a node's engine and tiers, then apply the namespace."""
     time = Time()
-    arena = Arena(memory)
-    engine = Engine(EngineSettings(capacity_bytes=memory, eviction="radix-lru"))  # predictable
+    buffers = default_read_buffer_bytes(memory)
+    arena = Arena(memory + buffers)
+    engine = Engine(
+        EngineSettings(capacity_bytes=memory, read_buffer_bytes=buffers, eviction="radix-lru")
+    )
     driver = ReadThroughDriver(engine, arena, Clock(time))
     driver.offloader = offloader
     tiers = build_tiers(
-        driver, cold_dir=str(directory), cold_bytes_max=cold_bytes_max, settings=settings, **fields
+        driver,
+        cold_dirs=list(map(str, directories)),
+        cold_bytes_max=cold_bytes_max,
+        settings=settings,
+        **fields,
     )
     assert tiers is not None
     driver.on_effect = tiers.apply_effect

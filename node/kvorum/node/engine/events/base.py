@@ -249,6 +249,19 @@ class DropCold:
     handle: int
 
 
+class ReadAhead(NamedTuple):
+    """Effect: a lookup leased these cold blocks, so start to read them."""
+
+    namespace: NamespaceId
+    keys: tuple[bytes, ...]
+
+
 Effect: TypeAlias = (
-    Replicate | ReplicateTombstone | PersistTombstone | Refetch | DropCold | SegmentEvicted
+    Replicate
+    | ReplicateTombstone
+    | PersistTombstone
+    | Refetch
+    | DropCold
+    | SegmentEvicted
+    | ReadAhead
 )

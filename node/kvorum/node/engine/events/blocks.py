@@ -58,11 +58,15 @@ class ReadBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginReadBatch(Event[ReadBatch]):
-    """Open one read of several (key, part, group) items; group 0 matches any. Counts as access."""
+    """Open one read of several (key, part, group) items; group 0 matches any. Counts as access.
+
+    With `stops_at_cold`, the answers end with the first `Cold`.
+    """
 
     namespace: NamespaceId
     fingerprint_digest: bytes
     items: Sequence[tuple[bytes, int, int]]
+    stops_at_cold: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Events for the cold tier, the warm tier and scrubbing.
 
 A visible block is *hot* (in the arena), hot with a cold copy, or *cold* (only the copy remains).
-Lookups count a cold block as present; reads return `Cold` until it is promoted. The tier identifies
-each copy by an opaque *handle*.
+Lookups count a cold block as present; reads return `Cold` until it is promoted or in a read buffer.
+The tier identifies each copy by an opaque *handle*.
     hot ──SetCold──▶ hot with copy ──evicted──▶ cold ──Begin/CommitPromote──▶ hot with copy
      ▲                     │                      │
      └─────ForgetCold──────┘                      └──ForgetCold──▶ gone (EVICTED or CHECKSUM)
@@ -16,6 +16,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -45,14 +46,22 @@ class DemotionBatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginDemote(Event[DemotionBatch]):
-    """Open a read of the next eviction victims that have no cold copy, parents first.
+    """Open a read of the next blocks to write to disk, parents first; see `WriteOrder`.
 
     Returns at most `blocks_max` blocks and `bytes_max` arena bytes, but at least one block. Does
     not count as an access.
+
+    Attributes:
+        slots: one byte per slot, nonzero for those to take blocks from; empty for all.
+        block_bytes_max: larger blocks are skipped; 0 for no limit.
+        is_final: whether the node is stopping, so that recently used blocks come first.
     """
 
     bytes_max: int
     blocks_max: int = 1_024
+    slots: bytes = b""
+    block_bytes_max: int = 0
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,16 +97,36 @@ class PromoteGrant:
     extents: tuple[Extent, ...]
 
 
+class Purpose(IntEnum):
+    """Why a cold block is read, which decides where it goes.
+
+    Attributes:
+        WARM: it is popular. It goes to the arena.
+        LOOKUP: a lookup leased it. It goes to the arena, and stays until its first read.
+        READ: a client reads it. The same, but it goes to a read buffer if the arena has no room.
+        COPY: a peer reads it. It goes to a read buffer, so that repair evicts nothing.
+    """
+
+    WARM = 0
+    LOOKUP = 1
+    READ = 2
+    COPY = 3
+
+
 @dataclass(frozen=True, slots=True)
 class BeginPromote(Event["PromoteGrant | None"]):
-    """Reserve memory for a cold block; None if it is not cold or is already being promoted.
+    """Reserve memory for a cold block; None if it is readable, absent or already being read.
+
+    With `is_ahead`, no caller is waiting yet, and the block gets only a share of the memory.
 
     Raises:
-        KvorumError: no memory is available, as for a write.
+        KvorumError: no memory is available.
     """
 
     namespace: NamespaceId
     key: bytes
+    purpose: Purpose = Purpose.WARM
+    is_ahead: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,11 +210,32 @@ class ForgetCold(Event[int]):
 
     Hot blocks only lose their copy. Cold blocks are dropped as EVICTED with their descendants, or
     alone as CHECKSUM if `is_corrupt`. `DropCold` follows only for the descendants. Unknown handles
-    are ignored.
+    are ignored. `is_displaced` means that the disk is full; see `DISPLACED`.
     """
 
     handles: Sequence[int]
     is_corrupt: bool = False
+    is_displaced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ListInUse(Event[list[int]]):
+    """List the copies of blocks that are pinned, leased, or had a hit since `since_ms`.
+
+    The most recently used come first, and each block after its prefix. Only `handles` are examined,
+    or else the blocks in the arena.
+    """
+
+    since_ms: int
+    handles: Sequence[int] | None = None
+    blocks_max: int = 262_144
+
+
+@dataclass(frozen=True, slots=True)
+class MarkInUse(Event[list[tuple[NamespaceId, bytes, int]]]):
+    """Count a hit for copies that were in use before a restart. Reply: (namespace, key, bytes)."""
+
+    handles: Sequence[int]
 
 
 class Recodable(NamedTuple):

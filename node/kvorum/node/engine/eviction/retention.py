@@ -2,7 +2,8 @@
 
 A block is a *candidate* if it is resident, has no resident child, and is not held or pinned. Leases
 and reads do not remove a candidate from the policy, because most end before memory is needed. If
-the policy picks such a block, it is set aside until its lease or last read ends.
+the policy picks such a block, it is set aside until its lease or last read ends. A lease does not
+keep a block with a cold copy in the arena, because the block stays readable.
 Orphans, which no lookup can reach, are evicted first and are unknown to the policy.
 """
 
@@ -25,6 +26,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
+    HAS_COPY,
     LINKED,
     LIVE,
     LOCATED,
@@ -343,6 +345,13 @@ class Retention:
             count += 1
         return count
 
+    def unpark(self, row: int) -> None:
+        """Re-evaluate a block that may be set aside for its lease, because it has a copy now."""
+        if self._rows.flags[row] & PARKED:
+            self._parked.discard(row)
+            self._rows.flags[row] &= ~PARKED
+            self.refresh(row)
+
     # Victims
 
     def victims(self, namespace: Namespace | None) -> Iterator[int]:
@@ -378,7 +387,9 @@ class Retention:
         return bool(self._rows.flags[row] & CANDIDATE) and self._is_unused(row)
 
     def _is_unused(self, row: int) -> bool:
-        return not self._rows.readers[row] and self.leases.is_over(row)
+        if self._rows.readers[row]:
+            return False
+        return self.leases.is_over(row) or bool(self._rows.flags[row] & HAS_COPY)
 
     def _orphan_victims(self, namespace: Namespace | None) -> Iterator[int]:
         for one in tuple(self._with_orphans.values()) if namespace is None else (namespace,):

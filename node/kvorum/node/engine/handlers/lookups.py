@@ -26,6 +26,7 @@ from kvorum.node.engine.events import (
     PartSpan,
     Touch,
 )
+from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
@@ -66,6 +67,7 @@ class LookupHandler:
         self._counters = state.counters
         self._slot_reads = state.slot_reads
         self._hot_misses = state.hot_misses
+        self._effects = state.effects
 
     def lookup(self, event: Lookup) -> LookupReply:
         """Look up a prompt's blocks, segment by segment."""
@@ -298,6 +300,10 @@ class LookupHandler:
             self._retention.lease_many(np.array(rows), until_ms)
         else:
             self._retention.lease(rows, until_ms)
+        if self._store.copies.cold_blocks:
+            flags, key = self._rows.flags, self._rows.key
+            if cold := tuple([key[row] for row in rows if flags[row] & COLD]):
+                self._effects.append(ReadAhead(namespace.record.id, cold))
         # A lease does not extend a block's TTL.
         if namespace.has_ttl:
             ends = (self._store.expires_ms(namespace, row) for row in rows)

@@ -28,6 +28,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, OVERWRITE, PARKED
 from kvorum.node.engine.state import State
+from kvorum.node.engine.tiers.read_buffers import Buffer
 
 # From this many rows on, NumPy is faster than a loop.
 _VECTORIZE_MIN: Final = 12
@@ -40,6 +41,7 @@ class _Grant:
     rows: list[int]
     runs: list[int]  # first run of each block when the read began
     hits: int  # added to `read_hits` at the end; 0 for internal reads
+    buffers: Sequence[Buffer] = ()  # of the blocks that are read without being in the arena
 
 
 class ReadHandler:
@@ -58,6 +60,8 @@ class ReadHandler:
         self._counters = state.counters
         self._slot_reads = state.slot_reads
         self._grant_ids = state.grant_ids
+        self._buffers = state.read_buffers
+        self._unread = state.unread
         self._open_max = state.settings.open_reads_max
         self._grants: dict[int, _Grant] = {}
 
@@ -88,7 +92,9 @@ class ReadHandler:
         answers: list[PartSpan | Miss | Cold] = [*self._parts.spans(runs, stored)]
         self._read_many(many)
         grant_id = next(self._grant_ids)
-        self._grants[grant_id] = _Grant(many.tolist(), runs.tolist(), len(items))
+        grant = self._grants[grant_id] = _Grant(many.tolist(), runs.tolist(), len(items))
+        if self._unread.rows:
+            self._unread.remove(grant.rows)
         return ReadBatch(grant_id, answers)
 
     def read_one(
@@ -111,6 +117,8 @@ class ReadHandler:
         rows.readers[row] += 1
         grant_id = next(self._grant_ids)
         self._grants[grant_id] = _Grant([row], [run], 1)
+        if self._unread.rows:
+            self._unread.remove((row,))
         self._access_buffer.read((row,))
         return grant_id, self._parts.span(run, stored)
 
@@ -120,6 +128,8 @@ class ReadHandler:
         if grant is None:
             raise InternalError(f"read grant {event.grant_id} is not open")
         self._counters.read_hits += grant.hits
+        for buffer in grant.buffers:
+            self._buffers.release(buffer)
         if len(grant.rows) >= _VECTORIZE_MIN:
             self._end_many(grant)
         else:
@@ -131,8 +141,11 @@ class ReadHandler:
     def corrupt(self, event: Corrupt) -> None:
         """Discard a snapshot's block unless it was replaced; the grant stays open."""
         grant = self._grants.get(event.grant_id)
-        if grant is None or len(grant.rows) != 1:
+        if grant is None or len(grant.rows) + len(grant.buffers) != 1:
             raise InternalError(f"snapshot {event.grant_id} is not open")
+        if grant.buffers:
+            self._buffers.forget(grant.buffers[0])
+            return
         row, run = grant.rows[0], grant.runs[0]
         if self._rows.run[row] == run:
             self._corruption.discard_arena_bytes(row)
@@ -143,8 +156,14 @@ class ReadHandler:
         row = None if namespace is None else namespace.rows.get(event.key)
         if namespace is None or row is None or self._rows.group[row] != event.group:
             return False
-        if not 0 <= event.part < namespace.parts or self._rows.flags[row] & COLD:
+        if not 0 <= event.part < namespace.parts:
             return False
+        if self._rows.flags[row] & COLD:
+            buffer = self._buffer(row)
+            if buffer is None or buffer.offsets[event.part] != event.offset:
+                return False
+            self._buffers.forget(buffer)
+            return True
         part = self._parts.part(self._rows.run[row], event.part)
         if self._parts.allocator.offset(part) != event.offset:
             return False
@@ -161,12 +180,27 @@ class ReadHandler:
         row = self._store.find(namespace, key)
         if row is None:
             return self._history.reason(namespace, key)
-        if self._rows.flags[row] & COLD:
+        buffer = self._buffer(row)
+        if self._rows.flags[row] & COLD and buffer is None:
             return Miss.OFFLOADED
         self._check_open()
-        runs = tuple(self._parts.runs_of(self._rows.run[row]))
-        extents = tuple(map(self._parts.extent, runs))
-        return Snapshot(self._open([row], hits=0), self.block(namespace, row, extents), extents)
+        extents = self.extents(row, buffer)
+        if buffer is None:
+            grant_id = self._open([row], hits=0)
+        else:
+            grant_id = self._open([], hits=0, buffers=[buffer])
+        self._unread.remove((row,))
+        return Snapshot(grant_id, self.block(namespace, row, extents), extents)
+
+    def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
+        """Return the parts of a block in `buffer`, or else in the arena."""
+        extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
+        if buffer is None:
+            return extents
+        pairs = zip(buffer.offsets, extents, strict=True)
+        return tuple(
+            Extent(offset, one.frame_sizes, one.frame_crc32c, one.codec) for offset, one in pairs
+        )
 
     def block(self, namespace: Namespace, row: int, extents: Sequence[Extent] = ()) -> ReplicaBlock:
         """Return a block's metadata for a peer or the cold tier."""
@@ -207,25 +241,44 @@ class ReadHandler:
     def _begin_mixed(self, namespace: Namespace, event: BeginReadBatch) -> ReadBatch:
         answers: list[PartSpan | Miss | Cold] = []
         found: list[int] = []
+        buffered: list[int] = []
+        buffers: list[Buffer] = []
         for item in event.items:
             row = self._find_part(namespace, event.fingerprint_digest, item)
             if isinstance(row, Miss):
                 answers.append(row)
                 self._counters.misses[row] += 1
                 self._counters.read_misses += 1
-            elif self._rows.flags[row] & COLD:
-                answers.append(Cold(item[0], item[1]))
-                self._retention.touch(row)
-            else:
-                part = self._parts.part(self._rows.run[row], item[1])
+                continue
+            part = self._parts.part(self._rows.run[row], item[1])
+            if not self._rows.flags[row] & COLD:
                 answers.append(self._parts.span(part, self._rows.group[row]))
                 found.append(row)
-        if not found:
+                continue
+            self._retention.touch(row)
+            if (buffer := self._buffer(row)) is not None:
+                span = self._parts.span(part, self._rows.group[row])
+                answers.append(span._replace(offset=buffer.offsets[item[1]]))
+                buffered.append(row)
+                buffers.append(buffer)
+                continue
+            answers.append(Cold(item[0], item[1]))
+            if event.stops_at_cold:
+                break
+        if not found and not buffers:
             return ReadBatch(0, answers)
-        grant_id = self._open(found, hits=len(found))
+        grant_id = self._open(found, hits=len(found) + len(buffers), buffers=buffers)
+        if self._unread.rows:
+            self._unread.remove(found + buffered)
         for row in reversed(found):
             self._retention.read(row)
         return ReadBatch(grant_id, answers)
+
+    def _buffer(self, row: int) -> Buffer | None:
+        """Return the read buffer of a cold block, if it has one."""
+        if not self._rows.flags[row] & COLD:
+            return None
+        return self._buffers.find(self._store.copies.handle(row))
 
     def _read_many(self, rows: NDArray[np.int64]) -> None:
         readers = self._rows.all_readers
@@ -275,10 +328,12 @@ class ReadHandler:
                 limit=f"{self._open_max} reads",
             )
 
-    def _open(self, rows: list[int], *, hits: int) -> int:
+    def _open(self, rows: list[int], *, hits: int, buffers: Sequence[Buffer] = ()) -> int:
         grant_id = next(self._grant_ids)
         runs = list(map(self._store.begin_read, rows))
-        self._grants[grant_id] = _Grant(rows, runs, hits)
+        for buffer in buffers:
+            self._buffers.acquire(buffer)
+        self._grants[grant_id] = _Grant(rows, runs, hits, buffers)
         return grant_id
 
 

@@ -12,13 +12,10 @@ from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError, OverloadedError
 from kvorum.node.engine.events import (
-    AbortPromote,
     AbortRecode,
     BeginDemote,
-    BeginPromote,
     BeginRecode,
     ColdRows,
-    CommitPromote,
     CommitRecode,
     DemoteBlocks,
     Demotion,
@@ -27,13 +24,14 @@ from kvorum.node.engine.events import (
     Extent,
     ForgetCold,
     Miss,
-    PromoteGrant,
+    NamespaceId,
     Recodable,
     ReplicaBlock,
     RestoreColdBatch,
     SetCold,
     StageRecode,
 )
+from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ReplicaHandler
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica
@@ -42,6 +40,7 @@ from kvorum.node.engine.index.parts import packed
 from kvorum.node.engine.index.store import Payload, chain_heads
 from kvorum.node.engine.index.table import (
     COLD,
+    DISPLACED,
     HAS_COPY,
     LIVE,
     NO_RECODE,
@@ -49,8 +48,9 @@ from kvorum.node.engine.index.table import (
     REACHABLE,
 )
 from kvorum.node.engine.state import State
+from kvorum.node.engine.tiers.write_order import WriteOrder
 
-HANDLE_END: Final = 1 << 63
+HANDLE_END: Final = 1 << 72
 """Exclusive upper bound of handles, which start at 1."""
 
 # Candidates examined per event. This bounds its duration, and later candidates are likely to be
@@ -61,16 +61,8 @@ _STAMP_MASK: Final = 0xFFFF_FFFF
 _GROUP_END: Final = 1 << 64
 
 
-@dataclass(frozen=True, slots=True)
-class _Grant:
-    namespace: Namespace
-    row: int
-    handle: int
-    runs: tuple[int, ...]
-
-
 class ColdTierHandler:
-    """Handles demotion, promotion and the registry of cold copies."""
+    """Handles demotion and the registry of cold copies."""
 
     def __init__(self, state: State, reads: ReadHandler, replicas: ReplicaHandler) -> None:
         self._namespaces = state.namespaces
@@ -83,30 +75,20 @@ class ColdTierHandler:
         self._reservations = state.reservations
         self._clock = state.clock
         self._counters = state.counters
-        self._grant_ids = state.grant_ids
         self._reads = reads
         self._replicas = replicas
-        self._grants: dict[int, _Grant] = {}
-        self._promoting: set[int] = set()
-
-    def __len__(self) -> int:
-        return len(self._grants)
+        self._write_order = WriteOrder(state)
 
     def begin_demote(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
-        rows = self._rows
         chosen: dict[int, None] = {}
         left = event.bytes_max
-        for leaf in self._retention.coldest(_SCAN_MAX):
-            # Ancestors first: a block is lost if its parent is evicted without a copy.
-            for row in reversed(tuple(rows.ancestry(leaf))):
-                if rows.flags[row] & (COLD | HAS_COPY) or row in chosen:
-                    continue
-                arena_bytes = self._store.arena_bytes(row)
-                if len(chosen) >= event.blocks_max or (chosen and arena_bytes > left):
-                    return self._hold(chosen)
-                chosen[row] = None
-                left -= arena_bytes
+        for row in self._write_order.rows(event):
+            arena_bytes = self._store.arena_bytes(row)
+            if len(chosen) >= event.blocks_max or (chosen and arena_bytes > left):
+                break
+            chosen[row] = None
+            left -= arena_bytes
         return self._hold(chosen)
 
     def demote_blocks(self, event: DemoteBlocks) -> DemotionBatch:
@@ -138,51 +120,8 @@ class ColdTierHandler:
         if self._copies.handle(row):
             return False
         self._copies.set(row, event.handle)
+        self._retention.unpark(row)
         return True
-
-    def begin_promote(self, event: BeginPromote) -> PromoteGrant | None:
-        """Reserve memory for a cold block; raises as `Reservations.stage` does."""
-        namespace = self._namespaces.get(event.namespace)
-        row = self._store.find(namespace, event.key)
-        if row is None or not self._rows.flags[row] & COLD or row in self._promoting:
-            return None
-        block, handle = self._reads.block(namespace, row), self._copies.handle(row)
-        runs: list[int] = []
-        self._retention.hold(row)
-        try:
-            for part in tuple(self._parts.runs_of(self._rows.run[row])):
-                sizes, checksums = self._parts.frame_sizes(part), self._parts.checksums(part)
-                codec = self._parts.runs.codec[part]
-                runs.append(self._reservations.stage(namespace, sizes, checksums, codec))
-            grant = _Grant(namespace, row, handle, tuple(runs))
-            needed = sum(map(self._parts.arena_bytes, runs))
-            self._retention.check_growth(row, needed)
-        except KvorumError:
-            self._discard(_Grant(namespace, row, handle, tuple(runs)))
-            raise
-        if not self._is_same(grant):  # eviction dropped the block itself
-            self._discard(grant)
-            return None
-        grant_id = next(self._grant_ids)
-        self._grants[grant_id] = grant
-        self._promoting.add(row)
-        return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, runs)))
-
-    def commit_promote(self, event: CommitPromote) -> bool:
-        """Make a cold block resident, unless it was dropped or replaced meanwhile."""
-        grant = self._close(event.grant_id)
-        if not self._is_same(grant):
-            self._discard(grant)
-            return False
-        self._reservations.unstage(grant.namespace, grant.runs)
-        self._store.promote(grant.row, grant.runs)
-        self._counters.promoted_blocks += 1
-        self._retention.release(grant.row)
-        return True
-
-    def abort_promote(self, event: AbortPromote) -> None:
-        """Cancel a promotion."""
-        self._discard(self._close(event.grant_id))
 
     def restore(self, block: ReplicaBlock, handle: int) -> bool:
         """Register one cold block found at startup; raise if it is invalid or does not fit."""
@@ -219,13 +158,40 @@ class ColdTierHandler:
                 continue
             self._copies.remove(row)
             if not self._rows.flags[row] & COLD:
-                continue
-            if event.is_corrupt:
+                if event.is_displaced:
+                    self._rows.flags[row] |= DISPLACED
+                    self._rows.hits[row] = 0
+            elif event.is_corrupt:
                 self._corruption.drop_corrupt(row)
                 gone += 1
             else:
                 gone += len(self._store.drop(row, Miss.EVICTED))
         return gone
+
+    def list_in_use(self, event: ListInUse) -> list[int]:
+        """Return the handles of the blocks in use."""
+        table = self._rows
+        if event.handles is None:
+            rows = np.flatnonzero(table.all_flags & (LIVE | COLD | HAS_COPY) == LIVE | HAS_COPY)
+        else:
+            known = [row for row in map(self._copies.row, event.handles) if row is not None]
+            rows = np.array(known, np.int64)
+        is_kept = (table.all_pins[rows] > 0) | ~self._retention.leases.are_over(rows)
+        used_ms = np.where(is_kept, self._clock.now_ms, table.all_used_ms[rows])
+        is_used = is_kept | ((table.all_hits[rows] > 0) & (used_ms >= event.since_ms))
+        rows, used_ms = rows[is_used], used_ms[is_used]
+        order = np.lexsort((table.all_index[rows], -used_ms))[: event.blocks_max]
+        return list(map(self._copies.handle, rows[order].tolist()))
+
+    def mark_in_use(self, event: MarkInUse) -> list[tuple[NamespaceId, bytes, int]]:
+        """Count a hit for each known copy."""
+        table, found = self._rows, []
+        for row in map(self._copies.row, event.handles):
+            if row is not None:
+                table.hits[row] = max(table.hits[row], 1)
+                name = self._namespaces.numbered(table.ns_id[row]).record.id
+                found.append((name, table.key[row], self._parts.size_bytes(table.run[row])))
+        return found
 
     def _hold(self, chosen: dict[int, None]) -> DemotionBatch:
         if not chosen:
@@ -245,22 +211,6 @@ class ColdTierHandler:
                 field="handle",
                 limit=f"1 to {HANDLE_END - 1}",
             )
-
-    def _is_same(self, grant: _Grant) -> bool:
-        """Whether the block is still cold and has the same copy."""
-        is_cold = self._rows.flags[grant.row] & COLD
-        return bool(is_cold) and self._copies.handle(grant.row) == grant.handle
-
-    def _close(self, grant_id: int) -> _Grant:
-        grant = self._grants.pop(grant_id, None)
-        if grant is None:
-            raise InternalError(f"promotion {grant_id} is not open")
-        self._promoting.discard(grant.row)
-        return grant
-
-    def _discard(self, grant: _Grant) -> None:
-        self._reservations.release(grant.namespace, grant.runs)
-        self._retention.release(grant.row)
 
 
 class ColdRestoreHandler:

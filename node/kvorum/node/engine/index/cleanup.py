@@ -11,7 +11,7 @@ from kvorum.node.engine.events import Effect, Miss, Refetch
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.store import BlockStore, MissHistory
-from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, REACHABLE
+from kvorum.node.engine.index.table import HAS_COPY, LIVE, REACHABLE
 
 
 class Sweeper:
@@ -109,13 +109,7 @@ class CorruptionHandler:
             self.drop_corrupt(row)
             return
         self._counters.mended_blocks += 1
-        descendants = self._untrack_subtree(row)[1:]
-        self._store.offload(row)
-        for one in descendants:
-            flags = self._rows.flags[one]
-            if flags & REACHABLE and not flags & COLD:
-                self._retention.track(one)
-            self._retention.refresh(one)
+        self._store.offload_inner(row)
 
     def drop_corrupt(self, row: int) -> None:
         """Drop a block that has no intact copy, and emit `Refetch` if it is replicated."""
@@ -128,7 +122,7 @@ class CorruptionHandler:
         if replicas > 1:
             size = self._parts.size_bytes(rows.run[row])
             self._effects.append(Refetch(record.id, rows.key[row], rows.slot[row], replicas, size))
-        descendants = self._untrack_subtree(row)[1:]
+        descendants = self._store.untrack_subtree(row)[1:]
         for one in reversed(descendants):
             # An unreachable block cannot be used, so it must not stay pinned.
             self._retention.unpin(one)
@@ -147,12 +141,3 @@ class CorruptionHandler:
         rows.hot[row] = 0
         if children:
             namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
-
-    def _untrack_subtree(self, row: int) -> list[int]:
-        """Remove a subtree from the eviction policy, leaves first; return its rows."""
-        subtree = [row]
-        for one in subtree:  # breadth-first: the list grows during iteration
-            subtree.extend(self._rows.children(one))
-        for one in reversed(subtree):
-            self._retention.untrack(one)
-        return subtree

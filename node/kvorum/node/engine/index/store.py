@@ -8,7 +8,7 @@ any order, so rejecting orphans would force recomputation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -23,6 +23,7 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
+    DISPLACED,
     HAS_COPY,
     LINKED,
     LIVE,
@@ -37,6 +38,7 @@ from kvorum.node.engine.reuse_sampler import FRESH_MS
 from kvorum.node.engine.timers import RowTimerHeap
 
 _SLACK: Final = 64
+_SPILL_BLOCKS_MAX: Final = 1_024
 _REASON_BITS: Final = 8
 _REASON_MASK: Final = (1 << _REASON_BITS) - 1
 _REASONS: Final = {int(reason): reason for reason in Miss}
@@ -72,7 +74,7 @@ class ColdCopies:
         """Register a block's copy."""
         self._by_row[row] = handle
         self._by_handle[handle] = row
-        self._rows.flags[row] |= HAS_COPY
+        self._rows.flags[row] = self._rows.flags[row] & ~DISPLACED | HAS_COPY
 
     def add_cold(self, rows: Sequence[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
@@ -196,6 +198,7 @@ class BlockStore:
         expiry: when to check each block's TTL.
         draining_bytes: arena bytes of dropped or replaced payloads that are still being read.
         index_bytes: index memory of the stored parts.
+        unread: the rows that `UnreadBlocks` holds, which `spill` leaves in memory.
     """
 
     def __init__(
@@ -219,6 +222,7 @@ class BlockStore:
         self.expiry = RowTimerHeap()
         self._drains: dict[int, _Drain] = {}
         self.copies = ColdCopies(context.rows)
+        self.unread: Collection[int] = ()
         self.blocks = 0
         self.draining_bytes = 0
         self.index_bytes = 0
@@ -388,6 +392,49 @@ class BlockStore:
         if parent_row != NO_ROW:
             rows.hot[parent_row] -= 1
             self._retention.refresh(parent_row)
+
+    def offload_inner(self, row: int) -> None:
+        """`offload` a block that may have resident descendants."""
+        descendants = self.untrack_subtree(row)[1:]
+        self.offload(row)
+        for one in descendants:
+            flags = self.rows.flags[one]
+            if flags & REACHABLE and not flags & COLD:
+                self._retention.track(one)
+            self._retention.refresh(one)
+
+    def untrack_subtree(self, row: int) -> list[int]:
+        """Remove a subtree from the eviction policy, leaves first; return its rows."""
+        subtree = [row]
+        for one in subtree:  # breadth-first: the list grows during iteration
+            subtree.extend(self.rows.children(one))
+        for one in reversed(subtree):
+            self._retention.untrack(one)
+        return subtree
+
+    def spill(self, size_bytes: int, namespaces: Collection[Namespace] = ()) -> bool:
+        """Offload about `size_bytes` of blocks that have a copy but are no eviction candidates.
+
+        These are the prefixes of blocks that cannot leave, such as the written part of a prompt
+        that is larger than the arena. It scans the whole table, so it is the last resort. Returns
+        whether there was such a block.
+        """
+        table = self.rows
+        if len(self.copies) == self.copies.cold_blocks:
+            return False
+        rows = np.flatnonzero(table.all_flags & (COLD | HAS_COPY) == HAS_COPY)
+        rows = rows[(table.all_readers[rows] == 0) & (table.all_pins[rows] == 0)]
+        rows = rows[~np.isin(rows, list(self.unread))]
+        if namespaces:
+            rows = rows[np.isin(table.all_ns_id[rows], [one.number for one in namespaces])]
+        # Deepest first, which has the fewest descendants.
+        for row in rows[np.argsort(table.all_index[rows])[::-1][:_SPILL_BLOCKS_MAX]].tolist():
+            size_bytes -= self.arena_bytes(row)
+            self._counters.chilled_blocks += 1
+            self.offload_inner(row)
+            if size_bytes <= 0:
+                break
+        return bool(len(rows))
 
     def drop_coldest(self) -> bool:
         """Drop a long-cold block; return whether there was one."""

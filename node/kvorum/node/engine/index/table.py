@@ -47,6 +47,8 @@ COLD: Final = 256
 """The block is not in the arena."""
 HAS_COPY: Final = 512
 """The block has a copy in the cold tier."""
+DISPLACED: Final = 8_192
+"""A full disk evicted the block's copy, so it is written again only after another hit."""
 NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048

@@ -269,6 +269,24 @@ class Reservations:
             ArenaFullError: eviction cannot free enough memory.
         """
         need = granule_bytes(sum(frame_sizes))
+        while True:
+            try:
+                return self.stage_optional(namespace, frame_sizes, checksums, codec)
+            except ArenaFullError:
+                if not (self._may_fit(need) and self._store.spill(need)):
+                    self._counters.refused_arena_full += 1
+                    raise
+            except QuotaError:
+                full = next(one for one in self.quotas.of(namespace) if not one.has_room(need))
+                if not (full.could_fit(need) and self._store.spill(need, full.namespaces)):
+                    self._counters.refused_quota += 1
+                    raise
+
+    def stage_optional(
+        self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int
+    ) -> int:
+        """Like `stage`, but evict only candidates, and do not count a lack of room as a refusal."""
+        need = granule_bytes(sum(frame_sizes))
         index_cost = self._parts.cost(frame_sizes)
         run = self._spare_run(namespace, need, index_cost)
         if run is None:
@@ -471,7 +489,6 @@ class Reservations:
             while not quota.has_room(need):
                 victim = next(victims, None) if quota.could_fit(need) else None
                 if victim is None:
-                    self._counters.refused_quota += 1
                     raise quota.error(need)
                 self._evict(victim)
 
@@ -505,7 +522,6 @@ class Reservations:
             return run
         if self._may_fit(need) and (run := self._evict_and_compact(need)) is not None:
             return run
-        self._counters.refused_arena_full += 1
         raise ArenaFullError(
             f"cannot allocate {need} bytes: all blocks are pinned, leased, in use, "
             "or earlier blocks of the same prompt",

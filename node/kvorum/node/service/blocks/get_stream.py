@@ -131,11 +131,11 @@ class GetStream:
             if not self._lease_broken:
                 raise
             return {}  # the restarted node does not know the namespace yet: all STALE_EPOCH
-        # A block that is still cold did not fit in the arena.
+        # A block that is still cold was not read in time.
         return {i: Miss.OFFLOADED if isinstance(a, Cold) else a for i, a in answers.items()}
 
     async def _promote(self, keys: tuple[bytes, ...]) -> None:
-        """Promote cold blocks. Lack of room results in a miss, not an error."""
+        """Read cold blocks. An overloaded data process results in a miss, not an error."""
         try:
             await self._driver.apply(PromoteCold(self._namespace, keys))
         except OverloadedError as error:

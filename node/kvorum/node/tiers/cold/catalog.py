@@ -5,17 +5,20 @@ A record costs one dict entry and eight array bytes here; the engine holds its o
 
 from __future__ import annotations
 
+import os
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core.errors import KvorumError
+from kvorum.node.storage.files import errno_name
 from kvorum.node.tiers.cold.io import RecordLocation, SegmentDirectory
 from kvorum.node.tiers.cold.recovery import TOMBSTONE_BYTES, SegmentTombstones
 from kvorum.node.tiers.errors import ColdSpaceError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
+LOCK_FILE: Final = "lock"
 _BITS: Final = 32
 _MASK: Final = (1 << _BITS) - 1
 
@@ -29,7 +32,7 @@ class Segment:
         file_bytes: its size, including its tombstone file.
         granules: size of all its records.
         live_granules: size of its live records.
-        used_ms: time of the last read, or of creation.
+        used_ms: when it was closed, or last spared because its blocks were in use.
         sequences: its records, including dead ones.
         closed: whether it is no longer appended to.
         pending: whether it may hold records from before the restart that are not restored yet.
@@ -142,7 +145,7 @@ class Catalog:
         return (one for one in self.segments.values() if one.closed)
 
     def least_valuable(self, exclude: int = 0) -> Segment | None:
-        """Return the closed segment to evict first: an empty one, else the least recently read."""
+        """Return the closed segment to evict first: an empty one, else the oldest."""
         return min(
             (one for one in self.closed() if one.number != exclude),
             key=lambda one: (one.pending or one.live_granules > 0, one.used_ms, one.number),
@@ -162,6 +165,7 @@ class SegmentCounters:
 
     written_records: int = 0
     written_bytes: int = 0
+    device_bytes: int = 0
     read_records: int = 0
     read_bytes: int = 0
     dropped_records: int = 0
@@ -181,6 +185,9 @@ class SegmentRetention:
     `on_lost` receives the records that disappear without a `drop`.
 
     Attributes:
+        on_displaced: receives instead those that are removed to make room.
+        on_failed: called with the reason if dropped records may remain on the drive.
+        close_file: closes the descriptor of a removed file.
         disk: replaced at startup, once direct I/O support is known.
         writing_to: number of the active file; 0 for none.
         compacting: number of the file being compacted; 0 for none. It is not evicted, because the
@@ -207,7 +214,9 @@ class SegmentRetention:
         self.unlinked = False
         self._settings = settings
         self._now_ms = now_ms
-        self._on_lost = on_lost
+        self._on_lost = self.on_displaced = on_lost
+        self.on_failed: Callable[[str], None] = lambda _: None
+        self.close_file: Callable[[int], None] = os.close
 
     def drop(self, sequence: int) -> None:
         """Delete a record, writing its tombstone before returning."""
@@ -246,8 +255,8 @@ class SegmentRetention:
         if number != self.compacting:
             self.remove_segment(number)
 
-    def remove_segment(self, number: int) -> None:
-        """Remove a segment and report its live records to `on_lost`."""
+    def remove_segment(self, number: int, *, is_displaced: bool = False) -> None:
+        """Remove a segment and report its live records to `on_lost` or `on_displaced`."""
         segment = self.catalog.segments.get(number)
         if segment is None:
             return
@@ -259,7 +268,7 @@ class SegmentRetention:
         self.tombstones.forget(number)
         if lost:
             self.counters.lost_records += len(lost)
-            self._on_lost(lost)
+            (self.on_displaced if is_displaced else self._on_lost)(lost)
 
     def make_room(self, size: int) -> None:
         """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
@@ -276,7 +285,7 @@ class SegmentRetention:
         """Remove the least valuable segment; return whether there was one."""
         victim = self.catalog.least_valuable(exclude=self.compacting)
         if victim is not None:
-            self.remove_segment(victim.number)
+            self.remove_segment(victim.number, is_displaced=True)
         return victim is not None
 
     def open_segment(self, number: int) -> Segment:
@@ -287,7 +296,7 @@ class SegmentRetention:
     def close_segment(self, segment: Segment) -> None:
         """Mark the active segment as closed."""
         self.writing_to = 0
-        segment.closed = True
+        segment.closed, segment.used_ms = True, self._now_ms()
         if self.active_lost:
             self.active_lost = False
             self.remove_segment(segment.number)
@@ -302,10 +311,21 @@ class SegmentRetention:
             self.counters.disk_errors += 1
 
     def _unlink(self, number: int) -> None:
-        for path in (self.disk.path(number), self.tombstones.path(number)):  # tombstones last
+        path = self.disk.path(number)
+        try:
             try:
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            except OSError:  # missing, or no descriptor is free
+                # If the lock file is gone too, the drive was unmounted and still has the segment.
+                (self.disk.directory / LOCK_FILE).stat()
                 path.unlink(missing_ok=True)
-                self.unlinked = True
-            except OSError as error:
-                self.count_error(disk_error(error, "remove a segment"))
-                return
+            else:
+                try:
+                    path.unlink()
+                finally:
+                    self.close_file(fd)
+            self.tombstones.path(number).unlink(missing_ok=True)  # not before the segment
+            self.unlinked = True
+        except OSError as error:
+            self.count_error(disk_error(error, "remove a segment"))
+            self.on_failed(f"cannot remove a segment: {errno_name(error)}")

@@ -1,26 +1,43 @@
-"""Copies the next eviction victims to the cold tier ahead of time, so eviction needs no I/O."""
+"""Copies stored blocks to the drives in the background, so that eviction needs no I/O."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     BeginDemote,
     CorruptPart,
     DemoteBlocks,
     Demotion,
+    DemotionBatch,
     EndRead,
     Extent,
     ReplicaBlock,
     SetCold,
 )
+from kvorum.node.engine.events.tiers import ListInUse
+from kvorum.node.tiers.cold.drives import Drive, Drives
 from kvorum.node.tiers.cold.io import check_part
-from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import TieringSettings
+
+_LOG: Final = logging.getLogger(__name__)
+
+_DAY_S: Final = 86_400
+_BURSTS_PER_DAY: Final = 24
+_IDLE_S_MAX: Final = 0.25
+_FAILED_S: Final = 2.0
+_ROUND_BLOCKS: Final = 256
+_ARENA_SHARES: Final = 8
+"""The blocks being written cannot be evicted, so they take at most one such share of the arena."""
 
 
 @dataclass(slots=True)
@@ -34,38 +51,168 @@ class DemotionCounters:
     corrupt: int = 0
 
 
-class Demoter:
-    """Copies blocks to the cold tier in bounded rounds.
+class WriteBudget:
+    """A token bucket that allows `daily_bytes` in any 24 hours, 1/24 of it at once; 0 for all."""
 
-    `on_copied`, if set, receives each copied block and its handle. While `compacts` is true,
-    copying starts earlier.
+    def __init__(self, daily_bytes: int) -> None:
+        self.daily_bytes = daily_bytes
+        self._burst_bytes = daily_bytes / _BURSTS_PER_DAY
+        self._left_bytes = self._burst_bytes
+        self._written_bytes = 0
+        self._at_s: float | None = None
+
+    def left_bytes(self, written_bytes: int, now_s: float) -> float:
+        """Return how much may be written now, given the total written so far; negative in debt."""
+        if not self.daily_bytes:
+            return float("inf")
+        passed_s = 0.0 if self._at_s is None else now_s - self._at_s
+        earned = passed_s * (self.daily_bytes - self._burst_bytes) / _DAY_S
+        self._left_bytes = min(self._left_bytes + earned, self._burst_bytes)
+        self._left_bytes -= written_bytes - self._written_bytes
+        self._written_bytes, self._at_s = written_bytes, now_s
+        return self._left_bytes
+
+
+class Demoter:
+    """Runs one writer per drive. Each copies the unwritten blocks of its slots in rounds.
+
+    Attributes:
+        on_copied: if set, receives each copied block and its handle.
     """
 
-    def __init__(self, driver: Driver, store: SegmentStore, settings: TieringSettings) -> None:
+    def __init__(self, driver: Driver, drives: Drives, settings: TieringSettings) -> None:
         self.counters = DemotionCounters()
         self.on_copied: Callable[[ReplicaBlock, int], None] | None = None
-        self.compacts = False
         self._driver = driver
-        self._store = store
+        self._drives = drives
         self._settings = settings
+        self._budget = WriteBudget(settings.daily_bytes_max)
+        self._writers: dict[Drive, asyncio.Task[None]] = {}
+        self._poller: asyncio.Task[None] | None = None
+        self._round_ended: asyncio.Future[bool] | None = None
+        self._is_final = False
+        self._closing = asyncio.Event()
 
-    async def run_once(self, *, is_forced: bool = False, first: DemoteBlocks | None = None) -> int:
-        """Run one round if the arena is full enough or `is_forced`; return the blocks copied.
+    @property
+    def is_over_budget(self) -> bool:
+        """Whether the daily budget allows no write now."""
+        return self._budget_bytes() <= 0
 
-        The round takes the blocks of `first` if given, and else the next eviction victims.
-        Must not be cancelled: threads read the blocks from the arena until they are on disk.
+    def start(self) -> None:
+        """Start to look for unwritten blocks."""
+        self._poller = asyncio.get_running_loop().create_task(self._poll(), name="cold-demotion")
+
+    def next_round(self) -> asyncio.Future[bool] | None:
+        """Return a future for the next round that copies blocks; None if nothing can be written.
+
+        Its result is False if the writers stop without such a round.
+        """
+        self._start_writers()
+        if not self._writers:
+            return None
+        if self._round_ended is None:
+            self._round_ended = asyncio.get_running_loop().create_future()
+        return self._round_ended
+
+    async def flush(self, timeout_s: float) -> None:
+        """Write the remaining blocks for up to `timeout_s`, those in use first."""
+        self._is_final = True
+        self._start_writers()
+        if self._writers:
+            await asyncio.wait(self._writers.values(), timeout=max(timeout_s, 0.0))
+
+    async def close(self) -> None:
+        """Stop once the running rounds have ended."""
+        self._closing.set()
+        if self._poller is not None:
+            await asyncio.wait([self._poller, *self._writers.values()])
+
+    async def copy_requested(self, request: DemoteBlocks) -> int:
+        """Copy the blocks of `request` out of turn, and free the memory of those that have a copy.
 
         Raises:
-            KvorumError: nothing was copied because of a store error; the caller should back off.
+            KvorumError: nothing was copied because of a store error.
         """
-        if not is_forced and not self._is_full():
+        if self.is_over_budget:
             return 0
-        batch = self._driver.apply(first or BeginDemote(self._settings.demote_bytes_max))
+        return await self._copy(self._driver.apply(request))
+
+    async def _poll(self) -> None:
+        idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
+        copied = 0
+        while not self._closing.is_set():
+            self._drives.fail_stalled()
+            self._start_writers()
+            if self.counters.copied_blocks != copied:
+                copied = self.counters.copied_blocks
+                idle.reset()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(idle.next_s()):
+                    await self._closing.wait()
+
+    def _start_writers(self) -> None:
+        if not self._driver.engine.unwritten_blocks or self._closing.is_set():
+            return
+        loop = asyncio.get_running_loop()
+        for drive in self._drives.writable(loop.time()):
+            if drive not in self._writers:
+                self._writers[drive] = loop.create_task(self._write(drive), name="cold-writer")
+
+    async def _write(self, drive: Drive) -> None:
+        """Run rounds until the drive's slots have no block to write."""
+        try:
+            has_more = True
+            while has_more and not self._closing.is_set():
+                has_more = await self._round(drive)
+        except KvorumError as error:
+            _LOG.warning("demotion failed: drive=%d: %s", drive.number, error)
+            drive.paused_until_s = asyncio.get_running_loop().time() + _FAILED_S
+        finally:
+            del self._writers[drive]
+            if not self._writers:
+                self._end_round(has_copied=False)
+
+    def _end_round(self, *, has_copied: bool) -> None:
+        ended, self._round_ended = self._round_ended, None
+        if ended is not None:
+            ended.set_result(has_copied)
+
+    async def _round(self, drive: Drive) -> bool:
+        """Copy the next blocks of a drive's slots; return whether there were any."""
+        budget_bytes = self._budget_bytes()
+        slots = self._drives.slots_of(drive, asyncio.get_running_loop().time())
+        if budget_bytes <= 0 or slots is None:
+            return False
+        share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
+        size = int(min(self._settings.demote_bytes_max, share, budget_bytes))
+        size = min(size, drive.store.settings.segment_bytes)  # which `reclaim` keeps free
+        largest = drive.store.block_bytes_max
+        batch = self._driver.apply(BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final))
+        if not batch.grant_id:
+            return False
+        await self._copy(batch)
+        self._end_round(has_copied=True)
+        await drive.store.reclaim(partial(self._in_use, drive))
+        return True
+
+    def _in_use(self, drive: Drive, sequences: Sequence[int], since_ms: int) -> list[int]:
+        handles = self._driver.apply(ListInUse(since_ms, drive.handles(sequences)))
+        return drive.sequences(handles)
+
+    def _budget_bytes(self) -> float:
+        now_s = asyncio.get_running_loop().time()
+        return self._budget.left_bytes(self._drives.device_bytes, now_s)
+
+    async def _copy(self, batch: DemotionBatch) -> int:
+        """Write a batch and register its copies; return their number.
+
+        Must not be cancelled: threads read the blocks from the arena until they are on disk.
+        """
         if not batch.grant_id:
             return 0
         copied, failure = 0, None
         try:
-            answers = await self._store.write(
+            answers = await self._drives.write(
                 [
                     (one.block, [self._driver.view(extent) for extent in one.extents])
                     for one in batch.blocks
@@ -85,18 +232,13 @@ class Demoter:
             raise failure
         return copied
 
-    def _is_full(self) -> bool:
-        status = self._driver.engine.status()
-        above = min(
-            self._settings.demote_above, self._settings.compact_above if self.compacts else 1
-        )
-        return status.used_bytes > above * status.arena_bytes
-
     def _register(self, one: Demotion, handle: int) -> int:
         block = one.block
-        if not self._driver.apply(SetCold(block.namespace, block.key, block.group, handle)):
+        event = SetCold(block.namespace, block.key, block.group, handle)
+        # The record may be gone already, with its file or its drive.
+        if handle not in self._drives or not self._driver.apply(event):
             self.counters.outdated += 1
-            self._store.drop(handle)
+            self._drives.drop(handle)
             return 0
         self.counters.copied_blocks += 1
         self.counters.copied_bytes += sum(extent.size for extent in one.extents)

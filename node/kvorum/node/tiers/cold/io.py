@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
+from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import ReplicaBlock
@@ -122,10 +123,11 @@ def check_part(
     if offloader is not None and offloader.is_intact(data, sizes, checksums):
         return
     sums = FrameSums(sizes)
-    for at in range(0, data.nbytes, _CHECK_BYTES):
+    step = max(data.nbytes, 1) if native.ENABLED else _CHECK_BYTES
+    for at in range(0, data.nbytes, step):
         if at:
-            time.sleep(0)  # checksumming holds the GIL, so let the event loop run
-        sums.update(data[at : at + _CHECK_BYTES])
+            time.sleep(0)  # the Python code holds the GIL, so let the event loop run
+        sums.update(data[at : at + step])
     _verify(sums, checksums)
 
 
@@ -418,14 +420,32 @@ def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
 
 
 class IoThreads:
-    """The cold tier's I/O thread pool; callers bound its queue."""
+    """The I/O thread pool of one drive; callers bound its queue."""
 
     def __init__(self, count: int) -> None:
         self._pool = ThreadPoolExecutor(count, thread_name_prefix="cold")
+        self._pending = 0
+        self._progress_s = 0.0
+
+    @property
+    def stalled_s(self) -> float:
+        """For how long calls have been pending without any of them completing."""
+        return time.monotonic() - self._progress_s if self._pending else 0.0
 
     async def run(self, call: Callable[..., T], *args: object) -> T:
         """Run `call` in a thread; once started, it completes even if the caller is cancelled."""
-        return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
+        if not self._pending:
+            self._progress_s = time.monotonic()
+        self._pending += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
+        finally:
+            self._pending -= 1
+            self._progress_s = time.monotonic()
+
+    def close_file(self, fd: int) -> None:
+        """Close a removed file in a thread, because that frees its gigabytes."""
+        self._pool.submit(os.close, fd)
 
     async def close(self) -> None:
         """Wait for running calls and stop the threads."""

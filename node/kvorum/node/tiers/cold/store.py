@@ -1,7 +1,7 @@
-"""The cold tier's log-structured block store, with compaction.
+"""The cold tier's log-structured block store on one drive.
 
-State belongs to the event loop; only I/O runs in threads. A block's *handle* is its record's
-sequence number and does not change when compaction moves the record.
+State belongs to the event loop; only I/O runs in threads. Here, a block's *handle* is its record's
+sequence number, which does not change when compaction moves the record.
 """
 
 from __future__ import annotations
@@ -10,22 +10,25 @@ import asyncio
 import contextlib
 import fcntl
 import os
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, TooLargeError
-from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
-from kvorum.node.storage.files import sync_existing
-from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters, SegmentRetention
+from kvorum.node.storage.files import sync_existing, sync_path
+from kvorum.node.tiers.cold.catalog import (
+    LOCK_FILE,
+    Catalog,
+    Segment,
+    SegmentCounters,
+    SegmentRetention,
+)
+from kvorum.node.tiers.cold.compaction import Compactor, InUse
 from kvorum.node.tiers.cold.format import IndexRows, pack_record
 from kvorum.node.tiers.cold.io import (
-    FileSource,
     IoThreads,
     MemorySource,
     ReadRequest,
-    RecordLocation,
     SegmentDirectory,
     read_records,
     supports_direct_io,
@@ -37,114 +40,16 @@ from kvorum.node.tiers.cold.recovery import (
     segment_numbers,
 )
 from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
-from kvorum.node.tiers.errors import ColdDiskError, disk_error
+from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError, disk_error
 from kvorum.node.tiers.settings import SegmentSettings
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
 
-_BATCH_BYTES = 4 << 20
-_PERIOD_S = 0.25
 _ReadItem = tuple[int, tuple[int, ReplicaBlock, Sequence[memoryview]]]
 Offer = Callable[[ColdRows], "Sequence[bool] | None"]
 _SYNC_DELAY_S: Final = 0.01
 _SEQUENCE_BITS: Final = 32
-
-
-class Compactor:
-    """Copies the live records of sparse segments to the active one, at a limited rate.
-
-    The old file is removed only after the copies and all tombstones are durable. A crash therefore
-    leaves each record once or twice under one sequence number, with its tombstones.
-    """
-
-    def __init__(
-        self,
-        settings: SegmentSettings,
-        retention: SegmentRetention,
-        queue: WriteQueue,
-        threads: IoThreads,
-        sync: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._settings = settings
-        self._retention = retention
-        self._queue = queue
-        self._threads = threads
-        self._sync = sync
-        self._closing = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Start background compaction unless it is disabled."""
-        if self._settings.compact_bytes_s:
-            loop = asyncio.get_running_loop()
-            self._task = loop.create_task(self._run(), name="cold-compaction")
-
-    async def close(self) -> None:
-        """Stop; a partly compacted segment is kept."""
-        self._closing.set()
-        if self._task is not None:
-            await asyncio.shield(self._task)
-
-    async def compact(self) -> int:
-        """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
-        segment = self._retention.catalog.sparsest(self._settings.compact_below)
-        if segment is None or self._retention.compacting:
-            return 0
-        self._retention.compacting = segment.number
-        try:
-            copied = await self._copy_live(segment.number)
-            await self._sync()
-        finally:
-            self._retention.compacting = 0
-        self._retention.remove_if_empty(segment.number)
-        return copied
-
-    async def _run(self) -> None:
-        while not self._closing.is_set():
-            await self.compact()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_PERIOD_S):
-                    await self._closing.wait()
-
-    async def _copy_live(self, number: int) -> int:
-        segment = self._retention.catalog.segments[number]
-        live = set(self._retention.catalog.live(segment))
-        jobs = await self._threads.run(_jobs, self._retention.disk, number, live)
-        for sequence in live - {job.record.sequence for job in jobs}:
-            self._retention.counters.corrupt_records += 1
-            self._retention.drop_unreadable(sequence)
-        limiter = RateLimiter(self._settings.compact_bytes_s)
-        copied, batch, size = 0, list[WriteJob](), 0
-        for job in jobs:
-            batch.append(job)
-            size += job.size
-            if size >= _BATCH_BYTES or job is jobs[-1]:
-                if self._closing.is_set():
-                    break
-                await self._copy(batch)
-                copied += size
-                if self._settings.compact_bytes_s:
-                    await asyncio.sleep(limiter.reserve(size, time.monotonic()))
-                batch, size = [], 0
-        return copied
-
-    async def _copy(self, jobs: Sequence[WriteJob]) -> None:
-        for job, outcome in zip(jobs, await self._queue.write(jobs), strict=True):
-            if isinstance(outcome, ChecksumError):
-                self._retention.counters.corrupt_records += 1
-                self._retention.drop_unreadable(job.record.sequence)
-
-
-def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]:
-    jobs = []
-    for starts, _, rows in read_segment(disk, number).pieces:
-        for position, sequence in enumerate(rows.handles):
-            if sequence in live:
-                record, header = pack_record(rows.block(position), sequence)
-                place = RecordLocation(number, starts[position], record.granules)
-                jobs.append(WriteJob(record, header, FileSource(disk, place)))
-    return jobs
 
 
 class SegmentStore:
@@ -152,6 +57,9 @@ class SegmentStore:
 
     `on_lost` receives the handles of records lost to the quota or to disk errors. `offloader`
     verifies the records that are written and read.
+
+    Attributes:
+        is_restoring: whether files from before the restart wait for their first `restore`.
     """
 
     def __init__(
@@ -163,63 +71,95 @@ class SegmentStore:
     ) -> None:
         self.settings = settings
         self._offloader = offloader
-        self.on_lost = on_lost
         self._now_ms = now_ms
         self._threads = IoThreads(settings.threads)
-        self._retention = SegmentRetention(settings, now_ms, on_lost)
-        self._log = SegmentLog(settings, self._retention, self._threads)
+        self.retention = SegmentRetention(settings, now_ms, on_lost)
+        self.retention.close_file = self._threads.close_file
+        self._log = SegmentLog(settings, self.retention, self._threads)
         self._queue = WriteQueue(settings, self._log.append)
-        self._compactor = Compactor(
-            settings, self._retention, self._queue, self._threads, self.sync
-        )
+        self._compactor = Compactor(settings, self.retention, self._queue, self._threads, self.sync)
         self._sync_lock = asyncio.Lock()
         self._sync_task: asyncio.Task[None] | None = None
         self._next_sequence = 1
         self._lock_fd = -1
+        self.is_restoring = False
 
     @property
     def counters(self) -> SegmentCounters:
         """Counts since startup."""
-        return self._retention.counters
+        return self.retention.counters
 
     @property
     def catalog(self) -> Catalog:
         """The index of segments and records."""
-        return self._retention.catalog
+        return self.retention.catalog
 
     @property
     def is_direct(self) -> bool:
         """Whether the page cache is bypassed."""
-        return self._retention.disk.is_direct
+        return self.retention.disk.is_direct
 
-    async def start(self) -> None:
-        """Lock the directory and accept writes; existing records appear only with `restore`.
+    @property
+    def block_bytes_max(self) -> int:
+        """Size of the largest block that surely fits, with its header and padding."""
+        return self.settings.bytes_max // 5
+
+    @property
+    def stalled_s(self) -> float:
+        """See `IoThreads.stalled_s`."""
+        return self._threads.stalled_s
+
+    def lock(self) -> None:
+        """Create and lock the directory, unless it is locked already.
 
         Raises:
-            InvalidArgumentError: the directory is unusable or locked by another process.
+            InvalidArgumentError: it is unusable, or locked by another process.
         """
-        self._lock_directory()
+        if self._lock_fd >= 0:
+            return
+        directory = self.settings.directory
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+            self._lock_fd = os.open(directory / LOCK_FILE, flags, 0o600)
+            fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            is_locked = isinstance(error, BlockingIOError)
+            raise (DirectoryInUseError if is_locked else InvalidArgumentError)(
+                f"cannot use the cold tier directory {directory}: {error.strerror}",
+                field="cold_dir",
+                hint="it must be writable and not in use by another node",
+            ) from error
+
+    def remove_files(self) -> int:
+        """Durably remove all segments before `start`; return how many. May raise `OSError`."""
+        numbers = segment_numbers(self.settings.directory)
+        for number in numbers:
+            self.retention.disk.path(number).unlink()
+        sync_path(self.settings.directory)
+        return len(numbers)
+
+    async def start(self) -> None:
+        """`lock` the directory and accept writes; existing records appear only with `restore`."""
+        self.lock()
         directory = self.settings.directory
         disk = SegmentDirectory(
             directory, is_direct=self.settings.is_direct and supports_direct_io(directory)
         )
-        self._retention.disk = disk
+        self.retention.disk = disk
         numbers = segment_numbers(directory)
-        self._retention.tombstones.remove_orphans(numbers)
+        self.retention.tombstones.remove_orphans(numbers)
         for number in numbers:
             self._add_existing(number)
+        self.is_restoring = bool(numbers)
         if numbers:
-            dead = await self._threads.run(
-                dead_sequences, disk, self._retention.tombstones, numbers
-            )
-            self._retention.dead = dead | {
-                0
-            }  # non-empty, so that drops are recorded during restore
+            dead = await self._threads.run(dead_sequences, disk, self.retention.tombstones, numbers)
+            self.retention.dead = dead | {0}  # non-empty, so that drops are recorded during restore
         self._log.next_segment = max(numbers, default=0) + 1
         # Every process writes to a new file, so sequence numbers are unique. A number recurs only
         # if its file is gone and no later file exists to which its records could have moved.
         self._next_sequence = self._log.next_segment << _SEQUENCE_BITS
-        self._retention.make_room(0)
+        self.retention.make_room(0)
         self._queue.start()
         self._compactor.start()
 
@@ -231,10 +171,11 @@ class SegmentStore:
         """
         waiting = [one for one in self.catalog.segments.values() if one.pending]
         for segment in sorted(waiting, key=lambda one: -one.number):
-            found = await self._threads.run(read_segment, self._retention.disk, segment.number)
+            found = await self._threads.run(read_segment, self.retention.disk, segment.number)
             await self._restore(segment, found, offer)
         if not any(one.pending for one in self.catalog.segments.values()):
-            self._retention.dead = set()
+            self.retention.dead = set()
+        self.is_restoring = False
 
     async def write(
         self, items: Sequence[tuple[ReplicaBlock, Sequence[memoryview]]]
@@ -260,19 +201,16 @@ class SegmentStore:
         return answers
 
     async def read(
-        self,
-        items: Sequence[tuple[int, ReplicaBlock, Sequence[memoryview]]],
-        *,
-        is_use: bool = True,
+        self, items: Sequence[tuple[int, ReplicaBlock, Sequence[memoryview]]]
     ) -> list[KvorumError | None]:
         """Read blocks by handle into one view per part; return None or an error for each.
 
-        A record that fails is dropped. `is_use` counts the read for LRU eviction of segments.
+        A record that fails is dropped.
         """
         answers: list[KvorumError | None] = [None] * len(items)
         left = list(enumerate(items))
         for is_last in (False, True):  # retry once if compaction moved a record
-            left = await self._read(left, answers, is_last=is_last, is_use=is_use)
+            left = await self._read(left, answers, is_last=is_last)
         for (handle, block, _), answer in zip(items, answers, strict=True):
             if answer is None:
                 self.counters.read_records += 1
@@ -281,13 +219,13 @@ class SegmentStore:
             if isinstance(answer, ChecksumError):
                 self.counters.corrupt_records += 1
             else:
-                self._retention.count_error(answer)
+                self.retention.count_error(answer)
             self.drop(handle)
         return answers
 
     def drop(self, handle: int) -> None:
         """Delete a record, writing its tombstone before returning."""
-        self._retention.drop(handle)
+        self.retention.drop(handle)
         if self.needs_sync and self._sync_task is None:
             loop = asyncio.get_running_loop()
             self._sync_task = loop.create_task(self._sync_soon(), name="cold-tombstones")
@@ -296,26 +234,30 @@ class SegmentStore:
     def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped record."""
         return (
-            self._retention.tombstones.dirty or self._retention.unlinked or self._sync_lock.locked()
+            self.retention.tombstones.dirty or self.retention.unlinked or self._sync_lock.locked()
         )
 
     async def sync(self) -> None:
         """Wait until all drops so far are durable."""
         async with self._sync_lock:
-            paths = self._retention.tombstones.take_dirty()
-            if not paths and not self._retention.unlinked:
+            paths = self.retention.tombstones.take_dirty()
+            if not paths and not self.retention.unlinked:
                 return
-            self._retention.unlinked = False
+            self.retention.unlinked = False
             try:
                 await self._threads.run(sync_existing, [*paths, self.settings.directory])
             except OSError as error:
-                self._retention.count_error(disk_error(error, "sync tombstones"))
+                self.retention.count_error(disk_error(error, "sync tombstones"))
                 for path in paths:
-                    self._retention.remove_segment(int(path.stem, 16))
+                    self.retention.remove_segment(int(path.stem, 16))
 
     async def compact(self) -> int:
         """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
         return await self._compactor.compact()
+
+    async def reclaim(self, in_use: InUse) -> None:
+        """See `Compactor.reclaim`."""
+        await self._compactor.reclaim(in_use, self._now_ms())
 
     async def close(self) -> None:
         """Finish queued writes, seal the active file and unlock the directory."""
@@ -326,35 +268,20 @@ class SegmentStore:
         await self.sync()
         await self._log.seal()
         await self._threads.close()
-        self._retention.tombstones.close()
+        self.retention.tombstones.close()
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
 
-    def _lock_directory(self) -> None:
-        directory = self.settings.directory
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock_fd = os.open(
-                directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
-            )
-            fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            raise InvalidArgumentError(
-                f"cannot use the cold tier directory: {error.strerror}",
-                field="cold_dir",
-                hint="it must be writable and not in use by another node",
-            ) from error
-
     def _add_existing(self, number: int) -> None:
-        segment = self._retention.open_segment(number)
-        self._retention.writing_to = 0
+        segment = self.retention.open_segment(number)
+        self.retention.writing_to = 0
         segment.closed = segment.pending = True
         with contextlib.suppress(FileNotFoundError):
-            status = self._retention.disk.path(number).stat()
+            status = self.retention.disk.path(number).stat()
             segment.used_ms = status.st_mtime_ns // 1_000_000
             self.catalog.grow(segment, status.st_size)
-            self.catalog.grow(segment, self._retention.tombstones.path(number).stat().st_size)
+            self.catalog.grow(segment, self.retention.tombstones.path(number).stat().st_size)
 
     async def _restore(self, segment: Segment, found: RecoveredSegment, offer: Offer) -> None:
         number = segment.number
@@ -371,11 +298,11 @@ class SegmentStore:
                 return
         # Not earlier: a partly restored segment could be removed or compacted with its records.
         segment.pending = not is_complete
-        self._retention.remove_if_empty(number)
+        self.retention.remove_if_empty(number)
 
     def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> bool:
         """Offer one namespace's records; return False if they must be offered again."""
-        dead, catalog = self._retention.dead, self.catalog
+        dead, catalog = self.retention.dead, self.catalog
         is_new = [one not in dead and one not in catalog for one in piece.rows.handles]
         if not all(is_new):
             piece = piece.selected(is_new)
@@ -415,7 +342,6 @@ class SegmentStore:
         answers: list[KvorumError | None],
         *,
         is_last: bool,
-        is_use: bool,
     ) -> list[_ReadItem]:
         """Read the records; return those that moved and need a retry."""
         wanted: list[ReadRequest] = []
@@ -427,15 +353,13 @@ class SegmentStore:
                     f"cold record {item[0]} no longer exists", field="cold_dir"
                 )
                 continue
-            if is_use:
-                self.catalog.segments[place.segment].used_ms = self._now_ms()
             wanted.append(ReadRequest(place, pack_record(item[1], item[0])[0], item[2]))
             issued.append((position, item))
         if not wanted:
             return []
         moved = []
         outcomes = await self._threads.run(
-            read_records, self._retention.disk, wanted, self._offloader
+            read_records, self.retention.disk, wanted, self._offloader
         )
         for (position, item), one, outcome in zip(issued, wanted, outcomes, strict=True):
             if isinstance(outcome, OSError):

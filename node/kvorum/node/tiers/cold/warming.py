@@ -8,6 +8,7 @@ from typing import Final, NoReturn
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import ListPopular, MakeRoom
+from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.tiers.cold.promotion import Promoter
 
 PASS_BLOCKS_MAX: Final = 4_096
@@ -44,7 +45,7 @@ class Warmer:
         left_bytes = self._driver.engine.settings.capacity_bytes * _PASS_ARENA_SHARE
         for namespace, key in self._driver.apply(ListPopular(PASS_BLOCKS_MAX)):
             if size_bytes := self._driver.apply(MakeRoom(namespace, key)):
-                await self._promoter.promote(namespace, (key,))
+                await self._promoter.promote(namespace, (key,), Purpose.WARM)
                 self.warmed_blocks += 1
             if (left_bytes := left_bytes - size_bytes) <= 0:
                 return

@@ -137,6 +137,7 @@ class SegmentLog:
             return [error] * len(jobs)
         segment = self._retention.catalog.segments[active.number]
         self._retention.catalog.grow(segment, active.end - active.counted)
+        self._retention.counters.device_bytes += active.end - active.counted
         active.counted = active.end
         for job, outcome in zip(jobs, outcomes, strict=True):
             if isinstance(outcome, RecordLocation):

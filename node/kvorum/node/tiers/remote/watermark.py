@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +36,25 @@ class DeleteWatermark:
         self._is_failing = False
         self._syncing = asyncio.Lock()
         self.floor_ms = 0
+
+    def choose(self, directories: Sequence[Path]) -> None:
+        """Before `start`, select the directory with the latest watermark, or else the first."""
+
+        def changed_s(directory: Path) -> float:
+            paths = directory / self._marker.name, directory / self._file.name
+            return max([path.stat().st_mtime for path in paths if path.exists()], default=0.0)
+
+        self.move(max(directories, key=changed_s))
+
+    def move(self, directory: Path) -> None:
+        """Continue in another directory, because this one's drive has failed."""
+        self._marker, self._file = directory / self._marker.name, directory / self._file.name
+        self._synced_mark = self._synced_floor_ms = 0
+
+    @property
+    def directory(self) -> Path:
+        """Where the files are."""
+        return self._file.parent
 
     def start(self, now_ms: int) -> None:
         """Load the watermark, and raise it if the previous process left deletes pending.

@@ -31,8 +31,8 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
 )
+from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.io import copy
-from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.remote.base import ColdName, ColdStore, ColdValue
 from kvorum.node.tiers.remote.watermark import DeleteWatermark
@@ -70,7 +70,7 @@ class RemoteTier:
     def __init__(
         self,
         driver: Driver,
-        segments: SegmentStore,
+        segments: Drives,
         store: ColdStore,
         settings: RemoteSettings,
         directory: Path,
@@ -96,6 +96,7 @@ class RemoteTier:
 
     def start(self) -> None:
         """Load the delete watermark and start the background tasks."""
+        self.watermark.choose([one.store.settings.directory for one in self._segments.working])
         self.watermark.start(self._driver.clock.now_ms())
         loop = asyncio.get_running_loop()
         self._tasks = [
@@ -276,13 +277,13 @@ class RemoteTier:
         return next((answer for answer in answers if answer and answer.retryable), None)
 
     async def _read(self, handle: int, block: ReplicaBlock) -> ColdValue | None:
-        if handle not in self._segments.catalog:
+        if handle not in self._segments:
             return None
         sizes = [sum(frames) for frames in block.frame_sizes]
         parts = [memoryview(mmap.mmap(-1, max(size, 1)))[:size] for size in sizes]
         [error] = await self._segments.read([(handle, block, parts)])
         if error is not None:
-            self._segments.on_lost([handle])
+            self._segments.report_lost(handle)
             return None
         return ColdValue(block, parts)
 

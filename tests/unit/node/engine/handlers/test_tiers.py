@@ -225,7 +225,7 @@ def test_set_cold_is_accepted_once_and_only_for_the_matching_block() -> None:
     assert engine.handle(SetCold(NamespaceId("t", "no"), key, group, 1), 0)[0] is False
     assert engine.handle(SetCold(SPACE, key, group, 1), 0)[0] is True
     assert engine.handle(SetCold(SPACE, key, group, 2), 0)[0] is False
-    for wrong in (0, -1, 1, 1 << 63):
+    for wrong in (0, -1, 1, 1 << 72):
         with pytest.raises(InvalidArgumentError):
             engine.handle(SetCold(SPACE, key, group, wrong), 0)
     check_invariants(engine)

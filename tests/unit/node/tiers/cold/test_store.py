@@ -259,17 +259,16 @@ async def test_read_with_another_blocks_handle_raises_checksum_error(tmp_path: P
     await opened.store.close()
 
 
-async def test_quota_is_never_exceeded_and_least_recently_read_segments_are_dropped(
+async def test_quota_is_never_exceeded_and_the_oldest_segments_are_dropped(
     tmp_path: Path,
 ) -> None:
     opened = await open_cold_store(tmp_path, bytes_max=8 * MIB, segment_bytes=MIB)
-    opened.store._now_ms = opened.store._retention._now_ms = iter(range(10_000)).__next__
-    [kept] = await opened.write(0)
-    for number in range(1, 200):
-        await opened.write(number)
+    handles = []
+    for number in range(200):
+        handles += await opened.write(number)
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
-        assert await opened.read(kept, 0) == payload(0, 65_536)
     assert len(opened.lost) > 80
+    assert opened.lost == handles[: len(opened.lost)]
     await opened.store.close()
     again = await open_cold_store(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 4 * MIB

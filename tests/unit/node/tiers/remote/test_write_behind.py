@@ -149,11 +149,11 @@ async def test_upload_queue_overflow_drops_the_oldest_blocks(tmp_path: Path) -> 
     remote = first.tiers._remote
     assert remote is not None
     object.__setattr__(remote._settings, "queue_bytes_max", 2 * SIZE)
-    for number in range(6):
+    for number in range(5):  # one round of demotion
         first.put(number)
-    await eventually_async(lambda: first.tiers.status()["remote_overflowed"] == 4)
+    await eventually_async(lambda: first.tiers.status()["remote_overflowed"] == 3)
     await stored(first, 2)
-    assert await objects(tmp_path) == {key(4), key(5)}
+    assert await objects(tmp_path) == {key(3), key(4)}
     await first.tiers.close()
 
 

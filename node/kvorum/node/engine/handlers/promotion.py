@@ -1,0 +1,174 @@
+"""Handles the events that read cold blocks into the arena or into a read buffer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvorum.core.errors import InternalError, KvorumError, OverloadedError
+from kvorum.node.engine.events import AbortPromote, BeginPromote, CommitPromote, PromoteGrant
+from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.handlers.reads import ReadHandler
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import COLD
+from kvorum.node.engine.memory.allocator import granule_bytes
+from kvorum.node.engine.state import State
+from kvorum.node.engine.tiers.read_buffers import Buffer
+
+
+@dataclass(slots=True)
+class _Grant:
+    """A disk read in progress, into `runs` of the arena or into `buffer`."""
+
+    namespace: Namespace
+    row: int
+    handle: int
+    purpose: Purpose
+    held: list[int]
+    runs: list[int] = field(default_factory=list)
+    buffer: Buffer | None = None
+
+
+class PromotionHandler:
+    """Handles `BeginPromote`, `CommitPromote` and `AbortPromote`."""
+
+    def __init__(self, state: State, reads: ReadHandler) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._parts = state.parts
+        self._store = state.store
+        self._copies = state.store.copies
+        self._retention = state.retention
+        self._reservations = state.reservations
+        self._buffers = state.read_buffers
+        self._unread = state.unread
+        self._counters = state.counters
+        self._grant_ids = state.grant_ids
+        self._capacity_bytes = state.settings.capacity_bytes
+        self._reads = reads
+        self._grants: dict[int, _Grant] = {}
+        self._promoting: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._grants)
+
+    def begin(self, event: BeginPromote) -> PromoteGrant | None:
+        """Reserve memory for a cold block; raises as `Reservations.stage` does."""
+        namespace = self._namespaces.get(event.namespace)
+        row = self._store.find(namespace, event.key)
+        if row is None or not self._rows.flags[row] & COLD or row in self._promoting:
+            return None
+        handle = self._copies.handle(row)
+        if event.purpose is not Purpose.WARM and self._buffers.find(handle) is not None:
+            return None
+        block = self._reads.block(namespace, row)
+        # Evicting its prefix to make room would only cause another disk read.
+        held = [row, *self._retention.prefix_of(namespace, event.key, block.parent)]
+        for one in held:
+            self._retention.hold(one)
+        grant = _Grant(namespace, row, handle, event.purpose, held)
+        try:
+            self._reserve(grant, [sum(sizes) for sizes in block.frame_sizes], event)
+        except KvorumError:
+            self._release(grant)
+            raise
+        if not self._is_same(grant):  # eviction dropped the block itself
+            self._release(grant)
+            return None
+        grant_id = next(self._grant_ids)
+        self._grants[grant_id] = grant
+        self._promoting.add(row)
+        if grant.buffer is None:
+            return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, grant.runs)))
+        return PromoteGrant(grant_id, handle, block, self._reads.extents(row, grant.buffer))
+
+    def commit(self, event: CommitPromote) -> bool:
+        """Make a cold block readable, unless it was dropped or replaced meanwhile."""
+        grant = self._close(event.grant_id)
+        is_same = self._is_same(grant)
+        if is_same:
+            self._publish(grant)
+        self._release(grant)
+        return is_same
+
+    def abort(self, event: AbortPromote) -> None:
+        """Cancel a promotion."""
+        self._release(self._close(event.grant_id))
+
+    def _reserve(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> None:
+        size = sum(map(granule_bytes, part_bytes))
+        may_buffer = event.purpose in (Purpose.READ, Purpose.COPY)
+        may_buffer = may_buffer and size <= self._buffers.size_bytes
+        if not may_buffer or event.purpose is Purpose.READ:
+            try:
+                self._check_ahead(size, event)
+                self._stage(grant, size)
+            except KvorumError:
+                if not may_buffer:
+                    raise
+            else:
+                return
+        buffers = self._buffers
+        # Half of the buffers are left to the reads that a caller is waiting for.
+        if not event.is_ahead or buffers.used_bytes + size <= buffers.size_bytes // 2:
+            grant.buffer = buffers.reserve(grant.handle, part_bytes)
+        if grant.buffer is None:
+            raise OverloadedError(
+                f"read buffers are full: {buffers.used_bytes} bytes in use, {size} more requested",
+                field="engine.read_buffer_bytes",
+                limit=f"{buffers.size_bytes} bytes",
+            )
+
+    def _check_ahead(self, size: int, event: BeginPromote) -> None:
+        """Keep blocks that wait for their reader from taking the memory that stores need."""
+        limit = self._capacity_bytes // (4 if event.purpose is Purpose.LOOKUP else 2)
+        taken = self._unread.arena_bytes + self._reservations.staged_bytes
+        if event.is_ahead and taken + size > limit:
+            raise OverloadedError(
+                f"read-ahead is at its limit: {taken} bytes in use, {size} more requested",
+                field="engine.capacity_bytes",
+                limit=f"{limit} bytes",
+            )
+
+    def _stage(self, grant: _Grant, size: int) -> None:
+        """Reserve arena memory for all parts, or for none."""
+        parts, runs = self._parts, list[int]()
+        try:
+            self._retention.check_growth(grant.row, size)
+            for part in tuple(parts.runs_of(self._rows.run[grant.row])):
+                shape = parts.frame_sizes(part), parts.checksums(part), parts.runs.codec[part]
+                runs.append(self._reservations.stage_optional(grant.namespace, *shape))
+        except KvorumError:
+            self._reservations.release(grant.namespace, runs)
+            raise
+        grant.runs = runs
+
+    def _publish(self, grant: _Grant) -> None:
+        if grant.buffer is None:
+            runs, grant.runs = grant.runs, []
+            self._reservations.unstage(grant.namespace, runs)
+            self._store.promote(grant.row, runs)
+            self._counters.promoted_blocks += 1
+        else:
+            self._buffers.publish(grant.buffer)
+            self._counters.buffered_blocks += 1
+        if grant.purpose is not Purpose.WARM:
+            self._unread.add(grant.row, self._store.arena_bytes(grant.row), grant.buffer)
+
+    def _is_same(self, grant: _Grant) -> bool:
+        """Whether the block is still cold and has the same copy."""
+        is_cold = self._rows.flags[grant.row] & COLD
+        return bool(is_cold) and self._copies.handle(grant.row) == grant.handle
+
+    def _close(self, grant_id: int) -> _Grant:
+        grant = self._grants.pop(grant_id, None)
+        if grant is None:
+            raise InternalError(f"promotion {grant_id} is not open")
+        self._promoting.discard(grant.row)
+        return grant
+
+    def _release(self, grant: _Grant) -> None:
+        self._reservations.release(grant.namespace, grant.runs)
+        if grant.buffer is not None:
+            self._buffers.release(grant.buffer)
+        for row in grant.held:
+            self._retention.release(row)

@@ -1,0 +1,1 @@
+"""Decisions about the cold tier: what to write, what to keep, and where reads go."""

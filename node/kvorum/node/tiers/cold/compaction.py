@@ -1,0 +1,181 @@
+"""Frees space on a drive: evicts its oldest segment files, and compacts the sparse ones.
+
+Both copy the records that stay to the active file. The old file is removed only after the copies
+and all tombstones are durable. A crash therefore leaves each record once or twice under one
+sequence number, with its tombstones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Final, TypeAlias
+
+from kvorum.core.errors import ChecksumError
+from kvorum.core.pacing.rate_limiter import RateLimiter
+from kvorum.node.tiers.cold.catalog import Segment, SegmentRetention
+from kvorum.node.tiers.cold.format import pack_record
+from kvorum.node.tiers.cold.io import FileSource, IoThreads, RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.recovery import read_segment
+from kvorum.node.tiers.cold.writer import WriteJob, WriteQueue
+from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+
+InUse: TypeAlias = "Callable[[Sequence[int], int], Sequence[int]]"
+"""Returns those of some records that were used since a Unix time in ms, the most valuable first."""
+
+_BATCH_BYTES: Final = 4 << 20
+_PERIOD_S: Final = 0.25
+_SPARED_MAX: Final = 64
+"""Files that one `reclaim` may spare; after that, the drive is too small for the blocks in use."""
+
+
+class Compactor:
+    """Moves the records of one drive's closed files; one file at a time."""
+
+    def __init__(
+        self,
+        settings: SegmentSettings,
+        retention: SegmentRetention,
+        queue: WriteQueue,
+        threads: IoThreads,
+        sync: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._settings = settings
+        self._retention = retention
+        self._queue = queue
+        self._threads = threads
+        self._sync = sync
+        self._moving = asyncio.Lock()
+        self._is_urgent = False
+        self._closing = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start background compaction unless it is disabled."""
+        if self._settings.compact_bytes_s:
+            loop = asyncio.get_running_loop()
+            self._task = loop.create_task(self._run(), name="cold-compaction")
+
+    async def close(self) -> None:
+        """Stop; a partly compacted segment is kept."""
+        self._closing.set()
+        if self._task is not None:
+            await asyncio.shield(self._task)
+
+    async def compact(self) -> int:
+        """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
+        catalog = self._retention.catalog
+        segment = catalog.sparsest(self._settings.compact_below)
+        if segment is None or self._moving.locked():
+            return 0
+        async with self._moving:
+            copied = await self._move(segment.number, catalog.live(segment))
+        self._retention.remove_if_empty(segment.number)
+        return copied
+
+    async def reclaim(self, in_use: InUse, now_ms: int) -> None:
+        """Evict the oldest files until the next writes fit, but keep the blocks that are in use.
+
+        These are the blocks that were used in the newer half of the time that the drive covers.
+        A file in which they take more than half is spared, and otherwise they are copied. So a
+        block is written at most twice on average.
+        """
+        if not self._is_full():
+            return
+        self._is_urgent = True
+        try:
+            async with self._moving:
+                await self._evict_until_room(in_use, now_ms)
+        finally:
+            self._is_urgent = False
+
+    def _is_full(self) -> bool:
+        """Whether too little is free for a round of writes, and for the copies out of one file."""
+        settings = self._settings
+        spare_bytes = min(2 * settings.segment_bytes, settings.bytes_max // 4)
+        return self._retention.catalog.file_bytes + spare_bytes > settings.bytes_max
+
+    async def _evict_until_room(self, in_use: InUse, now_ms: int) -> None:
+        catalog = self._retention.catalog
+        oldest = catalog.least_valuable()
+        since_ms = (min(one.used_ms for one in catalog.closed()) + now_ms) // 2 if oldest else 0
+        spares_left = min(_SPARED_MAX, len(catalog.segments))
+        while self._is_full() and (victim := catalog.least_valuable()) is not None:
+            wanted = in_use(catalog.live(victim), since_ms)
+            kept = self._first_half(victim, wanted)
+            if len(kept) < len(wanted) and spares_left:
+                spares_left -= 1
+                newest_ms = max(one.used_ms for one in catalog.segments.values())
+                victim.used_ms = newest_ms + 1
+                await asyncio.sleep(0)
+                continue
+            if kept:
+                await self._move(victim.number, kept)
+            if self._closing.is_set():
+                return
+            self._retention.remove_segment(victim.number, is_displaced=True)
+
+    def _first_half(self, segment: Segment, sequences: Sequence[int]) -> Sequence[int]:
+        """Return the leading records that fit in half of a file's size."""
+        left = segment.file_bytes // GRANULE_BYTES // 2
+        for count, place in enumerate(map(self._retention.catalog.find, sequences)):
+            left -= 0 if place is None else place.granules
+            if left < 0:
+                return sequences[:count]
+        return sequences
+
+    async def _run(self) -> None:
+        while not self._closing.is_set():
+            await self.compact()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_PERIOD_S):
+                    await self._closing.wait()
+
+    async def _move(self, number: int, sequences: Collection[int]) -> int:
+        """Copy records of a closed file, and make the tombstones durable; return the bytes."""
+        self._retention.compacting = number
+        try:
+            copied = await self._copy_all(number, set(sequences))
+            await self._sync()
+        finally:
+            self._retention.compacting = 0
+        return copied
+
+    async def _copy_all(self, number: int, sequences: set[int]) -> int:
+        jobs = await self._threads.run(_jobs, self._retention.disk, number, sequences)
+        for sequence in sequences - {job.record.sequence for job in jobs}:
+            self._retention.counters.corrupt_records += 1
+            self._retention.drop_unreadable(sequence)
+        limiter = RateLimiter(self._settings.compact_bytes_s)
+        copied, batch, size = 0, list[WriteJob](), 0
+        for job in jobs:
+            batch.append(job)
+            size += job.size
+            if size >= _BATCH_BYTES or job is jobs[-1]:
+                if self._closing.is_set():
+                    break
+                await self._copy(batch)
+                copied += size
+                if self._settings.compact_bytes_s and not self._is_urgent:
+                    await asyncio.sleep(limiter.reserve(size, time.monotonic()))
+                batch, size = [], 0
+        return copied
+
+    async def _copy(self, jobs: Sequence[WriteJob]) -> None:
+        for job, outcome in zip(jobs, await self._queue.write(jobs), strict=True):
+            if isinstance(outcome, ChecksumError):
+                self._retention.counters.corrupt_records += 1
+                self._retention.drop_unreadable(job.record.sequence)
+
+
+def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]:
+    jobs = []
+    for starts, _, rows in read_segment(disk, number).pieces:
+        for position, sequence in enumerate(rows.handles):
+            if sequence in live:
+                record, header = pack_record(rows.block(position), sequence)
+                place = RecordLocation(number, starts[position], record.granules)
+                jobs.append(WriteJob(record, header, FileSource(disk, place)))
+    return jobs
