@@ -32,6 +32,10 @@ class Lifecycle:
         started_ms: Unix time of startup.
         draining: whether new writes are rejected.
         http_url: URL of the HTTP server; empty if it is off.
+        rejections: for each peer or group that rejects this run, the later incarnation it knows.
+        is_replaced: whether one of them had accepted this run, so that the other run is a newer
+            process and not an earlier one whose clock was ahead.
+        on_rejection: called when `rejections` has a new entry.
         on_lag: called when `behind_since_ms` may have changed.
     """
 
@@ -43,6 +47,15 @@ class Lifecycle:
         self._clock = clock
         self._announced_ms: dict[str, int] = {}
         self.on_lag: Callable[[], None] = lambda: None
+        self.rejections: dict[str, int] = {}
+        self.is_replaced = False
+        self.on_rejection: Callable[[], None] = lambda: None
+
+    def record_rejection(self, name: str, incarnation: int, *, was_accepted: bool) -> None:
+        """Record that a peer or group knows a later incarnation of this node."""
+        self.rejections[name] = incarnation
+        self.is_replaced |= was_accepted
+        self.on_rejection()
 
     def require_serving(self) -> None:
         """Check that the node accepts new work."""

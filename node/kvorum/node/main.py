@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 from kvorum.node import runtime
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import join
+from kvorum.node.cluster.incarnation import load_incarnation, new_incarnation, save_incarnation
 from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.edge.server import EdgeNode, edge_member
@@ -22,7 +24,11 @@ from kvorum.node.memory_budget import check_memory_limit
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
 
+_LOG: Final = logging.getLogger(__name__)
+
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_RESTARTS_MAX: Final = 3
+"""Restarts with a later incarnation. Members may remember different earlier runs."""
 
 
 def run(
@@ -57,11 +63,6 @@ def run(
     runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path), edge=edge))
 
 
-def new_incarnation(unix_ns: int) -> int:
-    """Return an incarnation number derived from the time, with about 1 ms resolution."""
-    return unix_ns >> 20
-
-
 def _clock() -> Clock:
     return Clock(time.time_ns, time.monotonic_ns)
 
@@ -77,18 +78,34 @@ async def _serve(
     loop = asyncio.get_running_loop()
     # Joining can take minutes, and a container's first process ignores a signal without a handler.
     loop.add_signal_handler(signal.SIGTERM, sys.exit)
-    incarnation = new_incarnation(time.time_ns())
     token = read_token() if read_token and config.peer_token_file else None
-    node: Node | EdgeNode
     if edge:
         edge_member(config)  # rejects bad settings before it waits for a seed
         state = await join.discover(config, cluster, token)
+        incarnation = new_incarnation(time.time_ns())
         node = EdgeNode(config, state, _clock(), incarnation, read_peer_token=read_token)
-    else:
-        cluster = await join.prepare(config, cluster, token, incarnation)
-        node = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
-        if ready is not None and os.environ.get(AWAIT_READINESS_VARIABLE):
-            node.health.on_ready, ready = partial(ready, config.name, node.address), None
+        await _serve_once(node, ready)
+        return
+    incarnation = new_incarnation(time.time_ns(), load_incarnation(config.state_folder))
+    cluster = await join.prepare(config, cluster, token, incarnation)
+    announce = None if ready is None else cache(ready)  # only once, also if it starts again
+    for restarts in range(_RESTARTS_MAX + 1):
+        member = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
+        save_incarnation(config.state_folder, incarnation)
+        member.stops_if_stale = restarts < _RESTARTS_MAX
+        if announce is not None and os.environ.get(AWAIT_READINESS_VARIABLE):
+            member.health.on_ready = partial(announce, config.name, member.address)
+            await _serve_once(member, None)
+        else:
+            await _serve_once(member, announce)
+        if not member.restart_after:
+            return
+        _LOG.warning("restarting, because an earlier run had incarnation %d", member.restart_after)
+        incarnation = new_incarnation(time.time_ns(), member.restart_after)
+
+
+async def _serve_once(node: Node | EdgeNode, ready: Callable[[str, str], None] | None) -> None:
+    loop = asyncio.get_running_loop()
     for number in _SIGNALS:
         loop.add_signal_handler(number, node.shut_down)
     loop.add_signal_handler(signal.SIGHUP, node.reload)

@@ -88,10 +88,16 @@ class Worker(Protocol):
 class Node:
     """One cache node. `incarnation` must be greater than that of any previous run.
 
+    Attributes:
+        stops_if_stale: whether to stop if the cluster knows an earlier run with a greater one.
+
     Raises:
         InvalidArgumentError: the node is not a member of the cluster, a non-loopback address is
             used without TLS, or the arena does not fit in memory.
     """
+
+    stops_if_stale: bool = False
+    _stale_after: int = 0
 
     def __init__(
         self,
@@ -203,6 +209,7 @@ class Node:
                 self._strong,
                 self._replicator,
                 self._anti_entropy,
+                skew_estimator,
                 Resources(
                     config, self.address, self._admission, self.certificates, config.state_folder
                 ),
@@ -232,6 +239,18 @@ class Node:
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
         self._groups.view.watch_policy(PRICES_POLICY, self._prices.apply)
+        housekeeper = Housekeeper(
+            self._groups,
+            self._control,
+            self._map_store,
+            self._cluster.namespaces,
+            self._lifecycle.identity,
+            self._membership,
+        )
+        self._lifecycle.on_rejection = self._on_rejection
+        housekeeper.on_stale = partial(
+            self._lifecycle.record_rejection, "the control group", was_accepted=False
+        )
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
             "heartbeats": self._heartbeats,
@@ -251,14 +270,7 @@ class Node:
                 self._lifecycle, lambda at: self._driver.apply(SetBehind(at))
             ),
             "control view": self._groups.view,
-            "housekeeping": Housekeeper(
-                self._groups,
-                self._control,
-                self._map_store,
-                self._cluster.namespaces,
-                self._lifecycle.identity,
-                self._membership,
-            ),
+            "housekeeping": housekeeper,
             "strong tier": self._strong,
             "arena quotas": ArenaQuotas(lambda: self._strong.tier.quotas, self._driver),
             "migration": self._migration,
@@ -455,6 +467,17 @@ class Node:
             _LOG.info("nothing to reload: TLS is off")
         else:
             self.certificates.reload()
+
+    def _on_rejection(self) -> None:
+        # A run that a newer process replaced must not take the name back.
+        if self.stops_if_stale and not self._lifecycle.is_replaced:
+            self._stale_after = max(self._lifecycle.rejections.values())
+            self.stop()
+
+    @property
+    def restart_after(self) -> int:
+        """The incarnation to exceed if the node stopped only because it was stale; else 0."""
+        return 0 if self._draining.is_set() else self._stale_after
 
     def shut_down(self) -> None:
         """Drain, then stop. A second call stops immediately."""

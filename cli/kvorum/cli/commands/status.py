@@ -156,6 +156,7 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
         yield Health.DOWN, f"shard {shard} has no node that is up"
     for group in _groups(needed):
         yield from _group_problems(group)
+    incomplete = {node.info.shard for node in needed if state_of(node) != "up"}
     for node in needed:
         name = node.info.name
         if state_of(node) != "up":
@@ -166,6 +167,8 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
             yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
         elif not node.counters.get("ready", 1):  # older releases do not report it
             yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
+        elif node.counters.get("replication_stopped_peers") and node.info.shard not in incomplete:
+            yield Health.DEGRADED, f"replication from {name} has stopped; check its log and clock"
 
 
 def _group_problems(group: dict[str, Any]) -> Iterator[tuple[Health, str]]:

@@ -2,7 +2,7 @@
 
 Stores and deletes on different nodes are ordered by time. One machine's clock may be wrong or may
 step, but the median of three or more is right as long as most are. A node with samples from fewer
-than two peers relies on its own clock.
+than two peers relies on its own clock, and trusts a step of it only if its one peer agrees.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import grpc.aio
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.membership import Membership
+from kvorum.node.cluster.membership import Membership, later_incarnation
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.engine.clock import AHEAD_MS_MAX
@@ -64,14 +64,24 @@ class ClockSkewEstimator:
 
     def skew(self) -> SetSkew:
         """Return the current estimate."""
-        now_ms = self._clock.now_ms()
-        own_ms = self._clock.unix_ms() - now_ms
-        others = [skew for at_ms, skew in self._samples.values() if now_ms - at_ms <= FRESH_MS]
+        own_ms, others = self._skews_ms()
         if len(others) < _OTHERS_MIN:
-            # Without a majority, the wall clock is trusted only if it agrees with the steady clock.
-            return SetSkew(own_ms, is_sure=abs(own_ms) <= AHEAD_MS_MAX)
+            # Without a majority, the wall clock must agree with the steady clock or the peer's.
+            is_sure = any(abs(own_ms - other_ms) <= AHEAD_MS_MAX for other_ms in (0, *others))
+            return SetSkew(own_ms, is_sure=is_sure)
         skew_ms = statistics.median_low([own_ms, *others])
         return SetSkew(skew_ms, is_sure=True)
+
+    def is_disputed(self) -> bool:
+        """Return whether this node and its only peer reject writes over their clocks' offset."""
+        own_ms, others = self._skews_ms()
+        return len(others) == 1 and abs(own_ms - others[0]) > AHEAD_MS_MAX
+
+    def _skews_ms(self) -> tuple[int, list[int]]:
+        """Return the offsets of this node's wall clock and of the peers' from the steady clock."""
+        now_ms = self._clock.now_ms()
+        others = [skew for at_ms, skew in self._samples.values() if now_ms - at_ms <= FRESH_MS]
+        return self._clock.unix_ms() - now_ms, others
 
     async def run(self) -> NoReturn:
         """Update the estimate until cancelled."""
@@ -133,6 +143,7 @@ class Heartbeats:
                 for name in tasks.keys() - peers.keys():
                     tasks.pop(name).cancel()
                     self.round_trips.pop(name, None)
+                    self._lifecycle.rejections.pop(name, None)
                     self._channels.reopen(name)
                 for name in peers.keys() - tasks.keys():
                     sending = self._run_for(peers[name])
@@ -151,11 +162,16 @@ class Heartbeats:
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
-                self._log_change(member, status.from_rpc_error(error, member.name))
+                reason = status.from_rpc_error(error, member.name)
+                self._log_change(member, reason)
+                if latest := later_incarnation(reason):
+                    was_accepted = member.name in self._incarnations
+                    self._lifecycle.record_rejection(member.name, latest, was_accepted=was_accepted)
             except KvorumError as error:
                 self._log_change(member, error)
             else:
                 self._log_change(member, None)
+                self._lifecycle.rejections.pop(member.name, None)
             await asyncio.sleep(max(due - loop.time(), 0))
 
     async def _send(self, member: Member) -> None:

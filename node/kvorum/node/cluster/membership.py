@@ -6,10 +6,11 @@ A member is down after `down_after_ms` without a response, so one lost heartbeat
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from kvorum.core.errors import IncarnationError
+from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.placement import ClusterMap, Member
@@ -178,6 +179,17 @@ class Membership:
         if not member.incarnation:
             return MemberState.UNKNOWN
         return MemberState.DRAINING if member.draining else MemberState.UP
+
+
+def later_incarnation(error: KvorumError) -> int:
+    """Return the incarnation in a peer's error from `require_current`; 0 for any other error.
+
+    Every release states it in the same words.
+    """
+    if not isinstance(error, IncarnationError) or error.field != "caller.incarnation":
+        return 0
+    found = re.fullmatch(r"at least (\d{1,18})", error.limit)
+    return int(found[1]) if found else 0
 
 
 class AbsenceTracker:

@@ -26,6 +26,7 @@ from kvorum.consensus.machines.control.commands import (
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NEXT, NodeState
 from kvorum.consensus.machines.control.tables import name_of
+from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard import manifests, named_values
 from kvorum.consensus.machines.shard.commands import (
     SLOT_BITS_BYTES,
@@ -67,7 +68,11 @@ class _Progress:
 
 
 class Housekeeper:
-    """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps."""
+    """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps.
+
+    Attributes:
+        on_stale: called with the later incarnation for which the control group rejects this run.
+    """
 
     def __init__(
         self,
@@ -85,6 +90,7 @@ class Housekeeper:
         self._own = own
         self._membership = membership
         self._progress = _Progress()
+        self.on_stale: Callable[[int], None] = lambda _: None
         self._failed: dict[str, str] = {}
 
     async def run(self) -> None:
@@ -128,6 +134,8 @@ class Housekeeper:
         self._progress.joined = True
         if result.outcome is not Outcome.OK:
             _LOG.error("control group rejected this node: %s", result.outcome.name)
+        if result.outcome is Outcome.STALE_INCARNATION:
+            self.on_stale(Reader(result.body).u64())
 
     # The control group's leader
 

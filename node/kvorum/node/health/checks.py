@@ -49,6 +49,7 @@ class PeerFacts:
         backlog_s: age of the oldest write that it has not acknowledged.
         missing_copies: copies that it did not receive and that repair has not sent yet.
         arena_bytes: the size of its arena; 0 if unknown.
+        is_stopped: whether replication to it has stopped.
     """
 
     name: str
@@ -56,6 +57,7 @@ class PeerFacts:
     backlog_s: float = 0.0
     missing_copies: int = 0
     arena_bytes: int = 0
+    is_stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +68,7 @@ class Facts:
         started: whether the node has opened its groups and stores.
         synced: whether it has received the control state and its shard's slots.
         is_needed: whether its shard serves slots or hosts the control group.
+        rejected_by: the peers and groups that know a later incarnation of this node.
         disk_failure: the error that disabled the strong tier's payload store, if any.
         host_problems: why the host's disk, certificates or descriptors stop clients.
         arena_bytes: the size of the arena.
@@ -82,6 +85,7 @@ class Facts:
     draining: bool = False
     synced: bool = True
     is_needed: bool = True
+    rejected_by: tuple[str, ...] = ()
     disk_failure: str = ""
     host_problems: tuple[str, ...] = ()
     arena_bytes: int = 0
@@ -121,6 +125,8 @@ def _not_live(facts: Facts) -> Iterator[str]:
 def _not_ready(facts: Facts) -> Iterator[str]:
     if facts.draining:
         yield "the node is draining"
+    for name in facts.rejected_by:
+        yield f"{name} knows a later incarnation of this node; stop any duplicate, and restart it"
     if facts.disk_failure:
         yield f"the payload disk failed: {facts.disk_failure}"
     yield from facts.host_problems
@@ -157,6 +163,8 @@ def _not_safe_to_stop(facts: Facts) -> Iterator[str]:
     for peer in facts.peers:
         if peer.not_ready:
             yield f"{peer.name} is not ready: {peer.not_ready}"
+        elif peer.is_stopped:
+            yield f"replication to {peer.name} has stopped"
         elif peer.missing_copies:
             yield f"{peer.name} lacks up to {peer.missing_copies} copies until the next repair"
         elif peer.backlog_s > BACKLOG_S_MAX:

@@ -14,6 +14,7 @@ from kvorum.consensus import Status
 from kvorum.core.errors import KvorumError
 from kvorum.node.arena import Arena
 from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.heartbeat import ClockSkewEstimator
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
@@ -37,6 +38,8 @@ _LOG: Final = logging.getLogger(__name__)
 _PUBLISH_S: Final = 0.25
 _POLL_S: Final = 1.0
 _BARRIER_S: Final = 2.0
+STOPPED_S: Final = 20.0
+"""Time without progress after which replication has stopped: twice a stream's timeout."""
 _USABLE_SHARE: Final = 0.9
 """The share of an arena that blocks can fill without evictions."""
 
@@ -55,6 +58,7 @@ class HealthContext:
     strong: StrongHost
     replicator: Replicator
     anti_entropy: AntiEntropy
+    skew_estimator: ClockSkewEstimator
     resources: Resources
     arena: Arena
 
@@ -83,6 +87,7 @@ class HealthMonitor:
         self._caught_up: set[str] = set()
         self._has_payloads = False
         self._leaderless_since_ms: dict[str, int] = {}
+        self._progress: dict[str, tuple[int, int]] = {}  # by peer: acknowledged entry, and when
         self._was_ready = False
         self._needed_bytes = 0
 
@@ -140,6 +145,7 @@ class HealthMonitor:
             "ready": int(not checks.not_ready),
             "safe_to_stop": int(not checks.not_safe_to_stop),
             **{name: int(holds) for name, holds in self._node.resources.conditions.items()},
+            "replication_stopped_peers": sum(map(self._is_stopped, self._node.replicator.streams)),
             "refill_unsent_blocks": self.backfill.unsent_blocks,
         }
 
@@ -217,6 +223,7 @@ class HealthMonitor:
             synced=synced,
             is_needed=groups.control is not None
             or node.lifecycle.identity.member.shard in node.served_slots.slots.counts(),
+            rejected_by=tuple(node.lifecycle.rejections),
             disk_failure=str(node.strong.store.failure or ""),
             host_problems=node.resources.not_ready(),
             arena_bytes=node.config.capacity_bytes,
@@ -234,10 +241,22 @@ class HealthMonitor:
                     stream.queue.lag(now_ms).ms / 1000,
                     node.anti_entropy.unrepaired(stream),
                     getattr(self._peers.reports.get(name), "arena_bytes", 0),
+                    self._is_stopped(name),
                 )
                 for name, stream in node.replicator.streams.items()
             ),
         )
+
+    def _is_stopped(self, name: str) -> bool:
+        """Return whether replication to a peer has stopped. `publish` keeps this up to date."""
+        node = self._node
+        stream, now_ms = node.replicator.streams[name], node.driver.clock.now_ms()
+        acknowledged, since_ms = self._progress.get(name, (-1, 0))
+        is_idle = stream.connected and not len(stream.queue)
+        if is_idle or acknowledged != stream.queue.acknowledged:
+            since_ms = now_ms
+            self._progress[name] = stream.queue.acknowledged, now_ms
+        return now_ms - since_ms > STOPPED_S * 1000 or node.skew_estimator.is_disputed()
 
     def _group_facts(self, status: Status, now_ms: int) -> GroupFacts:
         if status.leader is None:

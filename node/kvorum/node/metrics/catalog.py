@@ -161,6 +161,11 @@ _NODE: Final = (
     _counter("live", "1 if /livez passes.", "live"),
     _counter("ready", "1 if /readyz passes.", "ready"),
     _counter("safe_to_stop", "1 if /safe-to-stop passes.", "safe_to_stop"),
+    _counter(
+        "replication_stopped_peers",
+        "Members of the shard to which replication has stopped, including those that are down.",
+        "replication_stopped_peers",
+    ),
     _counters(
         "condition",
         "1 while the node refuses clients for this reason, or is about to.",

@@ -78,3 +78,12 @@ async def test_skew_is_sent_to_the_engine_periodically_and_on_change(
             await asyncio.sleep(0.001)
     running.cancel()
     await asyncio.wait((running,))
+
+
+def test_step_is_certain_if_the_only_peer_agrees() -> None:
+    rig = Rig()
+    rig.record_samples(-HOUR_MS)
+    assert rig.times.is_disputed()
+    rig.unix.pass_ms(-HOUR_MS)
+    assert rig.times.skew() == SetSkew(-HOUR_MS, is_sure=True)
+    assert not rig.times.is_disputed()
