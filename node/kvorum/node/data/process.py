@@ -316,6 +316,10 @@ class DataProcess:
         found = self._driver.snapshot(request.namespace, request.key)
         if found is not Miss.OFFLOADED or self._tiers is None or not request.promote:
             return found
+        if request.pulled_bytes_min is not None:
+            cold = self._driver.engine.describe(request.namespace, request.key)
+            if cold and sum(one.size for one in cold.extents) >= request.pulled_bytes_min:
+                return cold
         return self._snapshot_of_cold(self._tiers, request)
 
     async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:

@@ -191,6 +191,11 @@ class Engine:
         self._clock.advance(now_ms)
         return self._reads.snapshot(namespace, key)
 
+    def describe(self, namespace: NamespaceId, key: bytes) -> Snapshot | None:
+        """Return a block's `Snapshot` with grant 0 and no readable bytes; None if it is absent."""
+        self.catch_up()
+        return self._reads.describe(namespace, key)
+
     def namespace(self, name: NamespaceId) -> NamespaceRecord | None:
         """Return the latest record of a namespace, its tombstone if it was deleted."""
         return self._state.namespaces.record(name)

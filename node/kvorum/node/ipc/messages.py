@@ -62,11 +62,15 @@ class GetOneSided(Event[OneSidedAccess | None]):
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot(Event[Snapshot | Miss]):
-    """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set."""
+    """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set.
+
+    A cold block of at least `pulled_bytes_min` is only described, because the peer's pull reads it.
+    """
 
     namespace: NamespaceId
     key: bytes
     promote: bool = True
+    pulled_bytes_min: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

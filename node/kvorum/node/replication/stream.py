@@ -146,12 +146,16 @@ class ReplicationEncoder:
     async def open(self, entries: Sequence[QueueEntry]) -> None:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
-        events = [TakeSnapshot(effect.namespace, effect.key) for effect in effects.values()]
+        pulled_min = PULLED_BYTES_MIN if self.may_pull and self.compressor is None else None
+        events = [
+            TakeSnapshot(effect.namespace, effect.key, pulled_bytes_min=pulled_min)
+            for effect in effects.values()
+        ]
         replies = await self._driver.apply_all(events)
         for sequence, reply in zip(effects, replies, strict=True):
             if not isinstance(reply, KvorumError):
                 self._opened[sequence] = reply
-                if isinstance(reply, Snapshot):
+                if isinstance(reply, Snapshot) and reply.grant_id:
                     self._reading.add(reply.grant_id)
         if self.compressor is not None:
             opened = {at: self._opened.get(at) for at in effects}
@@ -268,17 +272,21 @@ class ReplicationEncoder:
         frames = sum(len(part.frame_sizes) + len(part.wire_sizes) for part in message.parts)
         await self._begin(message, frames)
         for part, (extent, compressed) in enumerate(zip(snapshot.extents, coded, strict=True)):
-            data = self._driver.view(extent) if compressed is None else memoryview(compressed.data)
+            wire_bytes = extent.size
             if message.pulled:
                 self.pulled_bytes += extent.size
             else:
+                data = (
+                    self._driver.view(extent) if compressed is None else memoryview(compressed.data)
+                )
+                wire_bytes = data.nbytes
                 await self._send_part(sequence, part, data)
             self._traffic.payload_bytes += extent.size
-            self._traffic.wire_bytes[block.namespace] += data.nbytes
-        if message.pulled:
-            self._close_read(snapshot.grant_id)
-        else:
+            self._traffic.wire_bytes[block.namespace] += wire_bytes
+        if not message.pulled:
             self._packed.append(snapshot.grant_id)
+        elif snapshot.grant_id:  # a cold block has no open read
+            self._close_read(snapshot.grant_id)
 
     async def _send_invalidation(self, entry: QueueEntry, effect: DropOverwritten) -> bool:
         if self.may_invalidate:

@@ -192,6 +192,15 @@ class ReadHandler:
         self._unread.remove((row,))
         return Snapshot(grant_id, self.block(namespace, row, extents), extents)
 
+    def describe(self, name: NamespaceId, key: bytes) -> Snapshot | None:
+        """Implement `Engine.describe`."""
+        namespace = self._namespaces.find(name)
+        row = None if namespace is None else self._store.find(namespace, key)
+        if namespace is None or row is None:
+            return None
+        extents = self.extents(row, None)
+        return Snapshot(0, self.block(namespace, row, extents), extents)
+
     def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
         """Return the parts of a block in `buffer`, or else in the arena."""
         extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
