@@ -295,7 +295,9 @@ def _add_services(
         NodeHealthService(node, deps.membership, deps.health), server
     )
     backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(node, deps.strong), server)
-    moves = MoveService(node.authorizer, deps.migration.executor, deps.migration.throttle)
+    moves = MoveService(
+        node.authorizer, deps.migration.executor, deps.migration.throttle, node.driver
+    )
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
     shards = ShardService(node.authorizer, deps.migration.rebalancer)
     shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)

@@ -31,6 +31,7 @@ class Lifecycle:
     Attributes:
         started_ms: Unix time of startup.
         draining: whether new writes are rejected.
+        restoring: whether the disk may hold blocks that are not in the index yet.
         http_url: URL of the HTTP server; empty if it is off.
         rejections: for each peer or group that rejects this run, the later incarnation it knows.
         is_replaced: whether one of them had accepted this run, so that the other run is a newer
@@ -43,6 +44,7 @@ class Lifecycle:
         self.identity = identity
         self.started_ms = clock.now_ms()
         self.draining = False
+        self.restoring = False
         self.http_url = ""
         self._clock = clock
         self._announced_ms: dict[str, int] = {}

@@ -259,6 +259,11 @@ class MoveServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.FromString,
                 _registered_method=True)
+        self.GetGroups = channel.unary_unary(
+                '/kvorum.v1.MoveService/GetGroups',
+                request_serializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.FromString,
+                _registered_method=True)
 
 
 class MoveServiceServicer(object):
@@ -287,6 +292,13 @@ class MoveServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetGroups(self, request, context):
+        """Returns which of some blocks a node has, in memory or on disk.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MoveServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -304,6 +316,11 @@ def add_MoveServiceServicer_to_server(servicer, server):
                     servicer.GetPace,
                     request_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.SerializeToString,
+            ),
+            'GetGroups': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetGroups,
+                    request_deserializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -389,6 +406,33 @@ class MoveService(object):
             '/kvorum.v1.MoveService/GetPace',
             kvorum_dot_v1_dot_shard__pb2.GetPaceRequest.SerializeToString,
             kvorum_dot_v1_dot_shard__pb2.GetPaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetGroups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.MoveService/GetGroups',
+            kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.SerializeToString,
+            kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.FromString,
             options,
             channel_credentials,
             insecure,

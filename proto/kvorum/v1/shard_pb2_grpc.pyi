@@ -108,6 +108,8 @@ class MoveServiceStub:
     """Drops the slots of another shard once that shard has all their data."""
     GetPace: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]
     """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
+    GetGroups: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetGroupsRequest, _shard_pb2.GetGroupsResponse]
+    """Returns which of some blocks a node has, in memory or on disk."""
 
 @_typing.type_check_only
 class MoveServiceAsyncStub(MoveServiceStub):
@@ -122,6 +124,8 @@ class MoveServiceAsyncStub(MoveServiceStub):
     """Drops the slots of another shard once that shard has all their data."""
     GetPace: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetPaceRequest, _shard_pb2.GetPaceResponse]  # type: ignore[assignment]
     """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
+    GetGroups: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetGroupsRequest, _shard_pb2.GetGroupsResponse]  # type: ignore[assignment]
+    """Returns which of some blocks a node has, in memory or on disk."""
 
 class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
@@ -151,5 +155,13 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_shard_pb2.GetPaceResponse, _abc.Awaitable[_shard_pb2.GetPaceResponse]]:
         """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
+
+    @_abc_1.abstractmethod
+    def GetGroups(
+        self,
+        request: _shard_pb2.GetGroupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_shard_pb2.GetGroupsResponse, _abc.Awaitable[_shard_pb2.GetGroupsResponse]]:
+        """Returns which of some blocks a node has, in memory or on disk."""
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -73,7 +73,9 @@ class HealthMonitor:
 
     def __init__(self, node: HealthContext, probes: GrpcProbes) -> None:
         config, served, channels = node.config, node.served_slots, node.channels
-        self.backfill = Backfill(served, node.replicator, node.driver, channels, node.lifecycle)
+        self.backfill = Backfill(
+            config, served, node.replicator, node.driver, channels, node.lifecycle
+        )
         self._refill = Refill(
             config, served, node.driver, channels, node.lifecycle, node.membership
         )
@@ -160,6 +162,7 @@ class HealthMonitor:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.backfill.run(), name="backfill")
             group.create_task(self._refill_arena(), name="refill")
+            group.create_task(self._refill.watch_disk(), name="disk restore")
             group.create_task(self._catch_up(), name="catching up")
             group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
             group.create_task(_repeat(self._poll, _POLL_S), name="peer readiness")

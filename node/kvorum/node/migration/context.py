@@ -35,7 +35,12 @@ class MigrationContext:
 def rate_limit_of(machine: ControlMachine) -> int:
     """Return the rate limit in bytes per second, shared by all migrations."""
     entry = machine.values.policies.get(POLICY.encode())
-    return UNLIMITED_BYTES_PER_S if entry is None else int.from_bytes(entry.value, "little")
+    return decode_rate_limit(None if entry is None else entry.value)
+
+
+def decode_rate_limit(value: bytes | None) -> int:
+    """Return the rate limit for a value of `POLICY`, which is None if it was never set."""
+    return UNLIMITED_BYTES_PER_S if value is None else int.from_bytes(value, "little")
 
 
 def set_throttle(bytes_per_s: int) -> bytes:

@@ -8,6 +8,9 @@ ones.
 A node can still hold blocks of another shard if it was down during a migration, or if a store
 finished after its slot was released. `OrphanCleanup` sends such blocks and tombstones to the owner,
 then drops them.
+
+A node with a disk copies only its blocks in use during a migration, so that the target takes load
+early. It *defers* the others to `OrphanCleanup`.
 """
 
 from __future__ import annotations
@@ -30,8 +33,9 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.migration.context import MigrationContext
+from kvorum.node.migration.context import POLICY, MigrationContext, decode_rate_limit
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
+from kvorum.node.replication.in_use import InUseComparer
 from kvorum.node.replication.replicator import new_queue
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
@@ -64,6 +68,13 @@ _SCOPES: Final = shard_pb2.BringScope
 
 DROP_S: Final = 5.0
 """Time after which a drop call returns, so that the coordinator sees progress."""
+
+DEFERRED_S_MAX: Final = 12 * 3_600.0
+"""How long deferred blocks are sent whatever their age: half the lifetime of a tombstone."""
+_DEFERRED_SLOTS: Final = 128
+"""Deferred slots that are sent and dropped together, so that the disk is freed along the way."""
+_DEFERRED_PASSES: Final = 3
+"""A further pass sends the blocks that could not be read or were rejected."""
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -170,6 +181,7 @@ class BackfillRequest(NamedTuple):
             only late writes are: not blocks that the target may have evicted, nor blocks older than
             the tombstone lifetime.
         order: identifies the order, so that an equal request resumes an unfinished pass.
+        in_use_only: leave out the blocks that are only on disk and not in use.
     """
 
     slots: Sequence[int]
@@ -178,6 +190,7 @@ class BackfillRequest(NamedTuple):
     check: Callable[[], None]
     releasing: bool = False
     order: tuple[int, ...] = ()
+    in_use_only: bool = False
 
 
 class BackfillResult(NamedTuple):
@@ -199,6 +212,7 @@ class ShardCopier:
         self._driver = context.driver
         self._streams = streams
         self._comparers: dict[str, ReplicaComparer] = {}
+        self._in_use_comparers: dict[str, InUseComparer] = {}
         self._passes: dict[Hashable, _MissingBlocks] = {}
 
     async def send_tombstones(self, request: BackfillRequest) -> int:
@@ -234,7 +248,7 @@ class ShardCopier:
             for one in self._live_members(request.shard)
             if not zone_only or one.zone == own.zone
         ]
-        name = request.order, request.shard, tuple(request.slots), zone_only
+        name = request.order, request.shard, tuple(request.slots), zone_only, request.in_use_only
         missing_blocks, more = self._passes.pop(name, None) or self._pass(members, request), False
         try:
             async for member, block in missing_blocks:
@@ -283,10 +297,18 @@ class ShardCopier:
             self._comparers[member.name] = comparer
         return comparer
 
+    def _in_use_comparer(self, member: Member) -> InUseComparer:
+        comparer = self._in_use_comparers.get(member.name)
+        if comparer is None:
+            channels, lifecycle = self._context.channels, self._context.lifecycle
+            whole = self._comparer(member)
+            comparer = InUseComparer(member, whole, channels, self._driver, lifecycle)
+            self._in_use_comparers[member.name] = comparer
+        return comparer
+
     async def _missing_blocks(
         self, member: Member, request: BackfillRequest
     ) -> AsyncGenerator[Replicate, None]:
-        comparer = self._comparer(member)
         for record in self._driver.records():
             if record.deleted or record.policy.tier != _EVENTUAL:
                 continue
@@ -298,7 +320,12 @@ class ShardCopier:
             if (in_zone := self._streams.zone_targets(request.shard, record)) is not None:
                 takes = [member in in_zone] * zones
             slots = [slot for slot in request.slots if takes[slot % zones]]
-            async for found in comparer.missing(record.id, slots, releasing=request.releasing):
+            if request.in_use_only:
+                missing = self._in_use_comparer(member).missing(record.id, slots)
+            else:
+                comparer = self._comparer(member)
+                missing = comparer.missing(record.id, slots, releasing=request.releasing)
+            async for found in missing:
                 for block in await self._not_deleted(record, found):
                     yield block
 
@@ -319,6 +346,14 @@ class ShardCopier:
                     record, its
                 )
         return [one for one in blocks if one.key not in suspect]
+
+    def is_paired_by_zone(self, shard: int) -> bool:
+        """Return whether a shard has this shard's zones, and its member in this one is up."""
+        own = self._context.lifecycle.identity.member
+        ours, theirs = map(self._served_slots.map.shard_members, (own.shard, shard))
+        if {one.zone for one in ours} != {one.zone for one in theirs}:
+            return False
+        return any(one.zone == own.zone and self._streams.is_up(one) for one in theirs)
 
     def _live_members(self, shard: int) -> tuple[Member, ...]:
         """Return the live members of a shard.
@@ -356,7 +391,10 @@ class Fences:
 class MigrationExecutor:
     """Executes the coordinator's orders on this node."""
 
-    def __init__(self, context: MigrationContext, copier: ShardCopier) -> None:
+    def __init__(
+        self, context: MigrationContext, copier: ShardCopier, cleanup: OrphanCleanup
+    ) -> None:
+        self._cleanup = cleanup
         self._served_slots = context.standing
         self._driver = context.driver
         self._shard = context.lifecycle.identity.member.shard
@@ -381,7 +419,8 @@ class MigrationExecutor:
     async def drop_slots(self, order: shard_pb2.MoveOrder) -> bool:
         """Drop slots that another shard owns; return whether blocks remain.
 
-        Late writes from clients with an old map are sent to the owner first.
+        Late writes from clients with an old map are sent to the owner first. If blocks were
+        deferred, the slots are left to `OrphanCleanup`.
 
         Raises:
             InvalidArgumentError: the order is stale.
@@ -399,6 +438,9 @@ class MigrationExecutor:
         request = self._request(order, batch)
         if (await self._copier.send_blocks(request)).more:
             return True
+        if request.in_use_only:
+            self._cleanup.defer(batch.slots)
+            return False
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + DROP_S
         while loop.time() < ends_s:
@@ -406,6 +448,14 @@ class MigrationExecutor:
             if not await self._driver.apply(DropSlots(batch.slots)):
                 return False
         return True
+
+    def _keeps_slots(self) -> bool:
+        """Return whether this shard owns a slot after the current plan."""
+        leaving = self._served_slots.moving()
+        return any(
+            owner == self._shard and slot not in leaving
+            for slot, owner in enumerate(self._served_slots.map.slots.owners)
+        )
 
     def _batch(self, order: shard_pb2.MoveOrder) -> Batch:
         """Return an order's batch.
@@ -428,16 +478,27 @@ class MigrationExecutor:
         other = batch.target if batch.source == self._shard else batch.source
         name = order.batch, order.token, order.serial
         rate = max(order.bytes_per_s, 1)
-        return BackfillRequest(batch.slots, other, rate, partial(self._check, order), order=name)
+        check = partial(self._check, order)
+        # A shard that loses all its slots may be stopped as soon as the plan has ended.
+        defers = (
+            self._cleanup.takes_deferred and batch.source == self._shard and self._keeps_slots()
+        )
+        return BackfillRequest(batch.slots, other, rate, check, order=name, in_use_only=defers)
 
     def _check(self, order: shard_pb2.MoveOrder) -> None:
         self._fences.check(order.batch, Fence(order.token, order.serial))
 
 
 class OrphanCleanup:
-    """Moves blocks in other shards' slots to their owners, every `repair_s`."""
+    """Moves blocks in other shards' slots to their owners, every `repair_s`.
+
+    Attributes:
+        takes_deferred: whether migrations may leave it the blocks that are not in use.
+    """
 
     def __init__(self, context: MigrationContext, copier: ShardCopier) -> None:
+        self.takes_deferred = bool(context.config.cold_dir and context.config.repair_max)
+        self._deferred_until_s: dict[int, float] = {}  # by slot
         self._interval_s = context.config.repair_s
         self._bytes_per_s = context.config.repair_max
         self._served_slots = context.standing
@@ -448,6 +509,11 @@ class OrphanCleanup:
         self._tombstones_sent: set[int] = (
             set()
         )  # foreign slots whose tombstones were sent to the owner
+
+    def defer(self, slots: Iterable[int]) -> None:
+        """Take over slots that have just moved, and whose owner has only the blocks in use."""
+        until_s = asyncio.get_running_loop().time() + DEFERRED_S_MAX
+        self._deferred_until_s.update(dict.fromkeys(slots, until_s))
 
     async def run(self) -> NoReturn:
         """Go on until cancelled."""
@@ -468,13 +534,53 @@ class OrphanCleanup:
             KvorumError: an owner or the engine is unreachable.
         """
         await self._send_tombstones()
-        for request in self._requests(
-            await self._driver.apply(ListOccupiedSlots(self._foreign_slots()))
-        ):
+        while slots := self._next_deferred():
+            await self._send_deferred(slots)
+        foreign = [slot for slot in self._foreign_slots() if slot not in self._deferred_until_s]
+        for request in self._requests(await self._driver.apply(ListOccupiedSlots(tuple(foreign)))):
             while (await self._copier.send_blocks(request)).more:
                 pass
             count = await self._drop(request.slots)
             _LOG.info("orphaned blocks returned: shard=%d blocks=%d", request.shard, count)
+
+    def _next_deferred(self) -> list[int]:
+        """Return some deferred slots whose migration has ended."""
+        now_s, unserved = asyncio.get_running_loop().time(), set(self._served_slots.unserved())
+        self._deferred_until_s = {
+            slot: until_s
+            for slot, until_s in self._deferred_until_s.items()
+            if until_s > now_s and slot in unserved
+        }
+        ready = [slot for slot in self._foreign_slots() if slot in self._deferred_until_s]
+        return ready[:_DEFERRED_SLOTS]
+
+    async def _send_deferred(self, slots: Sequence[int]) -> None:
+        """Send all blocks of `slots` that their owners lack, then drop them."""
+        for request in self._requests(await self._driver.apply(ListOccupiedSlots(tuple(slots)))):
+            for _ in range(_DEFERRED_PASSES):
+                if not await self._deferred_pass(request):
+                    break
+            count = await self._drop(request.slots)
+            _LOG.info("deferred blocks moved: shard=%d blocks=%d", request.shard, count)
+        for slot in slots:
+            del self._deferred_until_s[slot]
+
+    async def _deferred_pass(self, request: BackfillRequest) -> int:
+        """Send the blocks that the owner lacks, and return their number."""
+        # The other zones' members send their own copies.
+        zone_only = self._copier.is_paired_by_zone(request.shard)
+        entries = 0
+        while True:
+            whole = request._replace(releasing=True, bytes_per_s=self._deferred_rate())
+            result = await self._copier.send_blocks(whole, zone_only=zone_only)
+            entries += result.entries
+            if not result.more:
+                return entries
+
+    def _deferred_rate(self) -> int:
+        """Return this node's part of the cluster's migration limit, within `repair_max`."""
+        limit = decode_rate_limit(self._view.policies.get(POLICY))
+        return max(min(limit // len(self._served_slots.map.members), self._bytes_per_s), 1)
 
     async def _send_tombstones(self) -> None:
         """Send tombstones to the owner, once for each slot that has become foreign."""

@@ -37,8 +37,8 @@ class MigrationHost:
         )
         self._monitor = monitor
         copier = ShardCopier(context, self.streams, self.throttle)
-        self.executor = MigrationExecutor(context, copier)
         self._cleanup = OrphanCleanup(context, copier)
+        self.executor = MigrationExecutor(context, copier, self._cleanup)
         self.rebalancer = Rebalancer(context)
         eventual = EventualMigrator(context, MoveClient(context))
         strong = StrongMigrator(RemoteShards(context), context.groups)

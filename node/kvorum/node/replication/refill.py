@@ -3,6 +3,9 @@
 `Backfill` sends blocks: to a peer that has restarted, and from this node before it stops. Unlike
 periodic repair it runs at once, includes old blocks, ignores how full the peer is, and waits for
 acknowledgements. `Refill` runs on a node that has just started and tracks its peers' backfills.
+
+A node with a disk sends its blocks in use first, and neither readiness nor a drain waits for the
+others: a restart does not lose them.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import is_spread
 from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
 from kvorum.node.replication.holding import HeldBlocks, HoldRequester
+from kvorum.node.replication.in_use import InUseComparer
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.zone_copies import ALL_SLOTS
@@ -55,6 +59,7 @@ class Transfer:
     Attributes:
         incarnation: the run of the peer that it is for.
         unsent: found missing and not queued yet.
+        done: set when the peer has all that its readiness waits for.
     """
 
     incarnation: int = 0
@@ -68,6 +73,7 @@ class Backfill:
 
     def __init__(
         self,
+        config: NodeConfig,
         served_slots: ServedSlots,
         replicator: Replicator,
         driver: EngineClient,
@@ -82,6 +88,11 @@ class Backfill:
         self._comparers = {
             name: ReplicaComparer(stream.peer, channels, driver, lifecycle)
             for name, stream in self._streams.items()
+        }
+        self._in_use_comparers = {
+            name: InUseComparer(stream.peer, self._comparers[name], channels, driver, lifecycle)
+            for name, stream in self._streams.items()
+            if config.cold_dir
         }
         self.held = HeldBlocks(driver)
         self._hold_requester = HoldRequester(self._streams, driver, channels, lifecycle)
@@ -112,22 +123,36 @@ class Backfill:
 
     async def _serve(self, name: str) -> None:
         stream, requested = self._streams[name], self._requested[name]
+        await requested.wait()
         while True:
-            await requested.wait()
             requested.clear()
-            transfer = self._refills[name]
-            try:
-                for _ in range(PASSES_MAX):
-                    if not await self._send(stream, self._is_home(stream.peer), transfer):
-                        break
-                await self._return_held(stream, transfer)
-            except KvorumError as error:
-                _LOG.debug("refill interrupted: peer=%s: %s", name, error)
-                # The peer's next request starts over, so a peer that is gone costs nothing.
-                transfer.incarnation = transfer.unsent = 0
-            else:
-                transfer.done.set()
-                _LOG.info("refill sent: peer=%s blocks=%d", name, transfer.sent)
+            async with asyncio.TaskGroup() as group:
+                sending = group.create_task(self._refill_peer(stream, self._refills[name]))
+                await requested.wait()
+                sending.cancel()  # the rest of a disk would delay the new request for hours
+
+    async def _refill_peer(self, stream: ReplicationStream, transfer: Transfer) -> None:
+        name = stream.peer.name
+        try:
+            await self._send_in_passes(stream, transfer, whole_disk=False)
+            await self._return_held(stream, transfer)
+            transfer.done.set()
+            if self._in_use_comparers:
+                await self._send_in_passes(stream, transfer, whole_disk=True)
+        except KvorumError as error:
+            _LOG.debug("refill interrupted: peer=%s: %s", name, error)
+            # The peer's next request starts over, so a peer that is gone costs nothing.
+            transfer.incarnation = transfer.unsent = 0
+        else:
+            _LOG.info("refill sent: peer=%s blocks=%d", name, transfer.sent)
+
+    async def _send_in_passes(
+        self, stream: ReplicationStream, transfer: Transfer, *, whole_disk: bool
+    ) -> None:
+        is_home = self._is_home(stream.peer)
+        for _ in range(PASSES_MAX):
+            if not await self._send(stream, is_home, transfer, whole_disk=whole_disk):
+                return
 
     async def _return_held(self, stream: ReplicationStream, transfer: Transfer) -> None:
         """Send a peer the blocks held for it, and the pinned ones of local namespaces."""
@@ -190,8 +215,12 @@ class Backfill:
         stream: ReplicationStream,
         wanted: Callable[[NamespaceRecord, int], bool],
         transfer: Transfer,
+        *,
+        whole_disk: bool = False,
     ) -> int:
         """Send a peer what it lacks in the wanted slots; return the entries that it did not store.
+
+        Blocks that are only on disk and not in use are sent only with `whole_disk`.
 
         Raises:
             KvorumError: the comparison failed or the stream is broken.
@@ -203,7 +232,11 @@ class Backfill:
             slots = _slots(len(self._streams) + 1, record, wanted)
             # Migration fills incoming slots.
             slots = [slot for slot in slots if self._served_slots.map.shard_of(slot) == shard]
-            async for found in self._comparers[name].missing(record.id, slots, releasing=True):
+            if self._in_use_comparers and not whole_disk:
+                missing = self._in_use_comparers[name].missing(record.id, slots)
+            else:
+                missing = self._comparers[name].missing(record.id, slots, releasing=True)
+            async for found in missing:
                 await self._queue(stream, found, transfer)
         await stream.wait_acknowledged()
         return queue.overflowed + queue.refused - lost
@@ -271,9 +304,21 @@ class Refill:
         self._lifecycle = lifecycle
         self._membership = membership
         self._progress_ms: dict[str, int] = {}
+        lifecycle.restoring = bool(config.cold_dir)
+
+    async def watch_disk(self) -> None:
+        """Clear `Lifecycle.restoring` once the disk's blocks are in the index."""
+        while self._lifecycle.restoring:
+            with contextlib.suppress(KvorumError):
+                counters = (await self._driver.status()).counters
+                self._lifecycle.restoring = bool(counters.get("cold_restoring"))
+            await asyncio.sleep(_RETRY_S)
 
     async def run(self) -> None:
         """Return once every peer has refilled this node. Call it when the namespaces are known."""
+        # Peers would send what the disk has. Without a namespace, there is nothing to restore.
+        while self._lifecycle.restoring and self._driver.records():  # noqa: ASYNC110  # two sources
+            await asyncio.sleep(_RETRY_S)
         async with asyncio.TaskGroup() as group:
             for peer in self._peers:
                 group.create_task(self._refill_from(peer), name=f"refill from {peer.name}")

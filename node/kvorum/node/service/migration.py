@@ -18,8 +18,10 @@ from kvorum.consensus.machines.shard import slot_export
 from kvorum.core import limits
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.validation import check_count, check_range
+from kvorum.node.driver import EngineClient
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
+from kvorum.node.replication.in_use import stored_groups
 from kvorum.node.replication.throttle import NodeThrottle
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import ConcurrencyLimit, Context, remaining_s
@@ -121,8 +123,13 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
     """Handlers of `MoveService`."""
 
     def __init__(
-        self, authorizer: Authorizer, executor: MigrationExecutor, throttle: NodeThrottle
+        self,
+        authorizer: Authorizer,
+        executor: MigrationExecutor,
+        throttle: NodeThrottle,
+        driver: EngineClient,
     ) -> None:
+        self._driver = driver
         self._throttle = throttle
         self._authorizer = authorizer
         self._executor = executor
@@ -148,6 +155,13 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
         """Return the rate at which this node accepts blocks from the caller."""
         self._authorizer.peer(request.context, context)
         return self._throttle.pace(request)
+
+    async def GetGroups(
+        self, request: shard_pb2.GetGroupsRequest, context: Context
+    ) -> shard_pb2.GetGroupsResponse:
+        """Return the part groups of the requested blocks that this node has."""
+        self._authorizer.peer(request.context, context)
+        return await stored_groups(self._driver, request)
 
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):

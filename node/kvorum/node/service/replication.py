@@ -541,6 +541,8 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         self._node.authorizer.peer(request.context, context)
         name = NamespaceId(request.tenant, request.namespace)
         held = await self._node.driver.apply(GetDigest(name))
+        if self._node.lifecycle.restoring:  # repair would send what the disk has
+            return replication_pb2.DigestResponse(sums=held.sums, blocks=held.blocks)
         return replication_pb2.DigestResponse(
             sums=held.sums, blocks=held.blocks, has_room=held.has_room, room_bytes=held.room_bytes
         )

@@ -200,7 +200,9 @@ async def test_slots_are_dropped_only_at_clean_and_after_a_final_backfill() -> N
         lifecycle=SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0])),
     )
     slot_executor = MigrationExecutor(
-        cast("Any", context), cast("Any", SimpleNamespace(send_blocks=blocks))
+        cast("Any", context),
+        cast("Any", SimpleNamespace(send_blocks=blocks)),
+        cast("Any", SimpleNamespace(takes_deferred=False)),
     )
 
     def order(step: MoveStep, serial: int) -> shard_pb2.MoveOrder:

@@ -58,7 +58,7 @@ async def node(backfill: FakeBackfill) -> tuple[OrphanCleanup, FakeNode]:
     await served_slots.update_move(1, MoveEntry(1, Batch(0, 1, (MOVING,)), MoveStep.CLEAN, 0))
     await served_slots.release(1)
     context = SimpleNamespace(
-        config=SimpleNamespace(repair_s=1.0, repair_max=1),
+        config=SimpleNamespace(repair_s=1.0, repair_max=1, cold_dir=""),
         groups=SimpleNamespace(view=None),
         standing=served_slots,
         driver=made.async_driver,

@@ -36,6 +36,8 @@ PINS_MAX: Final = 512
 """Marks per `ListPins` and `MergePins`."""
 DROPPED_MAX: Final = 512
 """Blocks dropped per `DropSlots`."""
+IN_USE_MS: Final = 300_000
+"""How long a block that is only on disk counts as in use after a lookup."""
 USES_MIN: Final = 32
 """Lookups from which a block counts as much used."""
 HOT_MAX: Final = 32
@@ -134,11 +136,15 @@ class Page(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListBlocks(Event[Page]):
-    """Return a page of the blocks in some slots. A block present throughout is never skipped."""
+    """Return a page of the blocks in some slots. A block present throughout is never skipped.
+
+    A block is *in use* if it is in the arena, or was looked up within `IN_USE_MS`.
+    """
 
     namespace: NamespaceId
     slots: tuple[int, ...]
     start: int
+    in_use_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,10 +36,10 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.engine.events.cluster import USES_MIN, Invalidate, ListMostUsed
+from kvorum.node.engine.events.cluster import IN_USE_MS, USES_MIN, Invalidate, ListMostUsed
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
-from kvorum.node.engine.index.table import LIVE, NO_ROW, OVERWRITE
+from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, OVERWRITE
 from kvorum.node.engine.state import State
 
 _REPAIR_USAGE_PERCENT: Final = 90
@@ -215,6 +215,11 @@ class AntiEntropyHandler:
         """Return the next blocks of some slots, in the order of their rows."""
         namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
         rows = event.start + self._select(namespace, event.slots, slice(event.start, end))
+        if event.in_use_only:
+            table, since_ms = self._rows, self._clock.now_ms - IN_USE_MS
+            # A block restored from disk has a recent time, but no hits.
+            is_used = (table.all_hits[rows] > 0) & (table.all_used_ms[rows] >= since_ms)
+            rows = rows[is_used | (table.all_flags[rows] & COLD == 0)]
         if len(rows) > CLAIMS_MAX:
             rows, end = rows[:CLAIMS_MAX], int(rows[CLAIMS_MAX])
         return Page(
