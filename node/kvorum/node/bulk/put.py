@@ -50,6 +50,7 @@ _WRITE_FIELDS: Final = len(WriteItem._fields)
 # Twice as fast as calling the class.
 _NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
 _NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
+_NO_MEMORY: Final = (ArenaFullError, QuotaError)
 _TIER_EVENTUAL: Final = 1
 _CRC: Final = struct.Struct("<I")
 
@@ -66,6 +67,7 @@ class BatchWrite:
         self.items = put.items
         self.spans: dict[int, WriteSpan] = {}
         self.disk_wait: asyncio.Future[Any] | None = None
+        self._may_wait = context.cold_tier is not None
         self._wait_until_s: float | None = None
         self._context = context
         self._ns = ns
@@ -110,7 +112,7 @@ class BatchWrite:
         if size < EVICT_AHEAD_BYTES_MIN or self._context.role.draining:
             return True
         parts = [(item.key, item.size) for item in self.items[start:end]]
-        event = EvictAhead(self._ns.namespace, parts, self._freed)
+        event = EvictAhead(self._ns.namespace, parts, self._freed, self._may_wait)
         freed = self._context.driver.apply(event)
         self._freed = freed or 0
         return freed is None
@@ -206,10 +208,18 @@ class BatchWrite:
             self._put.writer,
             CONDITIONS[self._put.condition],
             [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
+            self._may_wait,
         )
         self._grant_id, answers = self._context.driver.apply(event)
-        if self._context.cold_tier is not None and self._wait_for_disk(answers):
+        if self._may_wait and any(isinstance(answer, _NO_MEMORY) for answer in answers):
+            if any(isinstance(answer, WriteSpan) for answer in answers):
+                self._context.driver.apply(AbortWriteBatch(self._grant_id))
+            self._grant_id = 0
+            if not self._wait_for_disk():
+                self._may_wait = False
+                self._begin(requested)
             return
+        self._wait_until_s = None
         granted = 0
         self._positions = dict(zip(requested, range(len(requested)), strict=True))
         for index, answer in zip(requested, answers, strict=True):
@@ -221,26 +231,21 @@ class BatchWrite:
         self._granted = granted
         self._context.granted.acquire(self._ns.namespace.tenant, granted)
 
-    def _wait_for_disk(self, answers: Sequence[object]) -> bool:
-        """Give up a window that lacks memory, if blocks that hold it are being written to disk."""
+    def _wait_for_disk(self) -> bool:
+        """Start to wait until more blocks have a cold copy; return False if that is futile."""
         context = self._context
-        is_full = any(isinstance(answer, ArenaFullError | QuotaError) for answer in answers)
-        if not is_full or context.cold_tier is None:
-            self._wait_until_s = None
-            return False
         if self._wait_until_s is None:
             self._wait_until_s = context.loop.time() + DISK_WAIT_S
         left_s = self._wait_until_s - context.loop.time()
-        if left_s <= 0 or (written := context.cold_tier.next_round()) is None:
+        if left_s <= 0 or context.cold_tier is None:
             return False
-        if any(isinstance(answer, WriteSpan) for answer in answers):
-            context.driver.apply(AbortWriteBatch(self._grant_id))
-        self._grant_id = 0
+        written = context.cold_tier.next_round()
+        if written is None:
+            return False
 
         async def wait() -> None:
             done, _ = await asyncio.wait([written], timeout=left_s)
-            if not done or not written.result():
-                self._wait_until_s = 0.0
+            self._may_wait = bool(done) and written.result()
 
         self.disk_wait = asyncio.ensure_future(wait())
         context.track(self.disk_wait)

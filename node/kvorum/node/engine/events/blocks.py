@@ -89,12 +89,13 @@ class EvictAhead(Event["int | None"]):
 
     The driver repeats this event and yields in between. `parts` holds the key and size of each
     part; `freed_bytes` is the previous reply, 0 at first. Reply: bytes evicted or moved so far, or
-    None if the write should proceed.
+    None if the write should proceed. `may_wait` is as in `BeginWriteBatch`.
     """
 
     namespace: NamespaceId
     parts: Sequence[tuple[bytes, int]]
     freed_bytes: int = 0
+    may_wait: bool = False
 
 
 class WriteSpan(NamedTuple):
@@ -116,6 +117,9 @@ class BeginWriteBatch(Event[WriteBatch]):
     """Reserve memory for parts under one grant.
 
     Each item gets a span, a `WriteReply` if no transfer is needed, or an error.
+
+    With `may_wait`, the caller tries again if memory is lacking, once the cold tier has written
+    more. The rest of the same prompt is then not evicted before it has a copy.
     """
 
     namespace: NamespaceId
@@ -123,6 +127,7 @@ class BeginWriteBatch(Event[WriteBatch]):
     writer: str
     condition: Condition
     items: Sequence[WriteItem]
+    may_wait: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import LINKED, NO_ROW, REACHABLE, TRACKED, BlockTable
+from kvorum.node.engine.index.table import HAS_COPY, LINKED, NO_ROW, REACHABLE, TRACKED, BlockTable
 
 _LINK_BYTES: Final = 400
 _SUCCESSOR_BYTES: Final = 240
@@ -107,8 +107,20 @@ class SegmentLinks:
         path, position = self._expected.get(key, (None, 0))
         if path is None or path.namespace is not namespace:
             return []
+        return self._ends(namespace, path.segments[: position + 1])
+
+    def unwritten_descendants(self, namespace: Namespace, key: bytes) -> list[int]:
+        """Like `ancestors`, for the later segments of the prompt that have no cold copy yet."""
+        path, position = self._expected.get(key, (None, 0))
+        if path is None or path.namespace is not namespace:
+            return []
+        ends = self._ends(namespace, path.segments[position + 1 :])
+        return [row for row in ends if not self._rows.flags[row] & HAS_COPY]
+
+    def _ends(self, namespace: Namespace, segments: Sequence[Sequence[bytes]]) -> list[int]:
+        """Return the last reachable block of each segment that has one."""
         found = []
-        for keys in path.segments[: position + 1]:
+        for keys in segments:
             for row in map(namespace.rows.get, reversed(keys)):
                 if row is not None and self._rows.flags[row] & REACHABLE:
                     found.append(row)

@@ -89,8 +89,27 @@ class BatchWriteHandler:
 
     def begin(self, event: BeginWriteBatch) -> WriteBatch:
         """Reserve memory for all items under one grant."""
-        items = event.items
         namespace = self._namespaces.find(event.namespace)
+        if not event.may_wait or namespace is None or not event.items:
+            return self._begin(namespace, event)
+        counters = self._counters
+        refusals = counters.refused_arena_full, counters.refused_quota
+        held = self._hold_unwritten(namespace, event.items[-1].key)
+        try:
+            return self._begin(namespace, event)
+        finally:
+            counters.refused_arena_full, counters.refused_quota = refusals  # it will try again
+            for row in held:
+                self._retention.release(row)
+
+    def _hold_unwritten(self, namespace: Namespace, key: bytes) -> list[int]:
+        held = self._retention.links.unwritten_descendants(namespace, key)
+        for row in held:
+            self._retention.hold(row)
+        return held
+
+    def _begin(self, namespace: Namespace | None, event: BeginWriteBatch) -> WriteBatch:
+        items = event.items
         is_group = event.condition is Condition.IF_GROUP
         if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
             return self._begin_general(event)
@@ -115,6 +134,8 @@ class BatchWriteHandler:
         if not sizes or self._parts.allocator.fits(sum(map(granule_bytes, sizes))):
             return None
         held = self._hold(namespace, event.parts[-1][0], ())
+        if event.may_wait:
+            held += self._hold_unwritten(namespace, event.parts[-1][0])
         try:
             return self._reservations.evict_ahead(sizes, event.freed_bytes)
         finally:
