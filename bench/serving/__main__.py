@@ -1,4 +1,4 @@
-"""Serves concurrent conversations on two vLLM servers, with Kvorum and with three alternatives.
+"""Serves concurrent conversations on two vLLM servers, with Kvorum and three alternatives.
 
 docs/testing/benchmarks.md has the method. It runs itself in the engines' environment of
 `make test-engines`, which it creates if necessary.
@@ -18,12 +18,13 @@ import time
 import traceback
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from bench.serving import models, traffic
 from bench.serving.forked import CONTEXT
-from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, System
+from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, KvorumWithDisk, System
 from kvorum.cli.engine.process import EngineError
 from kvorum.cli.output import Table
 from tests.engines.environments import ROOT, engine_environment
@@ -35,6 +36,7 @@ _CPU_FIGURES: Final = ("engine_cpu_s", "cache_cpu_s")
 _TITLES: Final = {
     "rows": "Conversations",
     "no_reuse": "Traffic with no reuse",
+    "rolling_restart": "Conversations, while all nodes restart in turn",
     "zone_killed": "Conversations, with a zone killed halfway",
 }
 _WARM_UP_CONVERSATIONS: Final = 4
@@ -79,14 +81,15 @@ def _measure(
 ) -> Iterator[tuple[str, Row]]:
     """Yield each table's name and this system's figures in it."""
 
-    def run(table: str, conversations: int, turns: int) -> tuple[str, Row]:
-        requests = traffic.conversations(conversations, turns, table)
+    def run(table: str, conversations: int, turns: int, text: str = "") -> tuple[str, Row]:
+        requests = traffic.conversations(conversations, turns, table + text)
         fault = system.kill_zone if table == "zone_killed" else None
         recomputed = system.recomputed_tokens()
-        cpu_before_s = system.cpu_s()
+        # A stopped node's time is lost.
+        cpu_before_s = None if table in ("zone_killed", "rolling_restart") else system.cpu_s()
         done = traffic.send(system.engines, requests, fault)
         cpu: Row = dict.fromkeys(_CPU_FIGURES)
-        if not fault:  # a killed node's time is lost
+        if cpu_before_s is not None:
             for name, after_s, before_s in zip(cpu, system.cpu_s(), cpu_before_s, strict=True):
                 cpu[name] = round((after_s - before_s) / (conversations * turns), 4)
         cached = done.cached_tokens - (system.recomputed_tokens() - recomputed)
@@ -99,6 +102,13 @@ def _measure(
         yield run("rows", count, traffic.TURNS)
         system.check()
         yield run("no_reuse", 2 * count, 1)
+        if isinstance(system, KvorumWithDisk):
+            with ThreadPoolExecutor(1) as thread:
+                restarting, sets = thread.submit(system.restart_in_turn), 0
+                while not restarting.done():  # `_summarize` reports the worst set
+                    sets += 1
+                    yield run("rolling_restart", count, traffic.TURNS, str(sets))
+                restarting.result()
         if isinstance(system, Kvorum):
             yield run("zone_killed", count, traffic.TURNS)
 
@@ -111,15 +121,18 @@ def _benchmark(model: str, systems: Sequence[str], count: int) -> Iterator[tuple
         saver.join()
         _progress(f"{model}: measuring one engine with an unlimited cache")
         unlimited_tokens = _unlimited_cached_tokens(directory, count)
+        last_turns = [turns[-1] for turns in traffic.conversations(count, traffic.TURNS, "rows")]
+        kv_bytes = models.TOKEN_BYTES * sum(len(turn.prompt) for turn in last_turns)
         for system in systems:
             _progress(f"{model}: starting {system}")
             names = {"model": model, "system": system}
             try:
-                for table, row in _measure(SYSTEMS[system](), directory, count, unlimited_tokens):
+                made = SYSTEMS[system](kv_bytes)
+                for table, row in _measure(made, directory, count, unlimited_tokens):
                     _progress(f"{model}, {system}, {table}: {row}")
                     yield table, names | row
             except EngineError as error:
-                if system in ("none", "kvorum"):
+                if system not in ("offload", "lmcache"):
                     raise
                 traceback.print_exception(error)
                 figures = dict.fromkeys(_FIGURES + _CPU_FIGURES)

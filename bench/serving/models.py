@@ -7,6 +7,7 @@ from typing import Final
 
 VOCABULARY: Final = 1_024
 RUNNING_REQUESTS: Final = 4
+TOKEN_BYTES: Final = 4 << 10
 KV_CACHE_BYTES: Final = 64 << 20
 """Of each engine: 16,384 tokens in all layers."""
 _SIZES: Final = {

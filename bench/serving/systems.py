@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -18,10 +21,13 @@ from kvorum.cli.engine.process import ProcessGroup, metric, read_url
 from kvorum.cli.engine.server import kvorum_config
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import LOOPBACK, free_ports
+from kvorum.client import AsyncAdmin
+from kvorum.node.config import MEMORY_MIN
 from tests.engines.lmcache.server import redis_l2
 
 CACHE_GIB: Final = 1
 """Of each host cache, LMCache server and Kvorum node. No system has to evict."""
+_CHECK_S: Final = 120.0
 
 Group = TypeVar("Group", bound=ProcessGroup)
 
@@ -129,13 +135,18 @@ class Kvorum(System):
             if not peers & bulk or any("memfd:kvorum" in text for text in maps):
                 raise AssertionError("an engine did not transfer its KV over TCP")
 
+    def _settings(self) -> LocalSettings:
+        return LocalSettings(memory_bytes=CACHE_GIB << 30, drain_s=0.1)
+
+    def _find_nodes(self) -> None:
+        self._cache_pids = [self._cluster.process(one.name).pid for one in self._cluster.members]
+
     def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
         certificates = Certificates(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        settings = LocalSettings(
-            memory_bytes=CACHE_GIB << 30, node_flags=certificates.flags, drain_s=0.1, start_s=600.0
-        )
+        settings = replace(self._settings(), node_flags=certificates.flags, start_s=600.0)
+        self._tls = certificates.tls
         self._cluster = stack.enter_context(LocalCluster(settings))
-        self._cache_pids = [self._cluster.process(one.name).pid for one in self._cluster.members]
+        self._find_nodes()
         self._metrics_ports = [free_ports(2)[0] for _ in range(self._count)]
         options = {f"tls_{name}": path for name, path in certificates.paths.items()}
         # On one machine the default would be shared memory; between hosts it is TCP.
@@ -146,12 +157,53 @@ class Kvorum(System):
         ]
 
 
-SYSTEMS: Final[dict[str, Callable[[], System]]] = {
-    "none": System,
-    "offload": Offload,
-    "lmcache": Lmcache,
-    "kvorum": Kvorum,
+class KvorumWithDisk(Kvorum):
+    """The same, but each node has a disk, and an arena of a tenth of `working_set_bytes`."""
+
+    def __init__(self, working_set_bytes: int) -> None:
+        super().__init__()
+        self._memory_bytes = max(working_set_bytes // 10, MEMORY_MIN)
+
+    def restart_in_turn(self) -> None:
+        """Restart each node when it is safe to stop, as the operations guide does."""
+        for member in self._cluster.members:
+            self._wait_for(member.name, "safe_to_stop")
+            self._cluster.restart(member.name)
+            self._wait_for(member.name, "ready")
+        self._find_nodes()
+
+    def check(self) -> None:
+        """Also require that hits came from the disks."""
+        super().check()
+        if not any(one.get("cold_read_bytes") for one in self._counters().values()):
+            raise AssertionError("no block was read from a disk")
+
+    def _settings(self) -> LocalSettings:
+        return LocalSettings(memory_bytes=self._memory_bytes, disk_bytes=4 * CACHE_GIB << 30)
+
+    def _counters(self) -> dict[str, Mapping[str, int]]:
+        async def ask() -> dict[str, Mapping[str, int]]:
+            async with AsyncAdmin(self._cluster.endpoints, tls=self._tls) as admin:
+                return {node.info.name: node.counters for node in await admin.status()}
+
+        return asyncio.run(ask())
+
+    def _wait_for(self, name: str, check: str) -> None:
+        deadline_s = time.monotonic() + _CHECK_S
+        while not self._counters().get(name, {}).get(check):
+            if time.monotonic() > deadline_s:
+                raise AssertionError(f"{name} failed the check {check} for {_CHECK_S:.0f} s")
+            time.sleep(0.5)
+
+
+SYSTEMS: Final[dict[str, Callable[[int], System]]] = {
+    "none": lambda _: System(),
+    "offload": lambda _: Offload(),
+    "lmcache": lambda _: Lmcache(),
+    "kvorum": lambda _: Kvorum(),
+    "kvorum-disk": KvorumWithDisk,
 }
+"""Each takes the size of the conversations' KV."""
 
 
 def _start(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:

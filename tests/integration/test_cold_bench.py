@@ -1,4 +1,4 @@
-"""The cold-tier benchmark runs and reports its documented fields."""
+"""The cold tier's benchmarks run and report their documented fields."""
 
 from __future__ import annotations
 
@@ -9,16 +9,26 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_cold_bench_prints_one_row_of_rates(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "bench.cold", "--folder", str(tmp_path), "--gib", "0.01"]
-    command += ["--block-kib", "64", "--json"]
+def rows_of(folder, *arguments):
+    command = [sys.executable, "-m", "bench.disk", *arguments, "--folder", str(folder), "--json"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    [row] = json.loads(done.stdout)["rows"]
-    assert row["blocks"] == 163
-    assert min(row["write_gb_s"], row["read_gb_s"], row["start_s_per_10_gib"]) > 0
-    assert list(tmp_path.iterdir()) == []
+    assert list(folder.iterdir()) == []
+    return json.loads(done.stdout)["rows"]
+
+
+@pytest.mark.timeout(300)
+def test_reads_come_from_the_named_tier(tmp_path):
+    rows = rows_of(tmp_path, "reads", "--tokens=256", "--prompts=8", "--rounds=1")
+    shares = {row["reader"]: row["from_files"] for row in rows}
+    assert min(shares["disk"], shares["ram-disk"]) >= 0.5
+    assert shares["arena"] == 0
+
+
+def test_restart_restores_every_block(tmp_path):
+    [row] = rows_of(tmp_path, "restart", "--blocks=5000")
+    assert (row["restored"], row["fetched_whole"]) == (5_000, 1.0)

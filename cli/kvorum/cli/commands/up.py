@@ -67,6 +67,11 @@ class StopSignals:
     "--memory", default="512MiB", show_default=True, metavar="SIZE", help="Arena size of each node."
 )
 @click.option(
+    "--disk",
+    metavar="SIZE",
+    help="Give each node a cold tier of this size, in --log-dir or a temporary directory.",
+)
+@click.option(
     "--port",
     type=int,
     default=PORT_DEFAULT,
@@ -115,6 +120,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     zones: int,
     shards: int,
     memory: str,
+    disk: str | None,
     port: int,
     resp_port: int | None,
     drain_s: float,
@@ -130,6 +136,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         zones=zones,
         shards=shards,
         memory_bytes=parse_size(memory, "memory"),
+        disk_bytes=0 if disk is None else parse_size(disk, "disk"),
         port=port,
         resp=resp_port is not None,
         resp_port=resp_port or 0,
@@ -234,11 +241,12 @@ def _announce(cluster: LocalCluster, supervisor: Supervisor | None, as_json: boo
 
 
 def _shape(settings: LocalSettings) -> str:
+    disk = f" and {format_size(settings.disk_bytes)} on disk" if settings.disk_bytes else ""
     return ", ".join(
         (
             format_count(settings.zones, "zone"),
             format_count(settings.shards, "shard"),
-            f"{format_size(settings.memory_bytes)} per node",
+            f"{format_size(settings.memory_bytes)}{disk} per node",
         )
     )
 

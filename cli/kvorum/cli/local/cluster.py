@@ -42,6 +42,7 @@ _LOG: Final = logging.getLogger(__name__)
 LOG_BYTES_MAX: Final = 4 << 20
 _PORT_DRAWS_MAX: Final = 3
 _STATE: Final = "state"
+_DISK_BYTES_MIN: Final = 4 << 20
 """The subdirectory for the nodes' state; emptied at every start."""
 _SOCKET_NAME_BYTES: Final = 56
 """Upper bound on the length of a node's socket file name; see `NodeConfig`."""
@@ -71,6 +72,7 @@ class LocalSettings:
         resp: whether every member serves Redis clients; see `LocalCluster.resp_endpoints`.
         resp_port: the first member's RESP port; the others are consecutive. 0 picks free ports, as
             do members that are added later.
+        disk_bytes: size of each member's cold tier, which lies beside its state; 0 for none.
 
     Raises:
         InvalidArgumentError: a number is out of range.
@@ -90,11 +92,14 @@ class LocalSettings:
     wrap: Callable[[str, list[str]], list[str]] | None = None
     resp: bool = False
     resp_port: int = 0
+    disk_bytes: int = 0
 
     def __post_init__(self) -> None:
         check_range(self.zones, 1, limits.ZONES_MAX, "zones")
         check_range(self.shards, 1, PROCESSES_MAX // self.zones, "shards")
         check_range(self.spare_shards, 0, self.shards - 1, "spare_shards")
+        if self.disk_bytes:
+            check_range(self.disk_bytes, _DISK_BYTES_MIN, 1 << 60, "disk")
         for name in ("port", "resp_port"):
             if port := getattr(self, name):
                 check_range(port, 1024, 65_536 - self.zones * self.shards, name)
@@ -325,6 +330,8 @@ class LocalCluster:
         process.start(await_readiness=await_readiness)
 
     def _command(self, member: Member, directory: Path, seat: Mapping[str, str]) -> list[str]:
+        state = directory / _STATE / member.name
+        disk = {"cold-dir": str(state / "cold"), "cold-max": str(self.settings.disk_bytes)}
         flags = {
             "cluster": str(self._cluster_file),
             "name": member.name,
@@ -332,7 +339,8 @@ class LocalCluster:
             "drain-s": str(self.settings.drain_s),
             "parent-pid": str(os.getpid()),
             "log-bytes-max": str(LOG_BYTES_MAX),
-            "state-dir": str(directory / _STATE / member.name),
+            "state-dir": str(state),
+            **(disk if self.settings.disk_bytes else {}),
             **seat,
             **_socket_flags(directory),
             **self.settings.node_flags,
