@@ -339,6 +339,34 @@ def cost() -> list[Panel]:
     ]
 
 
+def disk() -> list[Panel]:
+    """Return the panels of the cold tier."""
+    used = total("disk_used_bytes", "member", 'tier="cold"')
+    fill = f"{used} / ({total('cold_capacity_bytes', 'member')} > 0)"
+    return [
+        graph("Cold tier fill", "percentunit", {"{{member}}": fill}, note="Full is normal."),
+        graph(
+            "Disk traffic",
+            "Bps",
+            {"{{member}} {{direction}}": rate("cold_io_bytes_total", "member, direction")},
+        ),
+        graph(
+            "Blocks not on disk",
+            "short",
+            {"{{member}}": series("cold_unwritten_blocks")},
+            note="It grows while stores outpace the drives or cold_daily_max. A crash loses these.",
+        ),
+        graph(
+            "Blocks read from disk",
+            "ops",
+            {"into {{target}}": rate("cold_read_blocks_total", "target")},
+            note="Buffers take peers' reads, and those for which the arena has no room.",
+        ),
+        graph("Failed drives", "none", {"{{member}}": series("cold_failed_drives")}, at_most(1)),
+        graph("Nodes at their write budget", "none", {"nodes": total("cold_over_budget")}),
+    ]
+
+
 def cache() -> dashboard.Dashboard:
     """Return the dashboard of the cache's effectiveness."""
 
@@ -402,6 +430,7 @@ def cache() -> dashboard.Dashboard:
             graph("Size per namespace", "bytes", {space: total("namespace_used_bytes", spaces)}),
             graph("Disk tiers", "bytes", {"{{tier}}": total("disk_used_bytes", "tier")}),
         ],
+        "Disk": disk(),
         "Cost": cost(),
         "Traffic": [
             graph(

@@ -56,6 +56,7 @@ class GetHealthResponse(_message.Message):
     DISK_LOW_FIELD_NUMBER: _builtins.int
     ARENA_BYTES_FIELD_NUMBER: _builtins.int
     UNIX_MS_FIELD_NUMBER: _builtins.int
+    STOP_COSTS_FIELD_NUMBER: _builtins.int
     disk_low: _builtins.bool
     """Whether the disk of its state directory is almost full."""
     arena_bytes: _builtins.int
@@ -78,6 +79,10 @@ class GetHealthResponse(_message.Message):
     def not_safe_to_stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why it is not safe to stop."""
 
+    @_builtins.property
+    def stop_costs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What a restart would lose or send between zones, even if it is safe. Empty for a peer."""
+
     def __init__(
         self,
         *,
@@ -88,10 +93,11 @@ class GetHealthResponse(_message.Message):
         disk_low: _builtins.bool = ...,
         arena_bytes: _builtins.int = ...,
         unix_ms: _builtins.int = ...,
+        stop_costs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "disk_low", b"disk_low", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "disk_low", b"disk_low", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop", "stop_costs", b"stop_costs", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ import pytest
 
 from bench.serving import models, traffic
 from bench.serving.__main__ import _CPU_FIGURES, _FIGURES, _summarize
+from bench.serving.systems import SYSTEMS
 from tests.engines.environments import ROOT
 
 
@@ -41,9 +42,10 @@ def test_every_system_serves_the_hybrid_model():
         pytest.skip("needs the environments of `make test-engines`")
     command = ["-m", "bench.serving", "--models", "hybrid", "--conversations", "4", "--json"]
     tables = json.loads(subprocess.check_output([sys.executable, *command], cwd=ROOT))
-    assert [row["system"] for row in tables["rows"]] == ["none", "offload", "lmcache", "kvorum"]
-    assert [row["system"] for row in tables["zone_killed"]] == ["kvorum"]
+    assert [row["system"] for row in tables["rows"]] == list(SYSTEMS)
+    assert [row["system"] for row in tables["zone_killed"]] == ["kvorum", "kvorum-disk"]
+    assert [row["system"] for row in tables["rolling_restart"]] == ["kvorum-disk"]
     assert {row["failed"] for rows in tables.values() for row in rows} == {0}
     assert all(0 < row["delivered"] <= 1 for row in tables["rows"])
     assert all(row["engine_cpu_s"] > 0 for row in tables["rows"])
-    assert [row["cache_cpu_s"] > 0 for row in tables["rows"]] == [False, False, True, True]
+    assert [row["cache_cpu_s"] > 0 for row in tables["rows"]] == [False, False, True, True, True]

@@ -58,11 +58,12 @@ async def wait_for(
 
 
 def describe(node: NodeHealth, checks: Collection[str]) -> str:
-    """Return a line with the results of `checks`, and one for each reason."""
+    """Return a line with the results of `checks`, and one for each reason and cost."""
     shown = {check: why for check, why in reasons(node).items() if check in checks}
     results = [f"{'not ' if why else ''}{check.replace('_', ' ')}" for check, why in shown.items()]
     lines = dict.fromkeys(f"  {line}" for why in shown.values() for line in why)
-    return "\n".join([f"{node.node}: {', '.join(results)}", *lines])
+    costs = [f"  note: {cost}" for cost in node.stop_costs] if "safe_to_stop" in shown else []
+    return "\n".join([f"{node.node}: {', '.join(results)}", *lines, *costs])
 
 
 @click.command("health")
@@ -105,6 +106,7 @@ def command(
             "node": node.node,
             **{check: not why for check, why in reasons(node).items()},
             "reasons": {check: list(why) for check, why in reasons(node).items()},
+            "stop_costs": list(node.stop_costs),
         }
         for node in nodes
     ]

@@ -31,6 +31,7 @@ from kvorum.cli.parameters import duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.admin.edges import EdgeInfo
 from kvorum.core.conditions import active_conditions
+from kvorum.core.disk_status import disk_status
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.core.zone_prices import GB, ZonePrices
@@ -163,6 +164,8 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
             yield Health.DEGRADED, f"node {name} is {state_of(node)}"
         elif node.counters.get("strong_disk_failed"):
             yield Health.DEGRADED, f"the payload disk of {name} failed"
+        elif node.counters.get("cold_failed_drives"):
+            yield Health.DEGRADED, f"a drive of the cold tier of {name} failed"
         elif conditions := active_conditions(node.counters):
             yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
         elif not node.counters.get("ready", 1):  # older releases do not report it
@@ -232,6 +235,7 @@ def _node(node: NodeStatus, latency: NodeLatency | None) -> dict[str, Any]:
         "pinned_bytes": node.pinned_bytes,
         "staged_bytes": node.staged_bytes,
         **{name: value for name, value in _sums([node]).items() if "nodes" not in name},
+        "disk": disk_status(node.counters),
         "misses": dict(node.misses),
         "counters": dict(node.counters),
         "hot_slots": {str(slot): reads for slot, reads in sorted(node.hot_slots.items())},
@@ -332,6 +336,12 @@ def tables(report: dict[str, Any]) -> list[Table]:
         [_node_row(node) for node in report["nodes"]],
         _LEFT,
     )
+    disks = Table(
+        "Disks",
+        ("node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written"),
+        [_disk_row(node["name"], node["disk"]) for node in report["nodes"] if node.get("disk")],
+        _LEFT,
+    )
     zones = Table(
         "Zones",
         ("zone", "up", "blocks", "used", "hit ratio"),
@@ -371,8 +381,22 @@ def tables(report: dict[str, Any]) -> list[Table]:
         ),
         [_cost_row(report["cost"])] if report["cost"] else [],
     )
-    found = (problems, nodes, edges, zones, shards, groups, namespaces, cost)
+    found = (problems, nodes, disks, edges, zones, shards, groups, namespaces, cost)
     return [table for table in found if table.rows]
+
+
+def _disk_row(name: str, disk: dict[str, Any]) -> tuple[str, ...]:
+    return (
+        name,
+        disk["state"],
+        str(disk["drives"]),
+        format_size(disk["size_bytes"]),
+        _percent(disk["used_bytes"] / disk["size_bytes"] if disk["size_bytes"] else None),
+        str(disk["blocks"]),
+        str(disk["unwritten_blocks"]),
+        format_size(disk["read_bytes"]),
+        format_size(disk["written_bytes"]),
+    )
 
 
 def _cost_row(cost: dict[str, Any]) -> tuple[str, ...]:

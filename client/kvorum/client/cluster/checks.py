@@ -24,12 +24,15 @@ class NodeHealth:
         not_live: why it should be restarted.
         not_ready: why it is not ready.
         not_safe_to_stop: why stopping it would cost availability or data.
+        stop_costs: which cached blocks a restart would lose or send between zones, even if it is
+            safe.
     """
 
     node: str
     not_live: tuple[str, ...]
     not_ready: tuple[str, ...]
     not_safe_to_stop: tuple[str, ...]
+    stop_costs: tuple[str, ...] = ()
 
 
 async def node_health(
@@ -52,4 +55,5 @@ async def node_health(
         tuple(response.not_live),
         tuple(response.not_ready),
         tuple(response.not_safe_to_stop),
+        tuple(response.stop_costs),
     )

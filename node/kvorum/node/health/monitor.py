@@ -25,6 +25,7 @@ from kvorum.node.health.checks import Checks, Facts, GroupFacts, PeerFacts, deci
 from kvorum.node.health.peers import ShardPeers
 from kvorum.node.health.probes import GrpcProbes
 from kvorum.node.health.resources import Resources
+from kvorum.node.health.stop_costs import stop_costs
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import AntiEntropy
@@ -36,6 +37,7 @@ from kvorum.v1 import node_health_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 _PUBLISH_S: Final = 0.25
+_STATUS_S: Final = 1.0
 _POLL_S: Final = 1.0
 _BARRIER_S: Final = 2.0
 STOPPED_S: Final = 20.0
@@ -101,6 +103,17 @@ class HealthMonitor:
         """Return the checks after polling the peers."""
         await self._polls.join()
         return self.checks()
+
+    async def stop_costs(self) -> list[str]:
+        """Return what a restart would lose or send between zones; nothing if that is unknown."""
+        driver, has_peers = self._node.driver, bool(self._node.replicator.streams)
+        try:
+            async with asyncio.timeout(_STATUS_S):
+                return list(
+                    stop_costs(await driver.status(), driver.records(), has_peers=has_peers)
+                )
+        except (KvorumError, TimeoutError):
+            return []
 
     def describe_host(self, response: node_health_pb2.GetHealthResponse) -> None:
         """Add what peers and `kvorum doctor` need to know beyond the checks."""

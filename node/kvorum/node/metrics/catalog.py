@@ -213,7 +213,7 @@ _RESOURCES: Final = (
     _counter("index_bytes", "Memory of block metadata.", "index_bytes"),
     _metric(
         "filesystem_size_bytes",
-        "Size of the file system of state_dir or cold_dir.",
+        "Size of the file system of state_dir, or of cold_dir, cold_dir_1 and so on.",
         "directory",
         lambda now: {(name,): size for name, (size, _) in now.disk_bytes.items()},
     ),
@@ -232,6 +232,26 @@ _RESOURCES: Final = (
     ),
     _counter("strong_capacity_bytes", "The effective payload_max.", "strong_payload_bytes_max"),
     _counter("strong_disk_failed", "1 if the strong tier's disk failed.", "strong_disk_failed"),
+    _counter(
+        "cold_capacity_bytes", "The share of cold_max on working drives.", "cold_capacity_bytes"
+    ),
+    _counter("cold_failed_drives", "Drives of cold_dir that are out of use.", "cold_failed_drives"),
+    _counter("cold_unwritten_blocks", "Blocks that the cold tier lacks.", "cold_unwritten_blocks"),
+    _counter("cold_over_budget", "1 while cold_daily_max allows no write.", "cold_over_budget"),
+    _counters(
+        "cold_io_bytes_total",
+        "Bytes that the cold tier read and wrote.",
+        "direction",
+        read="cold_read_bytes",
+        written="cold_device_bytes",
+    ),
+    _counters(
+        "cold_read_blocks_total",
+        "Blocks read from the cold tier for clients and peers.",
+        "target",
+        arena="promoted_blocks",
+        buffer="buffered_blocks",
+    ),
     _counter(
         "cold_disk_errors_total",
         "Failed I/O of the cold tier.",

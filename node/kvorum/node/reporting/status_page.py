@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 import grpc.aio
 
 from kvorum.core.conditions import active_conditions
+from kvorum.core.disk_status import disk_status
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.slot_map import ClusterMapStore
@@ -173,6 +174,8 @@ def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -
         state = "draining"
     elif not status.counters.get("ready", 1):  # older releases do not report it
         state = "not ready"
+    elif status.counters.get("cold_failed_drives"):
+        state = "drive failed"
     elif active_conditions(status.counters):
         state = "at a limit"
     return {
@@ -183,6 +186,7 @@ def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -
         "uptime_s": status.uptime_s,
         "used_bytes": status.used_bytes,
         "arena_bytes": status.arena_bytes,
+        "disk": disk_status(status.counters),
         "lookup_hits": status.lookup_hits,
         "lookup_misses": status.lookup_misses,
         "latency_s": None if latency is None else latency.latency_s,

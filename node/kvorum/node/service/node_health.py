@@ -40,6 +40,7 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
             not_live=checks.not_live,
             not_ready=checks.not_ready,
             not_safe_to_stop=checks.not_safe_to_stop,
+            stop_costs=() if caller.is_peer else await self._monitor.stop_costs(),
         )
         self._monitor.describe_host(response)
         return response

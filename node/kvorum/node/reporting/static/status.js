@@ -6,7 +6,9 @@ const TIMEOUT_MS = 12000;
 const RECENT_SAMPLES = 12; // one minute
 const GAP_S = 7.5; // samples further apart are not joined
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
-const TONES = { up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", down: "bad" };
+const TONES = {
+  up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", down: "bad",
+};
 
 function el(tag, className, ...children) {
   const element = document.createElement(tag);
@@ -180,6 +182,19 @@ function autoscaler(state) {
   ];
 }
 
+function disks(nodes) {
+  const rows = nodes.map(({ name, disk }) => [
+    name, badge(disk.state, disk.failed_drives ? "bad" : disk.state === "ok" ? "good" : "warn"), count(disk.drives),
+    size(disk.size_bytes), percent(disk.size_bytes ? disk.used_bytes / disk.size_bytes : null), count(disk.blocks),
+    count(disk.unwritten_blocks), size(disk.read_bytes), size(disk.written_bytes),
+  ]);
+  const heads = ["node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written"];
+  return [
+    el("h2", "", "Disks ", el("small", "", "read and written since each node started")),
+    el("div", "scroll", table(heads, rows, "")),
+  ];
+}
+
 function edgeNodes({ edges, offloaded }) {
   const rows = edges.map((edge) => [
     edge.name, badge(edge.state, TONES[edge.state]), edge.zone, edge.address,
@@ -202,6 +217,9 @@ function render(data) {
   document.getElementById("autoscaler").hidden = !data.autoscaler;
   if (data.autoscaler) show("autoscaler", ...autoscaler(data.autoscaler));
   show("nodes", nodeGrid(data));
+  const withDisks = data.nodes.filter((node) => node.disk);
+  document.getElementById("disks").hidden = !withDisks.length;
+  if (withDisks.length) show("disks", ...disks(withDisks));
   const hasEdges = Boolean(data.edges?.length || data.offloaded);
   document.getElementById("edges").hidden = !hasEdges;
   if (hasEdges) show("edges", ...edgeNodes(data));
