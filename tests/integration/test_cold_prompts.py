@@ -53,7 +53,7 @@ def is_whole(client, prompt):
 
 
 def run(command, cluster, *arguments):
-    endpoints = ["--endpoints", ",".join(cluster.endpoints)]
+    endpoints = ["--endpoint", ",".join(cluster.endpoints)]
     return CliRunner().invoke(command.command, [*endpoints, *arguments]).output
 
 
@@ -99,7 +99,7 @@ def test_status_shows_the_disk(node):
     disk = json.loads(run(status, node, "--json"))["nodes"][0]["disk"]
     assert (disk["state"], disk["size_bytes"], disk["unwritten_blocks"]) == ("ok", 1 << 30, 0)
     assert disk["used_bytes"] > 4 << 18
-    assert "Disks" in run(status, node)
+    assert "unwritten" in run(status, node)
 
 
 def test_rolling_restart_keeps_local_blocks_without_copies_between_zones():
@@ -109,7 +109,8 @@ def test_rolling_restart_keeps_local_blocks_without_copies_between_zones():
             store_on_disk(client, prompts[:-2])
             for prompt in prompts[-2:]:
                 store(client, prompt)
-        assert "note" not in run(health, cluster, "--safe-to-stop")
+        answers = json.loads(run(health, cluster, "--json"))["nodes"]
+        assert [one["stop_costs"] for one in answers] == [[], [], []]
         for member in cluster.members:
             wait_for(cluster, member.name, "safe_to_stop")
             cluster.restart(member.name)

@@ -67,3 +67,15 @@ def test_operational_faults_lose_nothing(scenario: str, tmp_path: Path) -> None:
         "blocks_lost"
     }
     assert not any(measured[name] for name in lost), measured
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("scenario", ["rolling-restart", "zone-kill", "resize"])
+@pytest.mark.release
+def test_faults_with_full_arenas_and_disks_lose_nothing(scenario, tmp_path):
+    plan = RunPlan(6.0, 1, tmp_path)
+    measured = run_on_local_cluster(SCENARIOS[scenario], plan, 1, 1 << 30).measured
+    assert all(measured[name] for name in CHECKED), measured
+    assert not any(measured[name] for name in ("acked_lost", "wrong_bytes", "deletes_undone"))
+    assert scenario == "zone-kill" or not measured["blocks_lost"], measured
+    assert list(tmp_path.glob("state/*/cold/*.seg"))

@@ -28,6 +28,7 @@ from kvorum.cli.options import common_options, tenant_token
 from kvorum.cli.output import Table, is_terminal, print_json, print_result
 from kvorum.cli.parameters import duration
 from kvorum.cli.plots import plot_option
+from kvorum.core.parsing.values import parse_size
 from kvorum.core.validation import check_name
 
 DURATION_S_MIN: Final = 5.0
@@ -80,6 +81,11 @@ def show_list(*, as_json: bool) -> None:
     "--shards", type=int, default=1, show_default=True, help="Nodes per zone in the test cluster."
 )
 @click.option(
+    "--disk",
+    metavar="SIZE",
+    help="Give the test cluster's nodes a cold tier of this size, and arenas that are always full.",
+)
+@click.option(
     "--report",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
@@ -122,6 +128,7 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     blocks: int,
     seed: int,
     shards: int,
+    disk: str | None,
     report: Path | None,
     plot: Path | None,
     log_dir: Path | None,
@@ -147,11 +154,14 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
             field="--permit-faults",
             hint="pass --permit-faults to confirm",
         )
+    if cluster is not None and disk is not None:
+        raise UsageError("--disk is for a test cluster", field="--disk", hint="omit --cluster")
+    disk_bytes = 0 if disk is None else parse_size(disk, "disk")
     check_machine(chosen)
     with output_directory(log_dir) as directory:
         plan = RunPlan(duration_s, seed, directory, _print_progress, fault_s, blocks)
         if cluster is None:
-            outcome = run_on_local_cluster(chosen, plan, shards)
+            outcome = run_on_local_cluster(chosen, plan, shards, disk_bytes)
         elif helm is None:
             outcome = run_on_existing_cluster(chosen, plan, cluster, tenant_token(token))
         else:

@@ -39,6 +39,7 @@ from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.cli.options import read_cluster_file
 from kvorum.client import AsyncAdmin, NamespacePolicy, Tls, environment
 from kvorum.core.errors import DeadlineError, ErrorCode
+from kvorum.node.config import MEMORY_MIN
 from kvorum.placement import DEFAULT_TENANT
 from kvorum.placement.credentials import ANONYMOUS, Credential, effective, token_digest
 
@@ -57,6 +58,8 @@ _POLL_S: Final = 0.5
 _WRITE_S: Final = 5.0
 
 _MEMORY_BYTES: Final = 128 << 20
+_FULL_MEMORY_BYTES: Final = 2 << 20
+"""Half of what a zone holds of the prompts that are read throughout a run."""
 _START_S: Final = 180.0
 """Long, because nodes restart under client load."""
 _NAME_BYTES: Final = 4
@@ -342,11 +345,15 @@ def check_machine(scenario: Scenario) -> None:
             raise UnsupportedError(f"{scenario.name} cannot run on this machine: {why}")
 
 
-def run_on_local_cluster(scenario: Scenario, plan: RunPlan, shards: int) -> ChaosReport:
-    """Run a scenario on a cluster that is started for it."""
+def run_on_local_cluster(
+    scenario: Scenario, plan: RunPlan, shards: int, disk_bytes: int = 0
+) -> ChaosReport:
+    """Run a scenario on a cluster that is started for it; with a disk, its arenas are full."""
+    memory_bytes = _FULL_MEMORY_BYTES // shards if disk_bytes else _MEMORY_BYTES
     settings = LocalSettings(
         shards=shards,
-        memory_bytes=_MEMORY_BYTES + plan.blocks * ARENA_BYTES_EACH,
+        memory_bytes=max(memory_bytes, MEMORY_MIN) + plan.blocks * ARENA_BYTES_EACH,
+        disk_bytes=disk_bytes,
         directory=plan.directory,
         start_s=_START_S,
     )

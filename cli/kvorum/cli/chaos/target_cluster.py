@@ -171,6 +171,8 @@ class LocalTargetCluster(TargetCluster):
                 self._disks[name] = self._disk_stack.enter_context(disk)
             disk = self._disks[name]
             command = [*disk.prefix, *command, f"--state-dir={disk.directory / 'state'}"]
+            if self.cluster.settings.disk_bytes:
+                command.append(f"--cold-dir={disk.directory / 'cold'}")
         return command
 
 

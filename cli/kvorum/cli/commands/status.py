@@ -49,6 +49,10 @@ _STYLES: Final = {
     "degraded": "yellow",
     "down": "bold red",
 }
+_DISKS: Final = {
+    "strong_disk_failed": "the payload disk",
+    "cold_failed_drives": "a drive of the cold tier",
+}
 _LEFT: Final = frozenset(
     {"node", "zone", "address", "state", "namespace", "behind", "group", "leader", "trouble"}
 )
@@ -162,10 +166,8 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
         name = node.info.name
         if state_of(node) != "up":
             yield Health.DEGRADED, f"node {name} is {state_of(node)}"
-        elif node.counters.get("strong_disk_failed"):
-            yield Health.DEGRADED, f"the payload disk of {name} failed"
-        elif node.counters.get("cold_failed_drives"):
-            yield Health.DEGRADED, f"a drive of the cold tier of {name} failed"
+        elif disks := [disk for counter, disk in _DISKS.items() if node.counters.get(counter)]:
+            yield from ((Health.DEGRADED, f"{disk} of {name} failed") for disk in disks)
         elif conditions := active_conditions(node.counters):
             yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
         elif not node.counters.get("ready", 1):  # older releases do not report it
@@ -338,9 +340,9 @@ def tables(report: dict[str, Any]) -> list[Table]:
     )
     disks = Table(
         "Disks",
-        ("node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written"),
+        ("node", "disk", "drives", "size", "fill", "blocks", "unwritten", "read", "written"),
         [_disk_row(node["name"], node["disk"]) for node in report["nodes"] if node.get("disk")],
-        _LEFT,
+        ("node", "disk"),
     )
     zones = Table(
         "Zones",

@@ -103,7 +103,9 @@ groups:
           runbook_url: docs/guides/runbooks.md#kvorumreplicanotvoting
 
       - alert: KvorumDiskFailed
-        expr: kvorum_strong_disk_failed == 1 or increase(kvorum_cold_disk_errors_total[10m]) > 0
+        expr: |
+          kvorum_strong_disk_failed == 1 or kvorum_cold_failed_drives > 0
+          or increase(kvorum_cold_disk_errors_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "A disk of {{ $labels.member }} failed."
