@@ -13,7 +13,6 @@ from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
     CommitReplica,
-    DropOverwritten,
     Effect,
     Outcome,
     PersistTombstone,
@@ -23,6 +22,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Stat,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.ipc.server import Handlers

@@ -26,6 +26,7 @@ from kvorum.node.engine.events import (
     SetHotSlots,
     Snapshot,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import (
     GetReadLoad,
     Invalidate,
@@ -258,7 +259,7 @@ class Engine:
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,
-            events.DropOverwritten: self._replicas.drop_overwritten,
+            DropOverwritten: self._replicas.drop_overwritten,
             events.Pin: admin.pin,
             events.ListPins: pins.page,
             events.MergePins: pins.merge,

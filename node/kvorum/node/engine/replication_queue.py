@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import DropOverwritten, NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events.blocks import DropOverwritten
 
 REFUSALS_MAX: Final = 4_096
 _BlockName: TypeAlias = "tuple[NamespaceId, bytes]"

@@ -23,6 +23,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import mirror_messages as edge
@@ -251,6 +252,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     edge.ReadInvalidations,
     edge.ServedAtEdge,
     Invalidate,
+    DropOverwritten,
     GetReadLoad,
     edge.SetLease,
     edge.ListUsed,

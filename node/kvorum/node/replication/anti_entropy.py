@@ -20,7 +20,8 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import DropOverwritten, NamespaceRecord
+from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff

@@ -26,7 +26,6 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropCold,
-    DropOverwritten,
     Effect,
     NamespaceId,
     PersistTombstone,
@@ -37,6 +36,7 @@ from kvorum.node.engine.events import (
     Stat,
 )
 from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream

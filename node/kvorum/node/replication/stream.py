@@ -36,7 +36,6 @@ from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     Corrupt,
-    DropOverwritten,
     EndRead,
     Miss,
     NamespaceId,
@@ -44,6 +43,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     Snapshot,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.replication_queue import Queued, QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot

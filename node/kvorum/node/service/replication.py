@@ -50,7 +50,6 @@ from kvorum.node.engine.events import (
     CheckClaims,
     Claim,
     CommitReplica,
-    DropOverwritten,
     Extent,
     GetDigest,
     GetSketch,
@@ -63,6 +62,7 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     slots_of,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
 from kvorum.node.replication.stream import LOST
 from kvorum.node.rpc.context import ServiceContext

@@ -11,7 +11,6 @@ from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
     CommitReplica,
-    DropOverwritten,
     Miss,
     Outcome,
     ReplicaBlock,
@@ -20,6 +19,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SetSkew,
 )
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.handlers.validation import check_replica
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import packed, rank
