@@ -323,7 +323,8 @@ class DataProcess:
         return self._snapshot_of_cold(self._tiers, request)
 
     async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
-        await tiers.promote(request.namespace, (request.key,), Purpose.COPY)
+        purpose = Purpose.COPY if request.for_peer else Purpose.READ
+        await tiers.promote(request.namespace, (request.key,), purpose)
         return self._driver.snapshot(request.namespace, request.key)
 
     async def _write_payloads(self, request: WritePayloads) -> tuple[bytes, ...] | int:

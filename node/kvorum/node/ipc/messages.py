@@ -66,12 +66,14 @@ class TakeSnapshot(Event[Snapshot | Miss]):
     """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set.
 
     A cold block of at least `pulled_bytes_min` is only described, because the peer's pull reads it.
+    With `for_peer`, a cold block goes to a read buffer instead of the arena.
     """
 
     namespace: NamespaceId
     key: bytes
     promote: bool = True
     pulled_bytes_min: int | None = None
+    for_peer: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -148,7 +148,7 @@ class ReplicationEncoder:
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
         pulled_min = PULLED_BYTES_MIN if self.may_pull and self.compressor is None else None
         events = [
-            TakeSnapshot(effect.namespace, effect.key, pulled_bytes_min=pulled_min)
+            TakeSnapshot(effect.namespace, effect.key, pulled_bytes_min=pulled_min, for_peer=True)
             for effect in effects.values()
         ]
         replies = await self._driver.apply_all(events)

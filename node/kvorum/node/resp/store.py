@@ -47,7 +47,7 @@ from kvorum.node.engine.events import (
     WriteItem,
     WriteSpan,
 )
-from kvorum.node.ipc.messages import PromoteCold, TakeSnapshot
+from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.resp.buffers import MemoryBudget
 from kvorum.node.resp.operations import (
@@ -206,10 +206,7 @@ class KeyStore:
     async def _open(
         self, record: NamespaceRecord, key: bytes, *, promote: bool = True
     ) -> AsyncIterator[_Entry | Miss]:
-        found = await self._driver.apply(TakeSnapshot(record.id, key, promote=False))
-        if found is Miss.OFFLOADED and promote:
-            await self._driver.apply(PromoteCold(record.id, (key,)))
-            found = await self._driver.snapshot(record.id, key)
+        found = await self._driver.apply(TakeSnapshot(record.id, key, promote))
         if isinstance(found, Miss):
             yield found
             return

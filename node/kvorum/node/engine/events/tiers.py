@@ -104,7 +104,7 @@ class Purpose(IntEnum):
         WARM: it is popular. It goes to the arena.
         LOOKUP: a lookup leased it. It goes to the arena, and stays until its first read.
         READ: a client reads it. The same, but it goes to a read buffer if the arena has no room.
-        COPY: a peer reads it. It goes to a read buffer, so that repair evicts nothing.
+        COPY: a peer reads it. It goes to a read buffer if one is free, so repair evicts nothing.
     """
 
     WARM = 0

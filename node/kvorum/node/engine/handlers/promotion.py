@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
 
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError
 from kvorum.node.engine.events import AbortPromote, BeginPromote, CommitPromote, PromoteGrant
@@ -13,6 +14,9 @@ from kvorum.node.engine.index.table import COLD
 from kvorum.node.engine.memory.allocator import granule_bytes
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.read_buffers import Buffer
+
+_AHEAD_SHARES: Final = {Purpose.LOOKUP: 0.25, Purpose.READ: 0.5}
+"""How much of the arena may hold blocks that are read ahead."""
 
 
 @dataclass(slots=True)
@@ -95,32 +99,27 @@ class PromotionHandler:
         self._release(self._close(event.grant_id))
 
     def _reserve(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> None:
+        """Reserve the memory that suits the purpose, or else the other kind."""
         size = sum(map(granule_bytes, part_bytes))
-        may_buffer = event.purpose in (Purpose.READ, Purpose.COPY)
-        may_buffer = may_buffer and size <= self._buffers.size_bytes
-        if not may_buffer or event.purpose is Purpose.READ:
-            try:
-                self._check_ahead(size, event)
-                self._stage(grant, size)
-            except KvorumError:
-                if not may_buffer:
-                    raise
-            else:
-                return
+        if event.purpose is Purpose.COPY and self._take_buffer(grant, part_bytes, event):
+            return
+        try:
+            self._check_ahead(size, event)
+            self._stage(grant, size)
+        except KvorumError:
+            if event.purpose is not Purpose.READ or not self._take_buffer(grant, part_bytes, event):
+                raise
+
+    def _take_buffer(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> bool:
         buffers = self._buffers
         # Half of the buffers are left to the reads that a caller is waiting for.
-        if not event.is_ahead or buffers.used_bytes + size <= buffers.size_bytes // 2:
+        if not event.is_ahead or buffers.used_bytes + sum(part_bytes) <= buffers.size_bytes // 2:
             grant.buffer = buffers.reserve(grant.handle, part_bytes)
-        if grant.buffer is None:
-            raise OverloadedError(
-                f"read buffers are full: {buffers.used_bytes} bytes in use, {size} more requested",
-                field="engine.read_buffer_bytes",
-                limit=f"{buffers.size_bytes} bytes",
-            )
+        return grant.buffer is not None
 
     def _check_ahead(self, size: int, event: BeginPromote) -> None:
         """Keep blocks that wait for their reader from taking the memory that stores need."""
-        limit = self._capacity_bytes // (4 if event.purpose is Purpose.LOOKUP else 2)
+        limit = int(self._capacity_bytes * _AHEAD_SHARES.get(event.purpose, 0))
         taken = self._unread.arena_bytes + self._reservations.staged_bytes
         if event.is_ahead and taken + size > limit:
             raise OverloadedError(
