@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -24,6 +25,7 @@ from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
 from kvorum.consensus.machines.control.namespaces import (
     LOCAL,
     PREFERS_LATENCY,
+    TOMBSTONES_MAX,
     NamespacePolicy,
     fingerprint_of,
 )
@@ -130,6 +132,7 @@ class ControlView:
 
     Attributes:
         namespaces: the live namespaces.
+        deleted: numbers of the namespaces that the feed most recently reported as deleted.
         nodes: by name.
         leaders: each shard's leader, by shard number.
         moves: the batches of the latest migration plan, by number.
@@ -141,6 +144,7 @@ class ControlView:
         self, source: Source, driver: EngineClient, store: StateStore, on_move: OnMove
     ) -> None:
         self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
+        self.deleted: OrderedDict[int, None] = OrderedDict()
         self.nodes: dict[str, NodeEntry] = {}
         self.leaders: dict[int, LeaderEntry] = {}
         self.quotas: dict[str, int] = {}
@@ -227,7 +231,9 @@ class ControlView:
     async def _apply_change(self, change: Change) -> None:
         try:
             if change.kind == NAMESPACE:
-                await self._apply_namespace(NamespaceEntry.decode(change.value))
+                namespace = NamespaceEntry.decode(change.value)
+                self._note_deletion(namespace)
+                await self._apply_namespace(namespace)
             elif change.kind == NODE:
                 self._apply_node(change)
             elif change.kind == QUOTA:
@@ -283,6 +289,18 @@ class ControlView:
         self.quotas.pop(tenant, None)
         if quota_bytes:
             self.quotas[tenant] = quota_bytes
+
+    def _note_deletion(self, entry: NamespaceEntry) -> None:
+        """Update `deleted`. Strong data is removed on this evidence, so absence does not count."""
+        self.deleted.pop(entry.number, None)
+        if entry.deleted:
+            self.deleted[entry.number] = None
+        # The tombstone is not delivered if the name has already been created again.
+        known = self.namespaces.get(NamespaceId(entry.tenant, entry.name))
+        if known is not None and known.number < entry.number:
+            self.deleted[known.number] = None
+        while len(self.deleted) > TOMBSTONES_MAX:
+            self.deleted.popitem(last=False)
 
     async def _apply_namespace(self, entry: NamespaceEntry) -> None:
         record = record_of(entry)

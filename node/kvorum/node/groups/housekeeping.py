@@ -34,7 +34,12 @@ from kvorum.consensus.machines.shard.commands import (
     set_namespace,
     sweep,
 )
-from kvorum.consensus.machines.shard.machine import BLOCKS_TABLE, NAMED_TABLE
+from kvorum.consensus.machines.shard.machine import (
+    BLOCKS_TABLE,
+    GENERATION_DELETED,
+    INVALIDATIONS_MAX,
+    NAMED_TABLE,
+)
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ClusterMapStore
@@ -196,6 +201,7 @@ class Housekeeper:
             if not shard.machine.slot_ownership.is_switching_to(ownership):
                 await shard.submit(Kind.OWN, ownership.encode(), _CALL_S)
         await self._set_namespaces(shard)
+        await self._remove_deleted(shard)
         await self._announce_leader(shard)
         await self._sweep(shard)
 
@@ -210,6 +216,18 @@ class Housekeeper:
                 await shard.submit(
                     Kind.SET_NAMESPACE, set_namespace(entry.number, *wanted), _CALL_S
                 )
+
+    async def _remove_deleted(self, shard: Group[ShardMachine]) -> None:
+        """Make the data of deleted namespaces unreadable, so that the sweeps remove it."""
+        machine, deleted = shard.machine, self._groups.view.deleted
+        held = {*machine.manifests.namespaces(), *machine.named.namespaces(), *machine.quotas}
+        for number in sorted(filter(deleted.__contains__, held)):
+            floors = shard.machine.manifests.floors
+            # A floor stays for good, and invalidations and quotas need room for theirs.
+            has_room = number in floors or len(floors) < INVALIDATIONS_MAX // 2
+            if has_room and floors.get(number) != GENERATION_DELETED:
+                body = set_namespace(number, GENERATION_DELETED, 0)
+                await shard.submit(Kind.SET_NAMESPACE, body, _CALL_S)
 
     async def _announce_leader(self, shard: Group[ShardMachine]) -> None:
         term = shard.status().term

@@ -6,12 +6,15 @@ Method: a real shard state machine that applies proposals immediately, and a zer
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result, ShardMachine
+from kvorum.consensus.machines.control.commands import delete_namespace
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.node.groups import housekeeping
 from kvorum.node.groups.housekeeping import Housekeeper
@@ -19,8 +22,9 @@ from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, NamespaceSpec, SlotMap
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE
-from tests.unit.consensus.machines.proposing import block
+from tests.unit.consensus.machines.proposing import NAMESPACE, block
 from tests.unit.consensus.machines.sharding import Shard
+from tests.unit.node.groups.test_control_view import Control, Follower, following
 
 MEMBER = Member("n", "a", 0, "127.0.0.1:7000")
 
@@ -67,20 +71,9 @@ async def _wait_rounds(leader: Leader, rounds: int) -> None:
     await eventually_async(lambda: leader.rounds >= end, poll_s=0)
 
 
-async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
-    log = Shard(ShardMachine())
-    log.own()
-    log.commit(block(1), block(2 << 32), block(3 << 32, generation=2))  # each in a part of its own
-    leader = Leader(log)
-    groups = SimpleNamespace(
-        control=None,
-        shard=leader,
-        all=lambda: [leader],
-        view=SimpleNamespace(namespaces={}, revision=1),
-    )
+@asynccontextmanager
+async def _housekeeping(leader: Leader, view: object) -> AsyncIterator[None]:
+    groups = SimpleNamespace(control=None, shard=leader, all=lambda: [leader], view=view)
     map_store = SimpleNamespace(
         map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)),
         is_confirmed=True,
@@ -92,6 +85,21 @@ async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
     )  # fmt: skip
     task = asyncio.create_task(housekeeper.run())
     try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
+    log = Shard(ShardMachine())
+    log.own()
+    log.commit(block(1), block(2 << 32), block(3 << 32, generation=2))  # each in a part of its own
+    leader = Leader(log)
+    async with _housekeeping(leader, SimpleNamespace(namespaces={}, deleted={}, revision=1)):
         await _wait_rounds(leader, 2 * PARTS + 4)  # each round reads the term twice
         assert leader.kinds == []
         log.namespace(2)
@@ -102,9 +110,42 @@ async def test_only_obsolete_generations_are_swept_and_a_term_needs_one_barrier(
         leader.term = 2
         await _wait_rounds(leader, 4)
         assert leader.barriers == 2
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recreated", [False, True])
+@pytest.mark.parametrize("content", ["block", "value"])
+async def test_strong_data_of_a_deleted_namespace_is_swept(
+    monkeypatch: pytest.MonkeyPatch, content: str, *, is_recreated: bool
+) -> None:
+    """Method: the leader's view follows a real control machine, which deletes two namespaces."""
+    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
+    log, control = Shard(ShardMachine()), Control()
+    log.own()
+    if content == "block":
+        log.commit(block(1))
+    else:
+        log.put_reference("name", 1)
+    leader, follower = Leader(log), Follower(control)
+
+    def entries() -> int:
+        return len(leader.machine.manifests) + len(leader.machine.named)
+
+    async with _housekeeping(leader, follower.view):
+        with following(follower):
+            for number in range(1, NAMESPACE + 1):
+                control.create(str(number))
+            control.apply(Kind.DELETE_NAMESPACE, delete_namespace("t", "1"))
+            await follower.catch_up(control)
+            await _wait_rounds(leader, 2 * PARTS + 4)
+            assert entries() == 1
+            control.apply(Kind.DELETE_NAMESPACE, delete_namespace("t", str(NAMESPACE)))
+            if is_recreated:
+                control.create(str(NAMESPACE))
+            await follower.catch_up(control)
+            await _wait_rounds(leader, 2 * PARTS + 8)
+    assert entries() == 0
+    assert leader.kinds.count(Kind.SET_NAMESPACE) == 1
 
 
 @pytest.mark.parametrize("is_purged", [False, True])

@@ -114,6 +114,10 @@ class Manifests:
     def __len__(self) -> int:
         return len(self._records)
 
+    def namespaces(self) -> list[int]:
+        """Return the namespaces that may have readable blocks."""
+        return list(self._usage)
+
     def usage(self, namespace: int) -> Usage:
         """Return a namespace's usage."""
         total = Usage()

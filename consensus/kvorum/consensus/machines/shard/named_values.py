@@ -124,6 +124,10 @@ class NamedValues:
         """Total size of all keys and records."""
         return self._bytes
 
+    def namespaces(self) -> list[int]:
+        """Return the namespaces that have values, including unswept ones."""
+        return [namespace for namespace, _ in self._usage]
+
     def usage_bytes(self, namespace: int, generation: int) -> int:
         """Return the size of a generation's names and values, including unswept expired ones."""
         return self._usage.get((namespace, generation), 0)
