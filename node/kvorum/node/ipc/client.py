@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from kvorum.core import limits
 from kvorum.core.errors import (
     InternalError,
     KvorumError,
@@ -57,6 +58,8 @@ _Undo = Callable[[Any], "Iterable[Event[None]]"]
 ReplyT = TypeVar("ReplyT")
 
 _LOG: Final = logging.getLogger(__name__)
+_DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
+"""Tombstones of namespaces that are kept; as many as in the engine."""
 
 ENDED: Final = "data process exited"
 
@@ -354,6 +357,16 @@ class RemoteDriver(asyncio.Protocol):
             if self._transport is not None:
                 self._transport.abort()
 
+    def _set_record(self, record: NamespaceRecord) -> None:
+        records = self._records
+        if record.deleted:
+            records.pop(record.id, None)  # so that tombstones are in the order of deletion
+        records[record.id] = record
+        deleted = [one.id for one in records.values() if one.deleted]
+        for identity in deleted[:-_DELETED_MAX]:
+            del records[identity]
+        self._all_records = tuple(records.values())
+
     def _take(self, kind: int, identity: int, body: bytes) -> None:
         if kind == MessageKind.REPLY:
             self._finish(identity, body)
@@ -362,8 +375,7 @@ class RemoteDriver(asyncio.Protocol):
         else:
             value = CODECS[MessageKind(kind)].decode(body)
             if kind == MessageKind.NAMESPACE:
-                self._records[value.id] = value
-                self._all_records = tuple(self._records.values())
+                self._set_record(value)
             elif kind == MessageKind.LOST:
                 self.on_lost(value)
             elif kind == MessageKind.HANDOVER:

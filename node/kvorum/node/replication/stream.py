@@ -61,6 +61,7 @@ LOST: Final = frozenset({Miss.EVICTED, Miss.CHECKSUM, Miss.OFFLOADED})
 
 _ENTRY_HEAD_BYTES: Final = 512
 _NOTHING: Final = memoryview(b"")
+_DELETED: Final = NamespaceId("", "")
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -282,11 +283,21 @@ class ReplicationEncoder:
                 wire_bytes = data.nbytes
                 await self._send_part(sequence, part, data)
             self._traffic.payload_bytes += extent.size
-            self._traffic.wire_bytes[block.namespace] += wire_bytes
+            self._count_sent(block.namespace, wire_bytes)
         if not message.pulled:
             self._packed.append(snapshot.grant_id)
         elif snapshot.grant_id:  # a cold block has no open read
             self._close_read(snapshot.grant_id)
+
+    def _count_sent(self, namespace: NamespaceId, size: int) -> None:
+        """Count wire bytes. Deleted namespaces share one entry, which keeps the total."""
+        sent = self._traffic.wire_bytes
+        if namespace not in sent:
+            for known in list(sent):
+                record = self._driver.record(known)
+                if known != _DELETED and (record is None or record.deleted):
+                    sent[_DELETED] += sent.pop(known)
+        sent[namespace] += size
 
     async def _send_invalidation(self, entry: QueueEntry, effect: DropOverwritten) -> bool:
         if self.may_invalidate:

@@ -99,6 +99,19 @@ async def test_namespace_change_is_visible_on_both_sides_after_its_reply() -> No
         assert one.driver.namespace(SPACE).fingerprint == OPAQUE
 
 
+async def test_only_the_latest_deleted_namespaces_are_remembered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(client, "_DELETED_MAX", 3)
+    async with connected() as one:
+        for is_deleted, names in ((False, "abcde"), (True, "edcba")):
+            for name in names:
+                identity = NamespaceId("default", name)
+                record = NamespaceRecord(identity, OPAQUE, Policy(1), 1 + is_deleted, is_deleted)
+                await one.driver.apply(ApplyNamespace(record))
+        assert {record.id.name for record in one.driver.records()} == {SPACE.name, *"abc"}
+
+
 async def test_error_is_returned_to_its_caller_and_later_requests_continue() -> None:
     async with connected() as one:
         gone = BeginReadBatch(NamespaceId("default", "none"), OPAQUE.digest(), [])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
@@ -12,12 +12,16 @@ import pytest
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.engine.events import (
+    ApplyNamespace,
     CommitReplica,
     Delete,
     DropCold,
     Event,
     Miss,
+    NamespaceId,
+    NamespaceRecord,
     PersistTombstone,
+    Policy,
     Refetch,
     Replicate,
     Stat,
@@ -80,6 +84,22 @@ async def history(made: FakeNode, *, skipped: int = 0, lost: int = 0) -> Message
     assert made.open_grants == 0
     assert traffic.wire_bytes[SPACE] == sum(frame.payload.nbytes for frame in wire.frames)
     return wire.frames
+
+
+async def test_traffic_of_deleted_namespaces_shares_one_entry_and_stays_in_the_total() -> None:
+    made, traffic = fake_node(), TrafficStats()
+    writer = ReplicationEncoder(made.async_driver, Wire().write, lambda: None, traffic)
+    for name in "abcde":
+        record = NamespaceRecord(NamespaceId("t", name), OPAQUE, Policy(2), 1)
+        made.driver.apply(ApplyNamespace(record))
+        stream = PutStream(made.async_driver, record.id, opening(item(DATA[:100])), [True])
+        await take(stream, put_frame((0, 0, 100), payload=DATA[:100]))
+        queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
+        queue.push(made.effects.pop(), 0)
+        assert all([await writer.send(entry) for entry in queue.take()])
+        await writer.flush()
+        made.driver.apply(ApplyNamespace(replace(record, revision=2, deleted=True)))
+    assert sorted(traffic.wire_bytes.values()) == [100, 400]
 
 
 def blocks(made: FakeNode, *items: cache_pb2.PutItem) -> list[tuple[Miss | None, int, int]]:
