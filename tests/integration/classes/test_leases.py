@@ -25,8 +25,8 @@ BLOCKS = 8
 def small() -> Iterator[LocalCluster]:
     """One node with room for about 128 blocks; its tests fill it and kill it.
 
-    LRU, because these tests assume its order: by default a prompt that was looked up stays before
-    those that were only stored, for the seconds in which their ages count as the same.
+    LRU, because these tests assume its order: by default a prompt that was looked up may outlast
+    those that were only stored.
     """
     flags = {"eviction": "radix-lru"}
     settings = LocalSettings(zones=1, memory_bytes=ARENA, node_flags=flags)

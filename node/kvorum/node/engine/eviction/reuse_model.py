@@ -10,7 +10,7 @@ with more data override the model.
 J. Roy. Stat. Soc. B 41, 1979). Evicting the lowest index is optimal if rows are reused
 independently.
 `GittinsTable` runs these in short steps, at most one per request, over the few hundred states that
-occur. Age bins are half an octave wide.
+occur. Age bins are half an octave wide, and an octave in the first seconds.
 """
 
 from __future__ import annotations
@@ -26,13 +26,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 UNIT_SHIFT: Final = 12
-BINS: Final = 24
-"""Number of age bins: below 4.1 s, two per doubling up to 3.5 hours, and above."""
+_FIRST_SHIFT: Final = 6
+# Within a bin the state alone decides, so a cache that turns over in seconds needs short bins.
+_SHORT_BINS: Final = UNIT_SHIFT - _FIRST_SHIFT
+_OCTAVES_MAX: Final = 12
+BINS: Final = _SHORT_BINS + 2 * _OCTAVES_MAX
+"""Number of age bins: below 64 ms, one per doubling up to 8 s, two up to 3.5 hours, and above."""
 STARTS_MS: Final = (
     0,
-    1 << UNIT_SHIFT,
+    *(1 << shift for shift in range(_FIRST_SHIFT, UNIT_SHIFT + 1)),
     *chain.from_iterable(
-        (2 << (UNIT_SHIFT + octave), 3 << (UNIT_SHIFT + octave)) for octave in range(BINS // 2)
+        (2 << (UNIT_SHIFT + octave), 3 << (UNIT_SHIFT + octave)) for octave in range(_OCTAVES_MAX)
     ),
 )[: BINS + 1]
 """Lower bound of each age bin, followed by the nominal end of the last."""
@@ -43,7 +47,8 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
 # The weights of priors are given as numbers of pseudo-observations.
-_PRIOR_HAZARD: Final = 0.4
+# For the first age bin: 0.4 in 4 s. More would be a rate that few real reuses can compete with.
+_PRIOR_HAZARD: Final = 0.4 / (1 << _SHORT_BINS)
 _AGE_WEIGHT: Final = 10.0
 _FACTOR_WEIGHT: Final = 4.0
 # Prior for abandoned rows, relative to others.
@@ -64,9 +69,10 @@ _FREE: Final = _WAITING - 1
 _SLOTS_STEP: Final = 2_048
 
 
-def _by_units(starts_ms: tuple[int, ...]) -> NDArray[np.int64]:
-    """Return a table from age, in 4.1 s units, to the number of `starts_ms` reached."""
-    return np.searchsorted(starts_ms, np.arange(0, starts_ms[-1] + 1, 1 << UNIT_SHIFT), "right")
+def _by_units(starts_ms: tuple[int, ...]) -> NDArray[np.uint8]:
+    """Return a table from age, in 64 ms units, to the number of `starts_ms` reached."""
+    units = np.diff(np.array([0, *starts_ms]) >> _FIRST_SHIFT)
+    return np.repeat(np.arange(len(starts_ms) + 1, dtype=np.uint8), [*units, 1])
 
 
 _BIN_BY_UNITS: Final = _by_units(STARTS_MS[1:BINS])
@@ -79,7 +85,7 @@ def age_bin(age_ms: int) -> int:
 
 def age_bins(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the bins of many ages, int64 [n]."""
-    return _BIN_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
+    return _BIN_BY_UNITS.take(ages_ms >> _FIRST_SHIFT, mode="clip").astype(np.int64)
 
 
 def shares_ahead(ages_ms: NDArray[np.int64], bins: NDArray[np.int64]) -> NDArray[np.float64]:
@@ -88,11 +94,11 @@ def shares_ahead(ages_ms: NDArray[np.int64], bins: NDArray[np.int64]) -> NDArray
     return shares
 
 
-OLD: Final = 12
+OLD: Final = _SHORT_BINS + 12
 """First age bin beyond typical think time; from here on the index only decreases."""
 _PER_OCTAVE_SHIFT: Final = 4
 OLD_OCTAVE: Final = (STARTS_MS[OLD] >> UNIT_SHIFT).bit_length()
-_FINE: Final = (BINS // 2 + 2 - OLD_OCTAVE) << _PER_OCTAVE_SHIFT
+_FINE: Final = (_OCTAVES_MAX + 2 - OLD_OCTAVE) << _PER_OCTAVE_SHIFT
 AGES: Final = OLD + _FINE
 """Number of fine age bins: the bins below `OLD`, then 16 per doubling."""
 FINE_AFTER: Final = (
@@ -110,7 +116,7 @@ _FINE_BY_UNITS: Final = _by_units(FINE_AFTER)
 
 def fine_ages(ages_ms: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the fine bins of many ages, int64 [n]."""
-    return _FINE_BY_UNITS.take(ages_ms >> UNIT_SHIFT, mode="clip")
+    return _FINE_BY_UNITS.take(ages_ms >> _FIRST_SHIFT, mode="clip").astype(np.int64)
 
 
 def _between() -> tuple[NDArray[np.int64], NDArray[np.float64]]:

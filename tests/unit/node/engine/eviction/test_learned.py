@@ -1,6 +1,8 @@
-"""The default policy in an engine: leased blocks become evictable when the lease ends."""
+"""The default policy in an engine: the end of a lease, and conversations after a batch job."""
 
 from __future__ import annotations
+
+import pytest
 
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import NamespaceId
@@ -41,6 +43,30 @@ class FullArena:
     def count_present(self, prompt: str) -> int:
         blocks = blocks_of(self.engine, NamespaceId("t", "n"))
         return sum(key_of(word) in blocks for word in words(prompt))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step_ms", [3, 10, 40, 1_000])
+def test_conversations_hit_after_a_batch_job(step_ms: int) -> None:
+    """Goal: at any request rate, new conversations are not evicted in favour of finished ones.
+
+    Method: store prompts that never return. Then 16 conversations at a time take four turns; they
+    fill a sixth of the arena, so LRU hits every turn but the first.
+    """
+    engine = Engine(EngineSettings(capacity_bytes=256 * PAGE, eviction="learned"))
+    define(engine, "n")
+    requests = [(chr(0x1000 + number) + "b", 0) for number in range(600)]
+    for round_ in range(40):
+        for number in range(max(4 * round_ - 12, 0), 4 * round_ + 4):
+            turn = round_ - number // 4
+            requests.append((chr(0x8000 + number) + "x" * turn, turn))
+    hits = 0
+    for at, (prompt, _) in enumerate(requests):
+        present = lookup(engine, "n", prompt, at * step_ms).present
+        hits += present
+        for word in words(prompt)[present:]:
+            put(engine, "n", word, now_ms=at * step_ms)
+    assert hits >= 0.99 * sum(reusable for _, reusable in requests)
 
 
 def test_leased_blocks_are_kept_until_the_lease_ends_and_then_evicted() -> None:

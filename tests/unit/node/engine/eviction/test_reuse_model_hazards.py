@@ -96,16 +96,16 @@ def test_sampler_counts_a_reuse_fully_and_a_pending_wait_in_part() -> None:
     exposed, used = returns.counts(3_000)
     now = age_bin(3_000)
     assert exposed[1, :now].tolist() == [2.0] * now
-    assert exposed[1, now] == pytest.approx(1 + 3_000 / WIDTHS_MS[0])
+    assert exposed[1, now] == pytest.approx(1 + (3_000 - STARTS_MS[now]) / WIDTHS_MS[now])
     assert used.sum() == used[1, now] == 1.0
     assert not exposed[0].any()
 
 
 def test_a_row_is_at_risk_in_a_state_only_while_it_has_it() -> None:
     returns = HazardSampler(2, 64)
-    returns.enter(7, 0, since_ms=0, now_ms=1_024)
-    returns.enter(7, 1, since_ms=0, now_ms=6_144)
-    returns.use(7, 9_000)
+    returns.enter(7, 0, since_ms=0, now_ms=16)
+    returns.enter(7, 1, since_ms=0, now_ms=96)
+    returns.use(7, 140)
     exposed, used = returns.counts(100_000)
     assert exposed[:, :4].tolist() == [[0.75, 0.5, 0, 0], [0, 0.5, 1, 0]]
     assert used.sum() == used[1, 2] == 1
