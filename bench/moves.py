@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import operator
 import re
+import statistics
 import sys
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -104,6 +106,42 @@ class HandoffProbe:
         return await self._blocks.read(self._turn % self._blocks.count)
 
 
+class CpuWaits:
+    """Samples the time that the nodes' control processes are runnable but have no CPU.
+
+    Their event loops serve the strong tier and Raft, so this shows whether a failed request is
+    due to the machine. Eventual reads and stores need only the data processes.
+    """
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        pids = [cluster.process(member.name).pid for member in cluster.members]
+        self._files = [Path(f"/proc/{pid}/schedstat") for pid in pids]
+        # (end of the interval, the largest share of it that a node waited)
+        self._shares: list[tuple[float, float]] = []
+
+    async def run(self) -> None:
+        """Sample once per second until cancelled."""
+        start_s, before = time.monotonic(), self._waited_s()
+        while True:
+            await asyncio.sleep(1.0)
+            end_s, after = time.monotonic(), self._waited_s()
+            longest_s = max(map(operator.sub, after, before), default=0.0)
+            self._shares.append((end_s, min(longest_s / (end_s - start_s), 1.0)))
+            start_s, before = end_s, after
+
+    def medians(self, failed: Sequence[tuple[float, float]]) -> dict[str, float]:
+        """Return the median share while a request that failed was open, and at other times."""
+        shares: defaultdict[str, list[float]] = defaultdict(list)
+        for at_s, share in self._shares:
+            is_failing = any(start_s <= at_s <= end_s for start_s, end_s in failed)
+            shares["during failures" if is_failing else "otherwise"].append(share)
+        return {name: round(statistics.median(found), 2) for name, found in shares.items()}
+
+    def _waited_s(self) -> list[float]:
+        # The second field is the main thread's time in the run queue; not every kernel has it.
+        return [int(file.read_text().split()[1]) / 1e9 for file in self._files if file.exists()]
+
+
 async def wait_for_migration(admin: AsyncAdmin, name: str) -> dict[str, tuple[float, float]]:
     """Wait for the migration to finish; return the time spans of the move and the cleanup."""
 
@@ -169,7 +207,9 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
                 "switching store": (probe.store, given.strong_rate),
             }
         )
-        async with traffic.running():
+        cpu_waits = CpuWaits(cluster)
+        async with traffic.running(), asyncio.TaskGroup() as group:
+            sampling = group.create_task(cpu_waits.run())
             phases = {"before": await span_of(given.seconds)}
             await admin.shards.rebalance(add=added, bytes_per_s=given.throttle_mib << 20)
             phases |= await wait_for_migration(admin, "adding")
@@ -177,11 +217,13 @@ async def measure(cluster: LocalCluster, given: argparse.Namespace) -> Report:
             probe.follow_plan(back)
             await admin.shards.rebalance(remove=added)
             phases |= await wait_for_migration(admin, "removing")
+            sampling.cancel()
         after = await replicas.sums()
         lost = await kept.unreadable() + await strong.unreadable()
     changed = sum(after.get(one.name, ()) != sums.get(one.name) for one in cluster.members)
     report = build_report(traffic, phases, cluster.cluster_file.parent)
     report.figures["moved_mib"] = round(sent / (1 << 20), 1)
+    report.figures["cpu_wait"] = cpu_waits.medians(traffic.failed_spans())
     report.criteria.extend(
         (
             Criterion("moved_over_least", 1.02, sent / least),

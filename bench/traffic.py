@@ -200,6 +200,15 @@ class Traffic:
         now_ms, then_ms = (self.row(kind, *one)["p99_ms"] for one in (span, before))
         return now_ms / then_ms if now_ms and then_ms else None
 
+    def failed_spans(self) -> list[tuple[float, float]]:
+        """Return the start and end time of each failed request."""
+        return [
+            (one.begun_s, one.begun_s + one.took_ms / 1e3)
+            for samples in self._samples.values()
+            for one in samples
+            if one.failure
+        ]
+
     def errors(self) -> Counter[str]:
         """Return failure counts by request kind and cause."""
         return Counter(
