@@ -24,7 +24,7 @@ from kvorum.autoscaler.settings import SECTIONS, AutoscalerSettings, load_settin
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node import config, memory_budget
-from kvorum.node.engine.settings import EVICTIONS
+from kvorum.node.engine.settings import COLD_BYTES_PER_INDEX_BYTE, EVICTIONS, READ_BUFFER_BYTES_MAX
 
 Schema = dict[str, Any]
 
@@ -247,7 +247,9 @@ def schema() -> Schema:
             *("resources", "logLevel", "persistence", "coldTier"),
             **node,
             persistence=_object("size", **volume),
-            coldTier=_object("size", enabled=flag, **volume),
+            coldTier=_object(
+                "size", enabled=flag, volumes=_integer(1, config.DRIVES_MAX), **volume
+            ),
             serviceAccountAnnotations=labels,
         ),
         edge=_object(
@@ -334,6 +336,8 @@ def render() -> dict[Path, str]:
         for name, value in vars(memory_budget).items()
         if name.endswith("_BYTES") and not name.startswith("_")
     }
+    memory["cold_bytes_per_index_byte"] = COLD_BYTES_PER_INDEX_BYTE
+    memory["read_buffer_bytes_max"] = READ_BUFFER_BYTES_MAX
     documents = {
         CHART / "values.schema.json": schema(),
         CHART / "files/settings.json": {**settings(), "orders": _ORDERS, "memory": memory},

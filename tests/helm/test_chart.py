@@ -16,7 +16,13 @@ from kvorum.core.parsing.values import parse_duration
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
 from kvorum.node.engine.settings import default_index_bytes
-from kvorum.node.memory_budget import BUFFER_BYTES, COMMAND_BYTES, RESIDENT_BYTES
+from kvorum.node.memory_budget import (
+    BUFFER_BYTES,
+    COMMAND_BYTES,
+    RESIDENT_BYTES,
+    bound_bytes,
+    chart_arena_bytes,
+)
 from tests.helm.support import (
     NEEDS_HELM,
     PRODUCTION,
@@ -156,6 +162,57 @@ def test_the_arena_takes_what_the_limit_leaves(quantity, limit, settings):
 def test_settings_may_claim_the_memory_of_bulk_transfers(settings):
     objects = render({"node.resources.limits.memory": "2Gi", "node.settings": settings})
     assert load_config({}, environment(objects[FIRST])).memory == 1525 * MIB
+
+
+@pytest.mark.parametrize("limit", ["1Ti", "1200Gi", "6Ti"])
+def test_the_node_accepts_the_arena_of_a_very_large_pod(limit):
+    objects = render({"node.resources.limits.memory": limit})
+    config = load_config({}, environment(objects[FIRST]))
+    assert 900 * GIB < config.memory <= 1024 * GIB
+    assert config.memory == chart_arena_bytes(config.memory_limit + COMMAND_BYTES)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"node.resources.limits.memory": "4Ti", "node.settings.memory": "2TiB"}, "memory"),
+        ({"node.settings.cold_daily_max": "1TiB"}, "cold_daily_max needs a cold tier"),
+    ],
+)
+def test_sizes_that_the_node_would_refuse_fail_at_install(values, message):
+    with pytest.raises(HelmError, match=message):
+        render(values)
+
+
+def test_the_drain_and_the_grace_period_grow_with_the_arena():
+    objects = render({"node.resources.limits.memory": "560Gi"})
+    config = load_config({}, environment(objects[FIRST]))
+    assert config.drain_s == config.memory // GIB > 512
+    grace_s = pods(objects)[FIRST]["spec"]["terminationGracePeriodSeconds"]
+    assert grace_s > 60 + 1.5 * config.drain_s
+
+
+def test_each_cold_volume_is_a_directory_of_the_cold_tier():
+    objects = render({"node.coldTier": {"enabled": True, "volumes": 3, "size": "1000Gi"}})
+    config = load_config({}, environment(objects[FIRST]))
+    claims = [one["metadata"]["name"] for one in objects[FIRST]["spec"]["volumeClaimTemplates"]]
+    assert claims == ["cold", "cold-1", "cold-2", "data"]
+    mounts = pods(objects)[FIRST]["spec"]["containers"][0]["volumeMounts"]
+    paths = {one["name"]: one["mountPath"] for one in mounts}
+    assert config.cold_dirs == tuple(f"{paths[name]}/blocks" for name in claims[:3])
+    assert config.cold_dirs[0] == "/var/lib/kvorum/cold/blocks", "where earlier releases wrote"
+    assert config.cold_max == 2_700 * GIB
+
+
+@pytest.mark.parametrize(
+    ("limit", "size"), [("8Gi", "100Gi"), ("8Gi", "16Ti"), ("64Gi", "16Ti"), ("560Gi", "16Ti")]
+)
+def test_the_arena_leaves_room_for_the_index_and_the_buffers_of_the_disk(limit, size):
+    values = {"node.coldTier": {"enabled": True, "size": size}}
+    objects = render({"node.resources.limits.memory": limit, **values})
+    config = load_config({}, environment(objects[FIRST]))
+    spare = config.memory_limit - bound_bytes(config) - RESIDENT_BYTES
+    assert 0 <= spare < config.memory_limit // 16
 
 
 def test_a_smaller_arena_can_be_set_and_a_setting_removed():

@@ -51,9 +51,11 @@ node:
     size: 20Gi
     # Empty for the default class.
     storageClass: ""
-  # A second volume, for blocks that the arena evicts.
+  # Further volumes, which hold the blocks beyond the arena and across restarts.
   coldTier:
     enabled: false
+    # One per local drive. Each has this size.
+    volumes: 1
     size: 100Gi
     storageClass: ""
   # Whether cache pods avoid sharing a host: preferred, required or none.

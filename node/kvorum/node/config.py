@@ -32,9 +32,12 @@ from kvorum.core.parsing.values import (
 from kvorum.core.validation import check_name
 from kvorum.core.zone_prices import PRICE_MAX
 from kvorum.node.engine.settings import (
+    CAPACITY_BYTES_MAX,
     DEFAULT_EVICTION,
     EVICTIONS,
     PAGE_BYTES,
+    default_cold_index_bytes,
+    default_index_bytes,
     default_read_buffer_bytes,
 )
 
@@ -56,7 +59,7 @@ DRIVES_MAX: Final = 64
 
 
 _RANGES: Final[dict[str, tuple[float, float]]] = {
-    "memory": (MEMORY_MIN, 1 << 50),
+    "memory": (MEMORY_MIN, CAPACITY_BYTES_MAX),
     "memory_limit": (0, 1 << 50),
     "part_max": (0, limits.PART_BYTES_MAX),
     "index_max": (0, 1 << 50),
@@ -163,13 +166,14 @@ class NodeConfig:
             port plus 3000, or a free port if that one is taken. See docs/guides/redis.md.
         resp_connections_max: maximum number of connections to the RESP port.
         log_format: format of the log on stderr: "text" or "json".
-        memory: size of the arena, a hard limit.
+        memory: size of the arena, a hard limit; at most 1 TiB.
         memory_limit: memory for the whole node. What the other uses leave of it limits the number
             of clients and the strong tier's state; 0 for no limit. See docs/guides/operations.md.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
             MiB.
-        index_max: memory outside the arena for block metadata, about 400 bytes per block; 0 for a
-            sixteenth of the arena, at least 48 MiB.
+        index_max: memory outside the arena for block metadata, about 400 bytes per block and 360
+            more if it is on disk; 0 for a sixteenth of the arena plus 1/2048 of `cold_max`, each at
+            least 48 MiB. The latter is at most a quarter of `memory_limit`.
         pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose
@@ -328,6 +332,12 @@ class NodeConfig:
     def read_buffer_bytes(self) -> int:
         """Size of the cold tier's read buffers, which follow the arena in its memory file."""
         return default_read_buffer_bytes(self.capacity_bytes) if self.cold_dir else 0
+
+    @property
+    def index_bytes_max(self) -> int:
+        """The effective `index_max`."""
+        for_disk = default_cold_index_bytes(self.cold_max, self.memory_limit)
+        return self.index_max or default_index_bytes(self.capacity_bytes) + for_disk
 
     @property
     def part_bytes_max(self) -> int:

@@ -128,7 +128,7 @@ def data_settings(
         slots=slot_runs(cluster_map.slots),
         capacity_bytes=config.capacity_bytes,
         part_bytes_max=config.part_bytes_max,
-        index_bytes_max=config.index_max,
+        index_bytes_max=config.index_bytes_max,
         pinned_bytes_max=config.pinned_max,
         eviction=config.eviction,
         bulk=config.bulk,

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.settings import default_index_bytes
+from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20
@@ -51,11 +51,10 @@ class Limits(NamedTuple):
 
 
 def _fixed_bytes(config: NodeConfig) -> int:
-    """Return the processes, the arena with its page tables, the index, staging and RESP."""
-    arena = config.capacity_bytes
-    index = config.index_max or default_index_bytes(arena)
+    """Return the processes, the mapped memory with its page tables, the index, staging and RESP."""
+    mapped = config.capacity_bytes + config.read_buffer_bytes
     resp = RESP_BYTES + config.resp_connections_max * RESP_CONNECTION_BYTES
-    total = PROCESSES_BYTES + arena * 257 // 256 + index + config.staging_max
+    total = PROCESSES_BYTES + mapped * 257 // 256 + config.index_bytes_max + config.staging_max
     return total + (0 if config.resp_port == "off" else resp)
 
 
@@ -90,7 +89,7 @@ def chart_arena_bytes(limit_bytes: int) -> int:
     usable = limit_bytes - PROCESSES_BYTES - COMMAND_BYTES - calls
     arena = min((usable - 48 * _MIB) * 256 // 257, usable * 256 // 273) // _MIB * _MIB
     left = max(arena - min(BUFFER_BYTES + RESIDENT_BYTES + arena // 64, arena // 4), 64 * _MIB)
-    return min(arena, -(-left // _MIB) * _MIB)
+    return min(arena, -(-left // _MIB) * _MIB, CAPACITY_BYTES_MAX)
 
 
 def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:

@@ -65,6 +65,7 @@ def test_a_configuration_is_frozen() -> None:
         ("unix_dir", {"unix_dir": "/" * 93}),
         ("staging_max", {"staging_max": -1}),
         ("index_max", {"index_max": -1}),
+        ("memory", {"memory": (1 << 40) + 4_096}),
         ("pinned_max", {"memory": 16 * MIB, "pinned_max": 16 * MIB + 1}),
         ("cold_max", {"cold_dir": "/var/cold"}),
         ("cold_dir", {"cold_max": MIB}),

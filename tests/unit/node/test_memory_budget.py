@@ -1,6 +1,7 @@
 """The memory formula, the limits that follow from it, and the check at startup."""
 
 import math
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,17 @@ def in_pod(limit_mib):
 def test_a_pod_holds_every_consumer_at_its_limit(limit_mib):
     config = in_pod(limit_mib)
     assert 0 <= config.memory_limit - bound_bytes(config, *limits_of(config)) < MIB
+
+
+def test_a_disk_adds_its_index_and_its_read_buffers():
+    plain = NodeConfig(name="n", memory=8_192 * MIB)
+    tiered = replace(plain, cold_dir="disk", cold_max=16 << 40)
+    assert tiered.index_bytes_max - plain.index_bytes_max >= 3_000_000 * 820
+    added = tiered.index_bytes_max - plain.index_bytes_max + 257 * MIB
+    assert bound_bytes(tiered) - bound_bytes(plain) == added
+    limited = replace(tiered, memory_limit=16_384 * MIB)
+    assert limited.index_bytes_max == plain.index_bytes_max + 4_096 * MIB
+    assert replace(tiered, index_max=MIB).index_bytes_max == MIB
 
 
 def test_the_guides_state_the_figures_of_the_formula():

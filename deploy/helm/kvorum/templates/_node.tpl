@@ -5,6 +5,23 @@
 {{- if and (eq .component "node") (.root.Values.resp | default dict).enabled }}true{{ end -}}
 {{- end -}}
 
+{{/* The names of a pod's cold volumes, as JSON. Values reused from an older chart have no `volumes`. */}}
+{{- define "kvorum.coldVolumes" -}}
+{{- $names := list -}}
+{{- if and (eq .component "node") .root.Values.node.coldTier.enabled -}}
+{{- range until (.root.Values.node.coldTier.volumes | default 1 | int) -}}
+{{- $names = append $names (ternary "cold" (printf "cold-%d" .) (eq . 0)) -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $names -}}
+{{- end -}}
+
+{{/* The bytes of the cold tier on all its volumes; 0 without one. The file systems need the rest. */}}
+{{- define "kvorum.coldBytes" -}}
+{{- $count := include "kvorum.coldVolumes" . | fromJsonArray | len -}}
+{{- div (mul $count (include "kvorum.bytes" .root.Values.node.coldTier.size) 9) 10 -}}
+{{- end -}}
+
 {{/*
 The arena's bytes: the memory limit without everything else that counts against it. See "Size" in
 docs/guides/kubernetes.md.
@@ -45,14 +62,23 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- $bulk := min (add $memory.buffer_bytes $memory.resident_bytes (div $arena 64)) (div $arena 4) -}}
 {{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
 {{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
-{{- $left := max (sub $arena $bulk) (mul 64 $mib) $pinned (mul 4 $part) -}}
+{{- $left := sub $arena $bulk -}}
+{{- with include "kvorum.coldBytes" . | int64 -}}
+{{- /* The disk's part of the default index, and its read buffers of up to half the arena. */ -}}
+{{- if not $index -}}
+{{- $wanted := max (div . $memory.cold_bytes_per_index_byte) (mul 48 $mib) -}}
+{{- $left = sub $left (min $wanted (div (sub $limit $memory.command_bytes) 4)) -}}
+{{- end -}}
+{{- $left = sub $left (min $memory.read_buffer_bytes_max (div $left 3)) -}}
+{{- end -}}
+{{- $left = max $left (mul 64 $mib) $pinned (mul 4 $part) -}}
 {{- $leftMib := div (add $left (sub $mib 1)) $mib -}}
-{{- $arena = min $arena (mul $leftMib $mib) -}}
+{{- $arena = min $arena (mul $leftMib $mib) $known.memory.max -}}
 {{- end -}}
 {{- $arena -}}
 {{- end -}}
 
-{{/* Also takes drain, the seconds of drain_s. */}}
+{{/* Also takes drain, the seconds of drain_s, and hook, those of the preStop hook's drain. */}}
 {{- define "kvorum.nodeContainer" -}}
 {{- $all := .root.Values -}}
 {{- $values := get $all .component -}}
@@ -76,10 +102,14 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- $_ := set $settings "state_dir" "/var/lib/kvorum/data/state" -}}
 {{- $_ := set $settings "discard_retired_state" true -}}
 {{- if include "kvorum.resp" . }}{{ $_ := set $settings "resp_port" 6379 }}{{ end -}}
-{{- if $values.coldTier.enabled -}}
-{{- $_ := set $settings "cold_dir" "/var/lib/kvorum/cold/blocks" -}}
-{{- /* The file system needs the rest. */ -}}
-{{- $_ := set $settings "cold_max" (div (mul (include "kvorum.bytes" $values.coldTier.size) 9) 10) -}}
+{{- $_ := set $settings "drain_s" .drain -}}
+{{- $directories := list -}}
+{{- range include "kvorum.coldVolumes" . | fromJsonArray -}}
+{{- $directories = append $directories (printf "/var/lib/kvorum/%s/blocks" .) -}}
+{{- end -}}
+{{- if $directories -}}
+{{- $_ := set $settings "cold_dir" (join "," $directories) -}}
+{{- $_ := set $settings "cold_max" (include "kvorum.coldBytes" .) -}}
 {{- end -}}
 {{- end -}}
 {{- range $name, $value := omit (include "kvorum.flatten" $values.settings | fromJson) "memory" -}}
@@ -124,7 +154,10 @@ ports:
   {{- end }}
 resources:
   {{- merge (dict "requests" (dict "memory" $values.resources.limits.memory)) $values.resources | toYaml | nindent 2 }}
-{{- /* 15 minutes: a new node waits up to 10 for its shard, maps its arena and replays its logs. */}}
+{{- /*
+15 minutes: a new node waits up to 10 for its shard, and replays its logs. The sizes do not matter,
+because it allocates its arena and reads its disks' indexes while it responds.
+*/}}
 startupProbe:
   httpGet: {path: /livez, port: http}
   periodSeconds: 2
@@ -149,7 +182,7 @@ Kubernetes expands no variables in a hook, so the command reads KVORUM_NODE_NAME
 lifecycle:
   preStop:
     exec:
-      command: [kvorum, drain, --for, {{ min 60 (max 1 .drain) }}s, --timeout, 5s]
+      command: [kvorum, drain, --for, {{ .hook }}s, --timeout, 5s]
 {{- end }}
 {{- end -}}
 
@@ -158,26 +191,31 @@ lifecycle:
 {{- $name := include "kvorum.name" .root -}}
 {{- $values := get .root.Values .component -}}
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
-{{- $drain := dig "drain_s" $known.drain_s.default (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil -}}
+{{- $arenaGib := div (include "kvorum.arena" .) 1073741824 -}}
+{{- /* A drain ends when its work does. By default it has time to copy the arena at 1 GiB/s. */ -}}
+{{- $drain := dig "drain_s" (max $known.drain_s.default (ternary $arenaGib 0 (eq .component "node"))) (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil | int64 -}}
+{{- $hook := min 60 (max 1 $drain) -}}
 {{- $mounts := list -}}
 {{- if .zone -}}
 {{- $mounts = append $mounts (dict "name" "data" "mountPath" "/var/lib/kvorum/data") -}}
-{{- if $values.coldTier.enabled -}}
-{{- $mounts = append $mounts (dict "name" "cold" "mountPath" "/var/lib/kvorum/cold") -}}
+{{- range include "kvorum.coldVolumes" . | fromJsonArray -}}
+{{- $mounts = append $mounts (dict "name" . "mountPath" (printf "/var/lib/kvorum/%s" .)) -}}
 {{- end -}}
 {{- end -}}
 {{- $secrets := dict "cluster" (printf "%s-cluster" $name) "metrics" (printf "%s-metrics" $name) "tls" (include "kvorum.nodeSecret" .root) -}}
 metadata:
   {{- include "kvorum.podMetadata" (merge (dict "labels" (dict "kvorum.io/service" (printf "%s-nodes" $name))) .) | nindent 2 }}
 spec:
-  {{- /* The hook drains, and SIGTERM drains what is left. */}}
-  terminationGracePeriodSeconds: {{ add (mul 2 $drain) 40 }}
-  {{- include "kvorum.podSpec" (merge (dict "container" (include "kvorum.nodeContainer" (merge (dict "drain" $drain) .)) "secrets" $secrets "mounts" $mounts) .) | nindent 2 }}
+  {{- /* The hook drains, and SIGTERM drains what is left. Freeing the arena takes up to 0.5 s per GiB. */}}
+  terminationGracePeriodSeconds: {{ add $hook $drain 40 (div $arenaGib 2) }}
+  {{- include "kvorum.podSpec" (merge (dict "container" (include "kvorum.nodeContainer" (merge (dict "drain" $drain "hook" $hook) .)) "secrets" $secrets "mounts" $mounts) .) | nindent 2 }}
 {{- end -}}
 
 {{/* The volumes of a cache pod by name, as JSON. Takes the root context. */}}
 {{- define "kvorum.claims" -}}
 {{- $claims := dict "data" .Values.node.persistence -}}
-{{- if .Values.node.coldTier.enabled }}{{ $_ := set $claims "cold" .Values.node.coldTier }}{{ end -}}
+{{- range include "kvorum.coldVolumes" (dict "root" . "component" "node") | fromJsonArray -}}
+{{- $_ := set $claims . $.Values.node.coldTier -}}
+{{- end -}}
 {{- toJson $claims -}}
 {{- end -}}

@@ -75,8 +75,10 @@
 {{- fail (printf "%s.resources.requests.memory differs from the limit: the arena is resident from the start, so set only %s.resources.limits.memory" $.component $.component) -}}
 {{- end -}}
 {{- end -}}
-{{- if and $settings.cold_store (not ($values.coldTier | default dict).enabled) -}}
-{{- fail (printf "%s.settings.cold_store needs a cold tier, which cache pods have with node.coldTier.enabled" .component) -}}
+{{- range $name, $unset := dict "cold_store" "" "cold_daily_max" "0" -}}
+{{- if and (ne (include "kvorum.text" (dig $name $unset $settings)) $unset) (not ($values.coldTier | default dict).enabled) -}}
+{{- fail (printf "%s.settings.%s needs a cold tier, which cache pods have with node.coldTier.enabled" $.component $name) -}}
+{{- end -}}
 {{- end -}}
 {{- if ne (eq ($settings.consensus | default "") "etcd") (not (empty $settings.etcd_endpoints)) -}}
 {{- fail (printf "%s.settings.etcd_endpoints must be set if and only if consensus is \"etcd\"" .component) -}}
@@ -165,7 +167,7 @@ under `helm template`; the API server then refuses most of these while they are 
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" $name (first $zones)) -}}
 {{- $claims := include "kvorum.claims" $ | fromJson -}}
 {{- if ne (len .spec.volumeClaimTemplates) (len $claims) -}}
-{{- fail "node.coldTier.enabled cannot change: the volumes of a StatefulSet are immutable" -}}
+{{- fail "node.coldTier.enabled cannot change, nor can node.coldTier.volumes: the volumes of a StatefulSet are immutable" -}}
 {{- end -}}
 {{- range .spec.volumeClaimTemplates -}}
 {{- $claim := get $claims .metadata.name -}}

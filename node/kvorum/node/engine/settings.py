@@ -11,6 +11,13 @@ from kvorum.node.engine.clock import AHEAD_MS_MAX
 
 PAGE_BYTES: Final = 4096
 """The arena capacity must be a multiple of this."""
+CAPACITY_BYTES_MAX: Final = 1 << 40
+"""The largest arena that the allocator can address."""
+INDEX_BYTES_MIN: Final = 48 << 20
+COPY_INDEX_BYTES: Final = 360
+"""What a copy on disk adds to a block's index: its handle, and its entry in the catalog."""
+COLD_BYTES_PER_INDEX_BYTE: Final = 2_048
+"""A block on disk has about 820 bytes of index, so this covers blocks from 1.6 MiB."""
 READ_BUFFER_BYTES_MAX: Final = 256 << 20
 
 DEFAULT_EVICTION: Final = tuning.DEFAULT_EVICTION
@@ -96,7 +103,15 @@ def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
 
 def default_index_bytes(capacity_bytes: int) -> int:
     """Return the default limit on the index of an arena."""
-    return max(capacity_bytes // 16, 48 << 20)
+    return max(capacity_bytes // 16, INDEX_BYTES_MIN)
+
+
+def default_cold_index_bytes(cold_bytes: int, memory_limit_bytes: int = 0) -> int:
+    """Return what a cold tier adds to the default limit on the index; 0 means no memory limit."""
+    if not cold_bytes:
+        return 0
+    wanted = max(cold_bytes // COLD_BYTES_PER_INDEX_BYTE, INDEX_BYTES_MIN)
+    return min(wanted, memory_limit_bytes // 4) if memory_limit_bytes else wanted
 
 
 def default_read_buffer_bytes(capacity_bytes: int) -> int:

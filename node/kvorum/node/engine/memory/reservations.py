@@ -42,7 +42,7 @@ from kvorum.node.engine.index.table import (
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.memory.compaction import Compactor
-from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.settings import COPY_INDEX_BYTES, EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
 _SKIPPED_MAX: Final = 8
@@ -253,9 +253,10 @@ class Reservations:
 
     @property
     def index_bytes_total(self) -> int:
-        """Index memory of visible blocks, staged parts, segment links and pins."""
+        """Index memory of visible blocks, cold copies, staged parts, segment links and pins."""
         retained = self._retention.links.index_bytes + self._retention.pin_index_bytes
-        return self._store.index_bytes + self.index_bytes + retained
+        copies = len(self._store.copies) * COPY_INDEX_BYTES
+        return self._store.index_bytes + self.index_bytes + retained + copies
 
     def stage(
         self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int

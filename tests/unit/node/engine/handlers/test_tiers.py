@@ -33,6 +33,7 @@ from kvorum.node.engine.events import (
     Tick,
 )
 from kvorum.node.engine.index.parts import index_bytes
+from kvorum.node.engine.settings import COPY_INDEX_BYTES
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
@@ -259,7 +260,7 @@ def test_cold_blocks_are_restored_in_any_order() -> None:
 
 def test_index_limit_also_bounds_cold_blocks() -> None:
     """Goal: a cold tier larger than the index takes no more memory; the coldest are dropped."""
-    engine = engine_of(2, index_bytes_max=4 * index_bytes(1))
+    engine = engine_of(2, index_bytes_max=4 * (index_bytes(1) + COPY_INDEX_BYTES))
     dropped = []
     for number in range(12):
         word = chr(0x100 + number)
