@@ -51,6 +51,7 @@ class MigrationHost:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
             if self._monitor is not None:
-                group.create_task(self.throttle.run(self._monitor), name="throttle")
+                adapting = self.throttle.run(self._monitor.delays, self._monitor.requests)
+                group.create_task(adapting, name="throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

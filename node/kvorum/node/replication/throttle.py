@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
+from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.adaptive_rate import AdaptiveRate
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S, RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
@@ -20,7 +22,6 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import Replicate, ReplicateTombstone
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
-from kvorum.node.reporting.monitor import Monitor
 from kvorum.placement import Member
 from kvorum.v1 import shard_pb2, shard_pb2_grpc
 
@@ -132,14 +133,21 @@ class NodeThrottle:
             "move_bytes_per_s": self._migration_bytes_per_s if is_migrating else 0,
         }
 
-    async def run(self, monitor: Monitor) -> NoReturn:
-        """Observe the node until cancelled, so that its usual delay is known before a transfer."""
-        loop, delays = asyncio.get_running_loop(), monitor.delays
+    async def run(
+        self, delays: Histogram, count_requests: Callable[[], Awaitable[int]]
+    ) -> NoReturn:
+        """Observe the node until cancelled, so that its usual delay is known before a transfer.
+
+        Args:
+            delays: how late the node's probes have completed so far.
+            count_requests: returns the number of clients' requests so far.
+        """
+        loop = asyncio.get_running_loop()
         before_s, requests_before, probes_before, sum_before_s = loop.time(), 0, 0, 0.0
         while True:
             await asyncio.sleep(INTERVAL_S)
             try:
-                requests = await monitor.requests()
+                requests = await count_requests()
             except KvorumError as error:
                 _LOG.debug("throttle not updated: %s", error)
                 continue
