@@ -102,10 +102,11 @@ def test_status_shows_the_disk(node):
     assert "unwritten" in run(status, node)
 
 
-def test_rolling_restart_keeps_local_blocks_without_copies_between_zones():
+@pytest.mark.parametrize("policy", [ZONE_LOCAL, NamespacePolicy(replicas=1, locality="spread")])
+def test_rolling_restart_keeps_single_copies_without_traffic_between_zones(policy):
     prompts = prompts_of(12, ARENA_BLOCKS // 4, 5)
     with LocalCluster(replace(SETTINGS, zones=3)) as cluster:
-        with client_of(cluster, zone="a", policy=ZONE_LOCAL) as client:
+        with client_of(cluster, zone="a", policy=policy) as client:
             store_on_disk(client, prompts[:-2])
             for prompt in prompts[-2:]:
                 store(client, prompt)
@@ -118,6 +119,17 @@ def test_rolling_restart_keeps_local_blocks_without_copies_between_zones():
         with client_of(cluster, zone="a") as client:
             assert all(is_whole(client, prompt) for prompt in prompts)
             assert counter(client, "replica_blocks") == 0
+
+
+def test_single_node_is_ready_only_with_its_index_restored(node):
+    prompts = prompts_of(8, ARENA_BLOCKS // 4, 8)
+    with client_of(node, namespace="restarted") as client:
+        store_on_disk(client, prompts)
+    node.restart("kvorum-a-0")
+    wait_for(node, "kvorum-a-0", "ready")
+    with client_of(node, namespace="restarted") as client:
+        assert counter(client, "cold_restoring") == 0
+        assert all(is_whole(client, prompt) for prompt in prompts)
 
 
 def test_safe_to_stop_says_what_a_restart_without_a_disk_costs():

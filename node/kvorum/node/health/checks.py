@@ -73,6 +73,7 @@ class Facts:
         host_problems: why the host's disk, certificates or descriptors stop clients.
         arena_bytes: the size of the arena.
         prefaulting: whether the arena's memory is still being allocated.
+        restoring: whether the cold tier's index is still being read.
         needed_bytes: the arena that a peer needs to hold its own blocks and its share of these.
         data_silent_s: time since the data process last responded.
         refills: blocks received so far from each peer that is still refilling this node.
@@ -90,6 +91,7 @@ class Facts:
     host_problems: tuple[str, ...] = ()
     arena_bytes: int = 0
     prefaulting: bool = False
+    restoring: bool = False
     needed_bytes: int = 0
     data_silent_s: float = 0.0
     refills: Mapping[str, int] = field(default_factory=dict)
@@ -129,6 +131,8 @@ def _not_ready(facts: Facts) -> Iterator[str]:
         yield f"{name} knows a later incarnation of this node; stop any duplicate, and restart it"
     if facts.disk_failure:
         yield f"the payload disk failed: {facts.disk_failure}"
+    if facts.restoring:
+        yield "reading the cold tier's index"
     yield from facts.host_problems
     if facts.prefaulting:
         yield "allocating the arena's memory"

@@ -244,6 +244,7 @@ class HealthMonitor:
             host_problems=node.resources.not_ready(),
             arena_bytes=node.config.capacity_bytes,
             prefaulting=node.arena.is_prefaulting,
+            restoring=node.lifecycle.restoring,
             needed_bytes=self._needed_bytes,
             data_silent_s=node.driver.silent_s,
             refills=self._refill.pending if synced else {},

@@ -112,8 +112,6 @@ class HoldRequester:
 
     async def offer_all(self, peers: Sequence[str], mirrored: Collection[int]) -> None:
         """Offer the blocks that stay in the writer's zone, except those of `mirrored` slots."""
-        if (await self._driver.status()).counters.get("cold_capacity_bytes"):
-            return
         usable, slots = list(peers), tuple(slot for slot in ALL_SLOTS if slot not in mirrored)
         for record in self._driver.records():
             start, left = 0, 0

@@ -176,6 +176,7 @@ class Backfill:
     async def evacuate(self, timeout_s: float) -> int:
         """Give every block a copy on a peer that stays; return how many may still lack one.
 
+        Blocks that are meant to have one copy stay on the node's disk instead, if it has one.
         The count is a lower bound if the timeout ends the comparison.
         """
         if self._throttle is None or not self._streams:
@@ -186,22 +187,29 @@ class Backfill:
                 staying = await asyncio.gather(*map(self._announce_drain, self._streams))
                 names = [name for name, stays in zip(self._streams, staying, strict=True) if stays]
                 away = {self._lifecycle.identity.member.name, *self._streams} - set(names)
+                status = await self._driver.status()
                 if not names:
-                    return (await self._driver.status()).blocks
-                lost = 0
+                    return status.blocks
+                lost, has_disk = 0, bool(status.counters.get("cold_capacity_bytes"))
                 for name in names:
-                    wanted = self._is_first(self._streams[name].peer, away)
+                    wanted = self._is_first(self._streams[name].peer, away, has_disk=has_disk)
                     lost += await self._send(self._streams[name], wanted, transfers[name])
-                await self._hold_requester.offer_all(names, self._served_slots.mirrored)
+                if not has_disk:
+                    await self._hold_requester.offer_all(names, self._served_slots.mirrored)
                 return lost
         except (KvorumError, TimeoutError) as error:
             _LOG.warning("blocks may have no copy on a peer: %s", str(error) or "drain timed out")
         return max(sum(transfer.unsent for transfer in transfers.values()), 1)
 
     def _is_first(
-        self, peer: Member, away: Collection[str]
+        self, peer: Member, away: Collection[str], *, has_disk: bool
     ) -> Callable[[NamespaceRecord, int], bool]:
-        return lambda _, slot: peer.name in _homes(self._served_slots, peer, slot, 1, away)
+        def is_first(record: NamespaceRecord, slot: int) -> bool:
+            if has_disk and record.policy.replicas == 1:
+                return False
+            return peer.name in _homes(self._served_slots, peer, slot, 1, away)
+
+        return is_first
 
     async def _announce_drain(self, name: str) -> bool:
         """Return whether a peer stays. It learns of the drain first, and so keeps the copies."""
