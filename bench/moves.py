@@ -115,17 +115,18 @@ class CpuWaits:
 
     def __init__(self, cluster: LocalCluster) -> None:
         pids = [cluster.process(member.name).pid for member in cluster.members]
-        self._files = [Path(f"/proc/{pid}/schedstat") for pid in pids]
+        files = (Path(f"/proc/{pid}/schedstat") for pid in pids)
+        self._files = [file for file in files if file.exists()]  # not every kernel has them
         # (end of the interval, the largest share of it that a node waited)
         self._shares: list[tuple[float, float]] = []
 
     async def run(self) -> None:
         """Sample once per second until cancelled."""
         start_s, before = time.monotonic(), self._waited_s()
-        while True:
+        while self._files:
             await asyncio.sleep(1.0)
             end_s, after = time.monotonic(), self._waited_s()
-            longest_s = max(map(operator.sub, after, before), default=0.0)
+            longest_s = max(map(operator.sub, after, before))
             self._shares.append((end_s, min(longest_s / (end_s - start_s), 1.0)))
             start_s, before = end_s, after
 
@@ -138,8 +139,8 @@ class CpuWaits:
         return {name: round(statistics.median(found), 2) for name, found in shares.items()}
 
     def _waited_s(self) -> list[float]:
-        # The second field is the main thread's time in the run queue; not every kernel has it.
-        return [int(file.read_text().split()[1]) / 1e9 for file in self._files if file.exists()]
+        # The second field is the main thread's time in the run queue.
+        return [int(file.read_text().split()[1]) / 1e9 for file in self._files]
 
 
 async def wait_for_migration(admin: AsyncAdmin, name: str) -> dict[str, tuple[float, float]]:
