@@ -146,7 +146,7 @@ def copied_first(
     for one in passed:
         retention.release(one)
     for one in passed:
-        if retention.is_evictable(one):  # may already be evicted as an arena neighbour
+        if retention.is_evictable(one):  # an earlier eviction may have dropped it
             yield one
 
 

@@ -151,7 +151,7 @@ def test_victims_with_a_cold_copy_are_evicted_first(engine: Engine) -> None:
     assert len(engine.handle(BeginDemote(1 << 30), 0)[0].blocks) == 4
 
 
-def test_block_evicted_as_a_neighbour_is_not_returned_as_a_victim_again(engine: Engine) -> None:
+def test_block_evicted_meanwhile_is_not_returned_as_a_victim_again(engine: Engine) -> None:
     put(engine, "chat", "x")
     copy(engine, "x", 1)
     for word in "abcd":
@@ -162,6 +162,6 @@ def test_block_evicted_as_a_neighbour_is_not_returned_as_a_victim_again(engine: 
     victims = copied_first(engine._state.retention, engine._state.rows, None)
     first = next(victims)
     others = [row for row in map(rows.__getitem__, map(key_of, "abcd")) if row != first]
-    engine._state.store.evict(others[0])  # as when evicting adjacent blocks
+    engine._state.store.evict(others[0])
     engine._state.store.evict(first)
     assert list(victims) == others[1:]
