@@ -120,16 +120,21 @@ def summary(cluster_map: ClusterMap, statuses: Mapping[str, _Status]) -> dict[st
     leaders = _leaders(statuses)
     # The replica of the control group that has applied the most knows the migrations best.
     informed = max(statuses.values(), key=_control_index, default=_Status())
+    members = cluster_map.members
+    nodes = [_node(one, statuses.get(one.name), latencies.get(one.name)) for one in members]
+    # A member that is away explains why replication to it has stopped.
+    incomplete = {node["shard"] for node in nodes if node["state"] in ("down", "draining")}
+    for node in nodes:
+        is_up = node["state"] in ("up", "slow") and node["shard"] not in incomplete
+        if is_up and statuses[node["name"]].counters.get("replication_stopped_peers"):
+            node["state"] = "not replicating"
     return {
         "cluster": cluster_map.cluster,
         "epoch": cluster_map.epoch,
         "zones": sorted({member.zone for member in cluster_map.members}),
         "shards": [{"shard": shard, "slots": slots.get(shard, 0)} for shard in cluster_map.shards],
         "leaders": leaders,
-        "nodes": [
-            _node(member, statuses.get(member.name), latencies.get(member.name))
-            for member in cluster_map.members
-        ],
+        "nodes": nodes,
         "namespaces": _namespaces(statuses.values()),
         "samples": _samples(statuses.values()),
         "moves": [

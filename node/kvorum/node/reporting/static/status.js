@@ -7,7 +7,8 @@ const RECENT_SAMPLES = 12; // one minute
 const GAP_S = 7.5; // samples further apart are not joined
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
-  up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", down: "bad",
+  up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn",
+  "not replicating": "warn", down: "bad",
 };
 
 function el(tag, className, ...children) {
