@@ -1,0 +1,31 @@
+"""The states that the status page gives to nodes."""
+
+import pytest
+
+from kvorum.node.reporting.status_page import summary
+from kvorum.v1 import cluster_pb2
+from tests.integration.node.rig import local_file
+
+
+def states(*counters):
+    cluster_map = local_file(3).map
+    statuses = {
+        member.name: cluster_pb2.GetNodeStatusResponse(counters=own)
+        for member, own in zip(cluster_map.members, counters, strict=False)
+    }
+    return [node["state"] for node in summary(cluster_map, statuses)["nodes"]]
+
+
+@pytest.mark.parametrize(
+    ("counters", "state"),
+    [
+        ({"replication_stopped_peers": 1}, "not replicating"),
+        ({"cold_drives": 2, "cold_failed_drives": 1}, "drive failed"),
+    ],
+)
+def test_node_with_a_fault_is_not_shown_as_up(counters, state):
+    assert states(counters, {}, {}) == [state, "up", "up"]
+
+
+def test_replication_to_a_node_that_is_down_is_no_fault_of_the_others():
+    assert states({"replication_stopped_peers": 1}, {}) == ["up", "up", "down"]
