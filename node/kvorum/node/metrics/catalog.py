@@ -415,7 +415,7 @@ _CACHE: Final = (
     ),
     _counters(
         "cold_blocks_total",
-        "Blocks moved between the arena and the cold tier.",
+        "Blocks that left the arena and remain in the cold tier, or that returned from it.",
         "direction",
         demoted="chilled_blocks",
         promoted="promoted_blocks",

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
@@ -58,6 +58,7 @@ _MISSED_MAX: Final = 16
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 0.5
+_DRIVE_BYTES_MIN: Final = 4 << 20
 _REQUESTED_BYTES: Final = 16 << 20
 
 
@@ -121,7 +122,7 @@ class Tiers:
     @property
     def directories(self) -> list[Path]:
         """The directories of the drives that work."""
-        return [drive.store.settings.directory for drive in self._drives.working]
+        return [drive.directory for drive in self._drives.working]
 
     async def start(self) -> None:
         """Lock the directories and start; existing blocks are restored as their namespaces appear.
@@ -291,7 +292,8 @@ class Tiers:
         if known != self._known:
             self._known = known
             await self._drives.restore(self._offer)
-            self._working_set.start()
+            await self._working_set.start()
+            self.demoter.knows_use = True
 
     def _offer(self, rows: ColdRows) -> list[bool] | None:
         if self._known is None or rows.namespace not in self._known:
@@ -319,7 +321,14 @@ def build_tiers(  # the node's settings
     if not cold_dirs:
         return None
     directories, settings = list(map(Path, cold_dirs)), settings or TieringSettings()
-    quotas = zip(directories, divide_quota(directories, cold_bytes_max), strict=True)
+    sizes = divide_quota(directories, cold_bytes_max)
+    if min(sizes) < _DRIVE_BYTES_MIN:
+        raise InvalidArgumentError(
+            f"cold_max of {cold_bytes_max} bytes leaves {min(sizes)} for a drive",
+            field="cold_max",
+            limit=f"at least {_DRIVE_BYTES_MIN >> 20} MiB for each directory of cold_dir",
+        )
+    quotas = zip(directories, sizes, strict=True)
     drives = Drives(
         [SegmentSettings(directory=directory, bytes_max=size) for directory, size in quotas],
         driver.clock.now_ms,

@@ -301,5 +301,5 @@ async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None
     assert build_tiers(tiered.driver, cold_dirs=[], cold_bytes_max=0) is None
     with pytest.raises(InvalidArgumentError) as caught:
         build_tiers(tiered.driver, cold_dirs=[str(tmp_path)], cold_bytes_max=MIB - 1)
-    assert caught.value.field == "tiers.bytes_max"
+    assert caught.value.field == "cold_max"
     await tiered.tiers.close()

@@ -297,6 +297,9 @@ class SegmentRetention:
         """Mark the active segment as closed."""
         self.writing_to = 0
         segment.closed, segment.used_ms = True, self._now_ms()
+        # After the clock was set back, older files would otherwise outlast all new ones.
+        for older in self.catalog.segments.values():
+            older.used_ms = min(older.used_ms, segment.used_ms)
         if self.active_lost:
             self.active_lost = False
             self.remove_segment(segment.number)

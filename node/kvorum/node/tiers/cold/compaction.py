@@ -82,7 +82,7 @@ class Compactor:
         A file in which they take more than half is spared, and otherwise they are copied. So a
         block is written at most twice on average.
         """
-        if not self._is_full():
+        if not self.is_full:
             return
         self._is_urgent = True
         try:
@@ -91,7 +91,8 @@ class Compactor:
         finally:
             self._is_urgent = False
 
-    def _is_full(self) -> bool:
+    @property
+    def is_full(self) -> bool:
         """Whether too little is free for a round of writes, and for the copies out of one file."""
         settings = self._settings
         spare_bytes = min(2 * settings.segment_bytes, settings.bytes_max // 4)
@@ -102,7 +103,7 @@ class Compactor:
         oldest = catalog.least_valuable()
         since_ms = (min(one.used_ms for one in catalog.closed()) + now_ms) // 2 if oldest else 0
         spares_left = min(_SPARED_MAX, len(catalog.segments))
-        while self._is_full() and (victim := catalog.least_valuable()) is not None:
+        while self.is_full and (victim := catalog.least_valuable()) is not None:
             wanted = in_use(catalog.live(victim), since_ms)
             kept = self._first_half(victim, wanted)
             if len(kept) < len(wanted) and spares_left:

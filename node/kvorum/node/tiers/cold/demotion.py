@@ -78,11 +78,14 @@ class Demoter:
 
     Attributes:
         on_copied: if set, receives each copied block and its handle.
+        knows_use: whether the blocks in use before the restart are known. Until then a full drive
+            takes no writes, because it might evict them.
     """
 
     def __init__(self, driver: Driver, drives: Drives, settings: TieringSettings) -> None:
         self.counters = DemotionCounters()
         self.on_copied: Callable[[ReplicaBlock, int], None] | None = None
+        self.knows_use = False
         self._driver = driver
         self._drives = drives
         self._settings = settings
@@ -165,7 +168,7 @@ class Demoter:
             while has_more and not self._closing.is_set():
                 has_more = await self._round(drive)
         except KvorumError as error:
-            _LOG.warning("demotion failed: drive=%d: %s", drive.number, error)
+            _LOG.warning("demotion failed: directory=%s: %s", drive.directory, error)
             drive.paused_until_s = asyncio.get_running_loop().time() + _FAILED_S
         finally:
             del self._writers[drive]
@@ -183,6 +186,9 @@ class Demoter:
         slots = self._drives.slots_of(drive, asyncio.get_running_loop().time())
         if budget_bytes <= 0 or slots is None:
             return False
+        may_evict = self.knows_use or self._is_final
+        if drive.store.is_full and not may_evict:
+            return False
         share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
         size = int(min(self._settings.demote_bytes_max, share, budget_bytes))
         size = min(size, drive.store.settings.segment_bytes)  # which `reclaim` keeps free
@@ -192,7 +198,8 @@ class Demoter:
             return False
         await self._copy(batch)
         self._end_round(has_copied=True)
-        await drive.store.reclaim(partial(self._in_use, drive))
+        if may_evict:
+            await drive.store.reclaim(partial(self._in_use, drive))
         return True
 
     def _in_use(self, drive: Drive, sequences: Sequence[int], since_ms: int) -> list[int]:

@@ -27,13 +27,17 @@ class DriveList:
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "cold_drives"
 
+    def read(self) -> list[bytes] | None:
+        """Return the ids; None if there is no list."""
+        if not self._path.exists():
+            return None
+        body = read_checksummed(self._path, _LIST_MAGIC) or b""
+        return [body[at : at + _ID_BYTES] for at in range(0, len(body), _ID_BYTES)]
+
     def is_current(self, directory: Path) -> bool:
         """Return whether the blocks in a drive's directory may be restored."""
-        if not self._path.exists():
-            return True
-        body = read_checksummed(self._path, _LIST_MAGIC) or b""
-        listed = [body[at : at + _ID_BYTES] for at in range(0, len(body), _ID_BYTES)]
-        return read_checksummed(directory / _ID_FILE, _ID_MAGIC) in listed
+        listed = self.read()
+        return listed is None or read_checksummed(directory / _ID_FILE, _ID_MAGIC) in listed
 
     def save(self, ids: Iterable[bytes]) -> None:
         """Durably replace the list."""

@@ -59,6 +59,11 @@ class Drive:
     failure: str = ""
     paused_until_s: float = 0.0
 
+    @property
+    def directory(self) -> Path:
+        """Its directory."""
+        return self.store.settings.directory
+
     def handles(self, sequences: Sequence[int]) -> list[int]:
         """Return the handles of this drive's records."""
         base = self.number << _SEQUENCE_BITS
@@ -138,8 +143,9 @@ class Drives:
                 raise error
         for drive in self.all:
             if drive.failure:
-                _LOG.error("drive is unusable: drive=%d: %s", drive.number, drive.failure)
+                _LOG.error("drive is unusable: directory=%s: %s", drive.directory, drive.failure)
         try:
+            self._warn_of_missing()
             self._save_list()
         except OSError as error:
             raise InvalidArgumentError(
@@ -253,13 +259,13 @@ class Drives:
         return self.all[handle >> _SEQUENCE_BITS]
 
     async def _start(self, drive: Drive) -> InvalidArgumentError | None:
-        directory = drive.store.settings.directory
+        directory = drive.directory
         try:
             drive.store.lock()
             is_current = self._list is None or self._list.is_current(directory)
             if not is_current and (removed := await asyncio.to_thread(drive.store.remove_files)):
-                message = "emptied a drive that missed deletes: drive=%d files=%d"
-                _LOG.warning(message, drive.number, removed)
+                message = "emptied a drive that missed deletes: directory=%s files=%d"
+                _LOG.warning(message, drive.directory, removed)
             drive.id = drive_id(directory)
             await drive.store.start()
         except OSError as error:
@@ -274,6 +280,15 @@ class Drives:
             return error
         return None
 
+    def _warn_of_missing(self) -> None:
+        """An unmounted drive looks like a new one, on the file system below its mount point."""
+        listed = () if self._list is None else self._list.read() or ()
+        missing = set(listed) - {drive.id for drive in self.all}
+        for drive in self.working:
+            if missing and drive.id not in listed:
+                message = "a drive in use is gone, and this one is new; is it mounted? directory=%s"
+                _LOG.warning(message, drive.directory)
+
     def _save_list(self) -> None:
         if self._list is not None:
             self._list.save(drive.id for drive in self.working)
@@ -287,12 +302,15 @@ class Drives:
             return
         drive.failure = why
         _LOG.error(
-            "drive failed: drive=%d blocks=%d: %s", drive.number, len(drive.store.catalog), why
+            "drive failed: directory=%s blocks=%d: %s",
+            drive.directory,
+            len(drive.store.catalog),
+            why,
         )
         try:
             self._save_list()
         except OSError as error:
-            _LOG.error("cannot record the failed drive: drive=%d: %s", drive.number, error)
+            _LOG.error("cannot record the failed drive: directory=%s: %s", drive.directory, error)
         task = asyncio.get_running_loop().create_task(self._forget_all(drive), name="cold-failure")
         self._forgetting.add(task)
         task.add_done_callback(self._forgetting.discard)

@@ -105,6 +105,11 @@ class SegmentStore:
         return self.settings.bytes_max // 5
 
     @property
+    def is_full(self) -> bool:
+        """See `Compactor.is_full`."""
+        return self._compactor.is_full
+
+    @property
     def stalled_s(self) -> float:
         """See `IoThreads.stalled_s`."""
         return self._threads.stalled_s
@@ -125,8 +130,9 @@ class SegmentStore:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             is_locked = isinstance(error, BlockingIOError)
+            why = "it is not a directory" if isinstance(error, FileExistsError) else error.strerror
             raise (DirectoryInUseError if is_locked else InvalidArgumentError)(
-                f"cannot use the cold tier directory {directory}: {error.strerror}",
+                f"cannot use the cold tier directory {directory}: {why}",
                 field="cold_dir",
                 hint="it must be writable and not in use by another node",
             ) from error

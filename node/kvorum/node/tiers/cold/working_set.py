@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Sequence
 from itertools import groupby, zip_longest
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import NamespaceId
@@ -28,6 +28,8 @@ _MAGIC: Final = b"KVU1"
 _SAVE_S: Final = 300.0
 _STEP_BLOCKS: Final = 256
 _STEP_BYTES: Final = 32 << 20
+
+_Block: TypeAlias = "tuple[NamespaceId, bytes, int]"
 
 
 class WorkingSet:
@@ -45,10 +47,18 @@ class WorkingSet:
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        """Load the listed blocks, and then save the list periodically. Call after the restore."""
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="cold-in-use")
+    async def start(self) -> None:
+        """Mark the listed blocks as in use, and start to load them. Call after the restore."""
+        if self._task is not None:
+            return
+        lists = [await asyncio.to_thread(_read, drive) for drive in self._drives.working]
+        handles = [one for rank in zip_longest(*lists) for one in rank if one is not None]
+        blocks: list[_Block] = []
+        for start in range(0, len(handles), _STEP_BLOCKS):
+            blocks += self._driver.apply(MarkInUse(handles[start : start + _STEP_BLOCKS]))
+            await asyncio.sleep(0)
+        loop = asyncio.get_running_loop()
+        self._task = loop.create_task(self._run(blocks), name="cold-in-use")
 
     async def close(self) -> None:
         """Stop, and save the list unless the previous one is still being loaded."""
@@ -56,8 +66,9 @@ class WorkingSet:
         if self._task is not None:
             await self._task
 
-    async def _run(self) -> None:
-        await self._load()
+    async def _run(self, blocks: list[_Block]) -> None:
+        await self._load(blocks)
+        blocks.clear()
         while not self._closing.is_set():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SAVE_S):
@@ -71,16 +82,16 @@ class WorkingSet:
             try:
                 await asyncio.to_thread(write_checksummed, _path(drive), _MAGIC, body)
             except OSError as error:
-                _LOG.warning("cannot save the blocks in use: drive=%d: %s", drive.number, error)
+                _LOG.warning(
+                    "cannot save the blocks in use: directory=%s: %s", drive.directory, error
+                )
 
-    async def _load(self) -> None:
-        lists = [await asyncio.to_thread(_read, drive) for drive in self._drives.working]
-        handles = [one for rank in zip_longest(*lists) for one in rank if one is not None]
-        for start in range(0, len(handles), _STEP_BLOCKS):
+    async def _load(self, blocks: Sequence[_Block]) -> None:
+        for start in range(0, len(blocks), _STEP_BLOCKS):
             if self._closing.is_set():
                 return
-            blocks = self._driver.apply(MarkInUse(handles[start : start + _STEP_BLOCKS]))
-            for namespace, own in groupby(blocks, lambda block: block[0]):
+            step = blocks[start : start + _STEP_BLOCKS]
+            for namespace, own in groupby(step, lambda block: block[0]):
                 await self._load_blocks(namespace, [block[1:] for block in own])
             await asyncio.sleep(0)
 
@@ -101,7 +112,7 @@ class WorkingSet:
 
 
 def _path(drive: Drive) -> Path:
-    return drive.store.settings.directory / FILE
+    return drive.directory / FILE
 
 
 def _read(drive: Drive) -> list[int]:

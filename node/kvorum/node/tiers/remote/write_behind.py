@@ -96,7 +96,7 @@ class RemoteTier:
 
     def start(self) -> None:
         """Load the delete watermark and start the background tasks."""
-        self.watermark.choose([one.store.settings.directory for one in self._segments.working])
+        self.watermark.choose([one.directory for one in self._segments.working])
         self.watermark.start(self._driver.clock.now_ms())
         loop = asyncio.get_running_loop()
         self._tasks = [

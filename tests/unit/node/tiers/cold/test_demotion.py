@@ -160,3 +160,19 @@ async def test_blocks_in_use_return_to_the_arena_after_a_restart(tmp_path):
     assert resident == list(range(70, 80))
     assert all(map(again.is_present, range(100)))
     await again.tiers.close()
+
+
+async def test_full_disk_evicts_nothing_before_it_knows_the_blocks_in_use(tmp_path):
+    """The test's clock is behind the files' times, which must not protect the old files."""
+    tiered = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=16 * MIB)
+    await tiered.fill(range(120))
+    tiered.look_up([0])
+    await tiered.tiers.close()
+    delayed = TieringSettings(period_s=0.005, restore_after_s=0.3)
+    again = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=16 * MIB, settings=delayed)
+    for number in range(200, 280):
+        again.put(number)
+    await eventually_async(lambda: again.count("demotion_copied_blocks") == 80)
+    assert not again.is_present(1)
+    assert await again.get(0) == payload(0, SIZE)
+    await again.tiers.close()

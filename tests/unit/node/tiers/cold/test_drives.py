@@ -100,6 +100,16 @@ async def test_drive_that_was_absent_at_a_start_returns_empty(tmp_path):
     await again.tiers.close()
 
 
+async def test_directory_that_replaces_a_drive_is_named_in_a_warning(tmp_path, caplog):
+    await (await start(tmp_path, "ab")).tiers.close()
+    await (await start(tmp_path)).tiers.close()
+    assert not caplog.records
+    shutil.rmtree(tmp_path / "b")
+    await (await start(tmp_path)).tiers.close()
+    [message] = caplog.messages
+    assert message.endswith(f"is it mounted? directory={tmp_path / 'b'}")
+
+
 async def test_node_starts_without_an_unusable_drive_but_not_without_all(tmp_path):
     (tmp_path / "b").touch()
     tiered = await start(tmp_path)
