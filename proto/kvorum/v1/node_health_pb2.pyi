@@ -111,6 +111,9 @@ class RefillRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    DISK_ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    disk_room_bytes: _builtins.int
+    """What the caller's disk takes without an eviction. Limits the blocks that are not in use."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -124,10 +127,11 @@ class RefillRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         caller: _common_pb2.Answerer | None = ...,
+        disk_room_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context", "disk_room_bytes", b"disk_room_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

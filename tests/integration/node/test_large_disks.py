@@ -44,10 +44,15 @@ BLOCK_BYTES = 128 << 10
 
 @asynccontextmanager
 async def with_disk(
-    file: ClusterFile, position: int, folder: Path, incarnation: int = 1_000, memory: int = 4 * MIB
+    file: ClusterFile,
+    position: int,
+    folder: Path,
+    incarnation: int = 1_000,
+    memory: int = 4 * MIB,
+    disk_bytes: int = 256 * MIB,
 ) -> AsyncIterator[Node]:
     name = file.map.members[position].name
-    disk: dict[str, Any] = {"cold_dir": str(folder / name), "cold_max": 256 * MIB}
+    disk: dict[str, Any] = {"cold_dir": str(folder / name), "cold_max": disk_bytes}
     settings = {"memory": memory, "eviction": "radix-lru", "repair_s": 0.5, **disk}
     async with running(file, [name], incarnation=incarnation, **settings) as [node]:
         yield node
@@ -66,7 +71,7 @@ async def fill(node: Node, *peers: Node) -> list[Part]:
             await caller.put([one])
             for holder in (node, *peers) if stored % 4 == 0 else ():
                 await eventually_async(
-                    lambda at=holder: counter(at, "cold_records"),
+                    lambda at=holder: counter(at, "cold_demotion_copied_blocks"),
                     holds=lambda records, wanted=stored - 16: records >= wanted,
                 )
     assert len(await held(node, parts)) == BLOCKS
@@ -220,3 +225,21 @@ async def test_a_restarted_node_receives_no_block_that_its_disk_has(tmp_path: Pa
             await becomes_ready(second)
             assert len(await held(second, parts)) == BLOCKS
             assert await counter(second, "replica_blocks") == 0
+
+
+async def test_a_full_disk_is_not_refilled_with_the_blocks_that_it_evicted(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    file = with_namespace(local_file(2), 2)
+    async with with_disk(file, 0, tmp_path) as first:
+        async with with_disk(file, 1, tmp_path, disk_bytes=12 * MIB) as second:
+            await becomes_ready(second)
+            parts = await fill(first, second)
+            await comes_to_hold(second, parts[-8:], 8)
+        caplog.clear()
+        async with with_disk(file, 1, tmp_path, 2_000, disk_bytes=12 * MIB) as second:
+            sent = f"refill sent: peer={file.map.members[1].name}"
+            await eventually_async(lambda: sent in caplog.text, deadline_s=TIMEOUT_S)
+            assert f"{sent} blocks=0" in caplog.text
+            assert not await held(second, parts[:16])

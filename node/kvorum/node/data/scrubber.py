@@ -27,6 +27,8 @@ PASS_INTERVAL_S: Final = 1_800.0
 """Delay before the first pass and between passes."""
 STEP_BYTES: Final = 1 << 20
 """Bytes verified per event-loop turn, about 0.1 ms; a larger block takes one turn."""
+_DISK_READ_BYTES_MIN: Final = 64 << 10
+"""What a smaller disk read counts as. Millions of small blocks would otherwise occupy a core."""
 _FAILED_S: Final = 1.0
 
 
@@ -74,7 +76,8 @@ class Scrubber:
             if self._tiers is not None:
                 wrong += await self._tiers.scrub(scrub.copies)
             size = sum(part.size for parts in scrub.hot for part in parts)
-            size += sum(sum(map(sum, copy.block.frame_sizes)) for copy in scrub.copies)
+            for copy in scrub.copies:
+                size += max(sum(map(sum, copy.block.frame_sizes)), _DISK_READ_BYTES_MIN)
             await self._sleep(limiter.reserve(size, time.monotonic()))
             position = scrub.position
             if not position:

@@ -103,6 +103,11 @@ def plan_sketches(
         yield SketchRequest(tuple(slot for members in batch for slot in members), width)
 
 
+def count_fitting(blocks: Sequence[Replicate], room_bytes: int) -> int:
+    """Return how many of the leading blocks fit in `room_bytes`."""
+    return bisect_right(list(accumulate(block.size_bytes for block in blocks)), room_bytes)
+
+
 class ReplicaComparer:
     """Compares this node with one peer, over a dedicated channel."""
 
@@ -154,12 +159,11 @@ class ReplicaComparer:
             if not is_limited:
                 yield found
                 continue
-            totals = list(accumulate(block.size_bytes for block in found))
-            count = bisect_right(totals, room_bytes)
+            count = count_fitting(found, room_bytes)
             yield found[:count]
             if count < len(found):
                 return
-            room_bytes -= totals[-1] if totals else 0
+            room_bytes -= sum(block.size_bytes for block in found)
 
     async def _find_missing(
         self, namespace: NamespaceId, slots: Collection[int], theirs: NamespaceDigest, *, aged: bool

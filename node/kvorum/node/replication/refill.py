@@ -5,7 +5,8 @@ periodic repair it runs at once, includes old blocks, ignores how full the peer 
 acknowledgements. `Refill` runs on a node that has just started and tracks its peers' backfills.
 
 A node with a disk sends its blocks in use first, and neither readiness nor a drain waits for the
-others: a restart does not lose them.
+others: a restart does not lose them. They are sent only as far as the peer's disk has room, since a
+full disk lacks mostly the old blocks that it has evicted.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord, Replicate
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import is_spread
-from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
+from kvorum.node.replication.comparison import CALL_S, ReplicaComparer, count_fitting
 from kvorum.node.replication.holding import HeldBlocks, HoldRequester
 from kvorum.node.replication.in_use import InUseComparer
 from kvorum.node.replication.replicator import Replicator
@@ -58,11 +59,13 @@ class Transfer:
 
     Attributes:
         incarnation: the run of the peer that it is for.
+        room_bytes: what the peer's disk still takes without an eviction.
         unsent: found missing and not queued yet.
         done: set when the peer has all that its readiness waits for.
     """
 
     incarnation: int = 0
+    room_bytes: int = 0
     sent: int = 0
     unsent: int = 0
     done: asyncio.Event = field(default_factory=asyncio.Event)
@@ -104,13 +107,13 @@ class Backfill:
         """Blocks that restarted peers are known to lack and that are not queued yet."""
         return sum(transfer.unsent for transfer in self._refills.values())
 
-    async def refill(self, peer: str, incarnation: int) -> Transfer:
+    async def refill(self, peer: str, incarnation: int, room_bytes: int) -> Transfer:
         """Start refilling an incarnation of a peer, once; wait briefly and return the progress."""
         transfer = self._refills.get(peer) or Transfer()
         if self._throttle is None or peer not in self._streams:
             transfer.done.set()
         elif transfer.incarnation != incarnation:
-            transfer = self._refills[peer] = Transfer(incarnation)
+            transfer = self._refills[peer] = Transfer(incarnation, room_bytes)
             self._requested[peer].set()
         await wait_for_event(transfer.done, _RESPONSE_WAIT_S)
         return transfer
@@ -228,7 +231,7 @@ class Backfill:
     ) -> int:
         """Send a peer what it lacks in the wanted slots; return the entries that it did not store.
 
-        Blocks that are only on disk and not in use are sent only with `whole_disk`.
+        Blocks that are only on disk and not in use are sent only with `whole_disk`, while they fit.
 
         Raises:
             KvorumError: the comparison failed or the stream is broken.
@@ -237,6 +240,8 @@ class Backfill:
         await _wait_connected(stream)
         lost = queue.overflowed + queue.refused
         for record in list(filter(is_spread, self._driver.records())):
+            if whole_disk and transfer.room_bytes <= 0:
+                break
             slots = _slots(len(self._streams) + 1, record, wanted)
             # Migration fills incoming slots.
             slots = [slot for slot in slots if self._served_slots.map.shard_of(slot) == shard]
@@ -245,7 +250,11 @@ class Backfill:
             else:
                 missing = self._comparers[name].missing(record.id, slots, releasing=True)
             async for found in missing:
-                await self._queue(stream, found, transfer)
+                count = count_fitting(found, transfer.room_bytes) if whole_disk else len(found)
+                await self._queue(stream, found[:count], transfer)
+                if count < len(found):
+                    transfer.room_bytes = 0
+                    break
         await stream.wait_acknowledged()
         return queue.overflowed + queue.refused - lost
 
@@ -258,6 +267,7 @@ class Backfill:
             stream.require_connected()
             await self._throttle.offer(stream, block)
             transfer.sent, transfer.unsent = transfer.sent + 1, transfer.unsent - 1
+            transfer.room_bytes -= block.size_bytes
 
 
 def _homes(
@@ -337,11 +347,12 @@ class Refill:
             node_health_pb2_grpc.NodeHealthServiceStub(self._channels.open(peer))
         )
         while True:
-            request = node_health_pb2.RefillRequest(
-                context=request_context(self._lifecycle.identity.map_digest),
-                caller=self._lifecycle.answerer(),
-            )
             try:
+                request = node_health_pb2.RefillRequest(
+                    context=request_context(self._lifecycle.identity.map_digest),
+                    caller=self._lifecycle.answerer(),
+                    disk_room_bytes=await self._disk_room_bytes(),
+                )
                 with rpc_errors(peer.name):
                     response = await stub.Refill(
                         request, timeout=CALL_S, metadata=self._channels.metadata
@@ -358,6 +369,11 @@ class Refill:
             is_waiting = self._keep_waiting(peer.name, STALL_S)
             await asyncio.sleep(_RETRY_S if is_waiting else self._config.heartbeat_s)
         self.pending.pop(peer.name, None)
+
+    async def _disk_room_bytes(self) -> int:
+        if not self._config.cold_dir:
+            return 0
+        return (await self._driver.status()).counters.get("cold_room_bytes", 0)
 
     async def _wait_for_repair(self, peer: Member) -> None:
         """Wait for the periodic repair of a peer whose release has no `Refill`.

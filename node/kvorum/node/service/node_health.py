@@ -51,7 +51,9 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
         """Send a restarted peer its copies."""
         self._node.authorizer.peer(request.context, context)
         name = self._current_peer(request.caller)
-        transfer = await self._monitor.backfill.refill(name, request.caller.incarnation)
+        transfer = await self._monitor.backfill.refill(
+            name, request.caller.incarnation, request.disk_room_bytes
+        )
         return node_health_pb2.RefillResponse(
             done=transfer.done.is_set(), sent_blocks=transfer.sent
         )

@@ -94,9 +94,19 @@ class Compactor:
     @property
     def is_full(self) -> bool:
         """Whether too little is free for a round of writes, and for the copies out of one file."""
+        return self._free_bytes < 0
+
+    @property
+    def room_bytes(self) -> int:
+        """What can be written without an eviction; 0 if less than an eviction may have freed."""
+        free_bytes = self._free_bytes
+        return free_bytes if free_bytes > self._settings.bytes_max // 10 else 0
+
+    @property
+    def _free_bytes(self) -> int:
         settings = self._settings
         spare_bytes = min(2 * settings.segment_bytes, settings.bytes_max // 4)
-        return self._retention.catalog.file_bytes + spare_bytes > settings.bytes_max
+        return settings.bytes_max - spare_bytes - self._retention.catalog.file_bytes
 
     async def _evict_until_room(self, in_use: InUse, now_ms: int) -> None:
         catalog = self._retention.catalog

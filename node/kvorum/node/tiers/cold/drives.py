@@ -242,6 +242,7 @@ class Drives:
             "drives": len(self.all),
             "failed_drives": len(self.all) - self.usable,
             "capacity_bytes": sum(drive.store.settings.bytes_max for drive in self.working),
+            "room_bytes": sum(drive.store.room_bytes for drive in self.working),
             "records": sum(map(len, catalogs)),
             "segments": sum(len(one.segments) for one in catalogs),
             "file_bytes": sum(one.file_bytes for one in catalogs),

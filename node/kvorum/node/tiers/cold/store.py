@@ -110,6 +110,11 @@ class SegmentStore:
         return self._compactor.is_full
 
     @property
+    def room_bytes(self) -> int:
+        """See `Compactor.room_bytes`."""
+        return self._compactor.room_bytes
+
+    @property
     def stalled_s(self) -> float:
         """See `IoThreads.stalled_s`."""
         return self._threads.stalled_s
