@@ -357,4 +357,7 @@ def divide_quota(directories: Sequence[Path], bytes_max: int) -> list[int]:
     sizes = {path: size // sharers[device] for path, (device, size) in found.items() if size}
     average = sum(sizes.values()) // len(sizes) if sizes else 1
     weights = [sizes.get(directory, average) for directory in directories]
+    if len(sizes) == len(directories) and bytes_max > sum(weights):
+        message = "cold_max exceeds the drives, so blocks in use may be evicted: %d > %d bytes"
+        _LOG.warning(message, bytes_max, sum(weights))
     return [bytes_max * weight // sum(weights) for weight in weights]

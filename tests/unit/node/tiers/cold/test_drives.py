@@ -164,3 +164,10 @@ def test_quota_is_divided_by_the_sizes_of_the_file_systems(tmp_path):
     sizes = [shutil.disk_usage(path).total for path in (tmp_path, "/dev/shm")]  # noqa: S108
     shares = divide_quota([tmp_path / "a", Path("/dev/shm")], sum(sizes))  # noqa: S108
     assert shares == sizes or tmp_path.is_relative_to("/dev/shm")  # noqa: S108
+
+
+def test_cold_max_beyond_the_file_system_is_reported(tmp_path, caplog):
+    divide_quota([tmp_path], 1 << 20)
+    assert not caplog.records
+    assert divide_quota([tmp_path], 1 << 60) == [1 << 60]
+    assert "cold_max exceeds the drives" in caplog.text
