@@ -243,3 +243,22 @@ async def test_a_full_disk_is_not_refilled_with_the_blocks_that_it_evicted(
             await eventually_async(lambda: sent in caplog.text, deadline_s=TIMEOUT_S)
             assert f"{sent} blocks=0" in caplog.text
             assert not await held(second, parts[:16])
+
+
+async def test_repair_reaches_a_member_with_a_full_arena_and_room_on_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = with_namespace(local_file(2), 2)
+    async with with_disk(file, 0, tmp_path) as first, with_disk(file, 1, tmp_path) as second:
+        await becomes_ready(first)
+        await becomes_ready(second)
+        await fill(first, second)
+        missed = [part(bytes([number]) * BLOCK_BYTES) for number in range(200, 212)]
+        with monkeypatch.context() as patched:
+            stream = first._replicator.streams[file.map.members[1].name]
+            patched.setattr(stream, "offer", lambda _: None)
+            async with Caller(first.address) as caller:
+                await caller.put(missed)
+            await asyncio.sleep(0.2)
+            assert not await held(second, missed)
+        await comes_to_hold(second, missed, len(missed))

@@ -66,6 +66,11 @@ class AdaptiveRate:
         wanted = self._next_rate(span_s, delay_s, is_working=is_working)
         self.bytes_per_s = max(wanted, self._bytes_per_s_min)
 
+    def back_off(self, bytes_per_s: float) -> None:
+        """Allow half of a rate that was too high for another reason than the delay."""
+        lowered = min(bytes_per_s, self.achieved_bytes_per_s) * _DECREASE_MIN
+        self.bytes_per_s = max(lowered, self._bytes_per_s_min)
+
     def _next_rate(self, span_s: float, delay_s: float, *, is_working: bool) -> float:
         ceiling = _HEADROOM * self.achieved_bytes_per_s
         if self._idle_s >= IDLE_S:

@@ -50,7 +50,7 @@ from kvorum.node.engine.events import (
     Tick,
 )
 from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.cluster import Invalidate
+from kvorum.node.engine.events.cluster import GetDigest, Invalidate, NamespaceDigest
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
@@ -227,11 +227,14 @@ class DataProcess:
         return {
             GetStatus: lambda _: self._status(),
             GetTimings: lambda _: DataTimings(
-                time.process_time(), {} if self._bulk is None else self._bulk.durations()
+                time.process_time(),
+                {} if self._bulk is None else self._bulk.durations(),
+                is_disk_behind=self._tiers is not None and self._tiers.is_behind,
             ),
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
             FlushCold: self._flush_cold,
+            GetDigest: self._digest,
             TakeSnapshot: self._snapshot,
             PullReplicas: self._puller.pull,
             WritePayloads: self._write_payloads,
@@ -302,6 +305,10 @@ class DataProcess:
     def _respond_to_call(self, output: CallOutput) -> None:
         if self._relay is not None:
             self._relay.respond(output)
+
+    def _digest(self, request: GetDigest) -> NamespaceDigest:
+        room_bytes = 0 if self._tiers is None else self._tiers.repair_room_bytes
+        return self._driver.apply(GetDigest(request.namespace, room_bytes))
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:

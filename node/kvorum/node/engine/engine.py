@@ -118,6 +118,14 @@ class Engine:
         return self._state.store.blocks - len(self._state.store.copies)
 
     @property
+    def unwritten_share(self) -> float:
+        """The share of the arena that has no cold copy, if all blocks had the same size."""
+        store, capacity_bytes = self._state.store, self.settings.capacity_bytes
+        resident = store.blocks - store.copies.cold_blocks
+        used_share = 1 - self.free_bytes / capacity_bytes
+        return used_share * self.unwritten_blocks / max(resident, 1)
+
+    @property
     def free_bytes(self) -> int:
         """Arena bytes that are not allocated."""
         return self._state.parts.allocator.free_bytes

@@ -12,10 +12,14 @@ from kvorum.node.engine.events import Miss, NamespaceId
 
 @dataclass(frozen=True, slots=True)
 class DataTimings:
-    """The data process's CPU time, and the durations of its bulk requests by operation."""
+    """The data process's CPU time, and the durations of its bulk requests by operation.
+
+    `is_disk_behind` is `Tiers.is_behind`.
+    """
 
     cpu_s: float
     requests: Mapping[str, Histogram]
+    is_disk_behind: bool = False
 
 
 @dataclass(slots=True)

@@ -51,7 +51,7 @@ class MigrationHost:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.streams.run(), name="migration streams")
             if self._monitor is not None:
-                adapting = self.throttle.run(self._monitor.delays, self._monitor.requests)
+                adapting = self.throttle.run(self._monitor.delays, self._monitor.client_load)
                 group.create_task(adapting, name="throttle")
             group.create_task(self._coordinator.run(), name="migration coordinator")
             group.create_task(self._cleanup.run(), name="orphan cleanup")

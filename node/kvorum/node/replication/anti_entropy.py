@@ -36,6 +36,8 @@ _LOG: Final = logging.getLogger(__name__)
 _EVENTUAL: Final = 1
 _ABSENCE_CHECK_S: Final = 0.5
 """Longest interval between checks for absent members."""
+_DISK_REST_RATIO: Final = 19
+"""A disk has millions of blocks, so comparing it with a peer's gets a twentieth of the time."""
 
 
 class AntiEntropy:
@@ -72,6 +74,8 @@ class AntiEntropy:
             for stream, comparer in self._peers
         }
         self._repaired = dict.fromkeys(replicator.streams, 0)
+        self._rest_ratio = _DISK_REST_RATIO if config.cold_dir else 0
+        self._rest_until_s: dict[str, float] = {}
         own = lifecycle.identity.member
         self._handoff = (
             None
@@ -103,6 +107,7 @@ class AntiEntropy:
             absent = self._absences.refresh()
             if absent and absent != known:
                 _LOG.info("re-replicating for absent members: %s", ", ".join(sorted(absent)))
+                self._rest_until_s.clear()
                 self._absence_found.set()
             known = absent
 
@@ -138,7 +143,10 @@ class AntiEntropy:
         self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
     ) -> None:
         """Send one peer the blocks that it lacks."""
-        lost = _lost(stream)
+        loop, name = asyncio.get_running_loop(), stream.peer.name
+        if loop.time() < self._rest_until_s.get(name, 0.0):
+            return
+        lost, comparing_s = _lost(stream), 0.0
         comparer.pins.retain([record.id for record in self._driver.records()])
         for record in self._driver.records():
             if not is_spread(record):
@@ -150,15 +158,18 @@ class AntiEntropy:
             queued_since_ms = now_ms - stream.queue.lag(now_ms).ms
             count, slots = 0, self._shared_slots(stream, record)
             with _unless_deleted(record):
+                resumed_s = loop.time()
                 async for found in comparer.missing(record.id, slots, periodic=True):
+                    comparing_s += loop.time() - resumed_s
                     for block in found:
                         if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
                             await throttle.offer(stream, block)
                             count += 1
+                    resumed_s = loop.time()
             if count:
-                name = stream.peer.name
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
-        self._repaired[stream.peer.name] = lost
+        self._repaired[name] = lost
+        self._rest_until_s[name] = loop.time() + self._rest_ratio * comparing_s
 
     async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""

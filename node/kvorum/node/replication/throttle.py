@@ -134,26 +134,27 @@ class NodeThrottle:
         }
 
     async def run(
-        self, delays: Histogram, count_requests: Callable[[], Awaitable[int]]
+        self, delays: Histogram, client_load: Callable[[], Awaitable[tuple[int, bool]]]
     ) -> NoReturn:
         """Observe the node until cancelled, so that its usual delay is known before a transfer.
 
         Args:
             delays: how late the node's probes have completed so far.
-            count_requests: returns the number of clients' requests so far.
+            client_load: returns the clients' requests so far, and whether the disk is far behind.
         """
         loop = asyncio.get_running_loop()
         before_s, requests_before, probes_before, sum_before_s = loop.time(), 0, 0, 0.0
         while True:
             await asyncio.sleep(INTERVAL_S)
             try:
-                requests = await count_requests()
+                requests, is_disk_behind = await client_load()
             except KvorumError as error:
                 _LOG.debug("throttle not updated: %s", error)
                 continue
             now_s, probes = loop.time(), sum(delays.counts)
             if probes == probes_before:
                 continue
+            rate_before = self._rate.bytes_per_s
             self._rate.observe(
                 now_s - before_s,
                 requests - requests_before,
@@ -161,6 +162,8 @@ class NodeThrottle:
                 max(self._sent_bytes, self._received_bytes),
                 is_working=now_s < self._working_until_s,
             )
+            if is_disk_behind and self._received_bytes:  # they would be evicted unwritten
+                self._rate.back_off(rate_before)
             before_s, requests_before = now_s, requests
             probes_before, sum_before_s = probes, delays.sum_s
             self._sent_bytes = self._received_bytes = 0

@@ -81,15 +81,16 @@ class Monitor:
             group.create_task(self._sample(), name="sample")
             group.create_task(self._record_namespaces(), name="record namespaces")
 
-    async def requests(self) -> int:
-        """Return the number of clients' data requests so far.
+    async def client_load(self) -> tuple[int, bool]:
+        """Return the number of clients' data requests so far, and whether the disk is far behind.
 
         Raises:
             KvorumError: the data process did not respond.
         """
         timings = await self._driver.apply(GetTimings())
         timed = (*timings.requests.values(), *self._calls.durations.values())
-        return sum(sum(one.counts) for one in (*timed, self._calls.resp.durations))
+        requests = sum(sum(one.counts) for one in (*timed, self._calls.resp.durations))
+        return requests, timings.is_disk_behind
 
     async def _probe(self) -> NoReturn:
         """Time a round trip to the data process on a fixed schedule.

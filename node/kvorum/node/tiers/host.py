@@ -58,6 +58,7 @@ _MISSED_MAX: Final = 16
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 0.5
+_BACKLOG_SHARE_MAX: Final = 0.5
 _DRIVE_BYTES_MIN: Final = 4 << 20
 _REQUESTED_BYTES: Final = 16 << 20
 
@@ -123,6 +124,20 @@ class Tiers:
     def directories(self) -> list[Path]:
         """The directories of the drives that work."""
         return [drive.directory for drive in self._drives.working]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the drives are writing, but so far behind that unwritten blocks may be lost."""
+        return self.demoter.is_writing and self._has_large_backlog
+
+    @property
+    def repair_room_bytes(self) -> int:
+        """What the drives take without an eviction; 0 while they do not keep up with the stores."""
+        return 0 if self._has_large_backlog else self._drives.room_bytes
+
+    @property
+    def _has_large_backlog(self) -> bool:
+        return self._driver.engine.unwritten_share > _BACKLOG_SHARE_MAX
 
     async def start(self) -> None:
         """Lock the directories and start; existing blocks are restored as their namespaces appear.

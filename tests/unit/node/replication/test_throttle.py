@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import UnavailableError
+from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import NamespaceId, Replicate
@@ -133,3 +134,24 @@ async def test_a_receiver_divides_its_rate_among_the_senders(monkeypatch):
     paces = [node.pace(shard_pb2.GetPaceRequest(sender=name)) for name in "bbc"]
     assert [IDLE_BYTES_PER_S // one.bytes_per_s for one in paces] == [1, 1, 2]
     assert [one.share for one in paces] == [1, 1, 1]
+
+
+def test_a_receiver_slows_its_senders_to_the_rate_of_its_disk(monkeypatch):
+    """Method: a model of a 64 GiB arena whose disk writes 2 GiB/s, behind a link of 10 GiB/s."""
+    node, delays, arena, backlogs = node_throttle(monkeypatch, None), Histogram(), 64 << 30, [0]
+
+    async def client_load():
+        delays.observe(0.001)
+        return 0, backlogs[-1] > arena / 2
+
+    async def receive():
+        adapting, size = asyncio.create_task(node.run(delays, client_load)), 0
+        for _ in range(3_000):
+            size = min(node.accept("b", size), 10 << 30) // 10
+            backlogs.append(max(backlogs[-1] + size - (2 << 30) // 10, 0))
+            await asyncio.sleep(0.1)
+        adapting.cancel()
+
+    virtual.run(receive())
+    assert max(backlogs) < arena, "unwritten blocks were evicted"
+    assert min(backlogs[100:]) > 0, "the disk was idle"

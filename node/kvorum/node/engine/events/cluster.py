@@ -55,9 +55,9 @@ class NamespaceDigest(NamedTuple):
     Attributes:
         sums: one per bucket; equal sums imply equal blocks.
         blocks: number of blocks.
-        has_room: whether blocks can be added without eviction. If not, missing blocks may have been
-            evicted and would be again.
-        room_bytes: with `has_room`, how much fits in the arena and in the quotas; 0 if unknown.
+        has_room: whether blocks can be added without losing others. If not, missing blocks may have
+            been evicted and would be again.
+        room_bytes: with `has_room`, how much can be added; 0 if unknown.
     """
 
     sums: tuple[int, ...]
@@ -68,9 +68,10 @@ class NamespaceDigest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GetDigest(Event[NamespaceDigest]):
-    """Return the digest of a namespace."""
+    """Return the digest of a namespace. `disk_room_bytes` is what the cold tier can take now."""
 
     namespace: NamespaceId
+    disk_room_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,7 @@ from kvorum.node.engine.state import State
 
 _REPAIR_USAGE_PERCENT: Final = 90
 """Usage of the arena, the index and each quota up to which a node accepts repair."""
+_REPAIR_SHARES: Final = 4
 
 
 class MigrationHandler:
@@ -157,13 +158,13 @@ class AntiEntropyHandler:
     def digest(self, event: GetDigest) -> NamespaceDigest:
         """Return the digest of a namespace."""
         namespace = self._namespaces.get(event.namespace)
-        room_bytes = self._room_bytes(namespace)
+        room_bytes = self._room_bytes(namespace, event.disk_room_bytes)
         return NamespaceDigest(
             tuple(namespace.sums.buckets), len(namespace.rows), room_bytes > 0, room_bytes
         )
 
-    def _room_bytes(self, namespace: Namespace) -> int:
-        """Return how much repair may add; 0 near any limit that makes this node evict."""
+    def _room_bytes(self, namespace: Namespace, disk_room_bytes: int) -> int:
+        """Return how much repair may add; 0 near any limit that makes this node lose blocks."""
         if _is_full(self._reservations.index_bytes_total, self._index_bytes_max):
             return 0
         usages = [
@@ -171,7 +172,10 @@ class AntiEntropyHandler:
             for quota in self._reservations.quotas.of(namespace)
         ]
         usages.append((self._parts.allocator.used_bytes, self._capacity_bytes))
-        return min(0 if _is_full(used, limit) else limit - used for used, limit in usages)
+        in_memory = min(0 if _is_full(used, limit) else limit - used for used, limit in usages)
+        # Blocks reach the disk through memory, so a round must not displace its own blocks.
+        through_memory = min(limit for _, limit in usages) // _REPAIR_SHARES
+        return max(in_memory, min(disk_room_bytes, through_memory))
 
     def sketch(self, event: GetSketch) -> bytes:
         """Return a sketch of some slots."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     BeginDemote,
@@ -25,6 +23,7 @@ from kvorum.node.engine.events import (
     SetCold,
 )
 from kvorum.node.engine.events.tiers import ListInUse
+from kvorum.node.runtime import wait_for_event
 from kvorum.node.tiers.cold.drives import Drive, Drives
 from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.settings import TieringSettings
@@ -33,7 +32,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _DAY_S: Final = 86_400
 _BURSTS_PER_DAY: Final = 24
-_IDLE_S_MAX: Final = 0.25
+_RETRY_S: Final = 0.25
 _FAILED_S: Final = 2.0
 _ROUND_BLOCKS: Final = 256
 _ARENA_SHARES: Final = 8
@@ -101,6 +100,11 @@ class Demoter:
         """Whether the daily budget allows no write now."""
         return self._budget_bytes() <= 0
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether any drive has a round in progress."""
+        return bool(self._writers)
+
     def start(self) -> None:
         """Start to look for unwritten blocks."""
         self._poller = asyncio.get_running_loop().create_task(self._poll(), name="cold-demotion")
@@ -141,17 +145,16 @@ class Demoter:
         return await self._copy(self._driver.apply(request))
 
     async def _poll(self) -> None:
-        idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
-        copied = 0
+        loop = asyncio.get_running_loop()
+        backlog, retry_s = 0, 0.0
         while not self._closing.is_set():
-            self._drives.fail_stalled()
-            self._start_writers()
-            if self.counters.copied_blocks != copied:
-                copied = self.counters.copied_blocks
-                idle.reset()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(idle.next_s()):
-                    await self._closing.wait()
+            # An unchanged backlog is mostly blocks that cannot be written, so it is scanned rarely.
+            if self._driver.engine.unwritten_blocks != backlog or loop.time() >= retry_s:
+                backlog = self._driver.engine.unwritten_blocks
+                retry_s = loop.time() + _RETRY_S
+                self._drives.fail_stalled()
+                self._start_writers()
+            await wait_for_event(self._closing, min(self._settings.period_s, _RETRY_S))
 
     def _start_writers(self) -> None:
         if not self._driver.engine.unwritten_blocks or self._closing.is_set():

@@ -116,6 +116,11 @@ class Drives:
         return [drive for drive in self.all if not drive.failure]
 
     @property
+    def room_bytes(self) -> int:
+        """What can be written without an eviction."""
+        return sum(drive.store.room_bytes for drive in self.working)
+
+    @property
     def usable(self) -> int:
         """Number of drives that have not failed."""
         return len(self.working)
@@ -242,7 +247,7 @@ class Drives:
             "drives": len(self.all),
             "failed_drives": len(self.all) - self.usable,
             "capacity_bytes": sum(drive.store.settings.bytes_max for drive in self.working),
-            "room_bytes": sum(drive.store.room_bytes for drive in self.working),
+            "room_bytes": self.room_bytes,
             "records": sum(map(len, catalogs)),
             "segments": sum(len(one.segments) for one in catalogs),
             "file_bytes": sum(one.file_bytes for one in catalogs),

@@ -176,3 +176,16 @@ async def test_full_disk_evicts_nothing_before_it_knows_the_blocks_in_use(tmp_pa
     assert not again.is_present(1)
     assert await again.get(0) == payload(0, SIZE)
     await again.tiers.close()
+
+
+async def test_disk_that_does_not_keep_up_takes_no_repair(tmp_path):
+    tiered = await open_tiered(tmp_path)
+    await tiered.fill(range(60))
+    assert tiered.tiers.repair_room_bytes > 32 * MIB
+    for number in range(100, 130):
+        tiered.put(number)
+    tiered.tiers.next_round()
+    assert (tiered.tiers.is_behind, tiered.tiers.repair_room_bytes) == (True, 0)
+    await tiered.copied()
+    assert not tiered.tiers.is_behind
+    await tiered.tiers.close()
