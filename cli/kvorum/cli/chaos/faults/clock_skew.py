@@ -1,17 +1,20 @@
 """Runs a Python module with a wall clock offset that another process controls.
 
 `python -m kvorum.cli.chaos.faults.clock_skew FILE python -m MODULE ARGUMENT...` runs the module in
-this process. `ClockOffset` writes the current offset to the file. C libraries read the true time.
+this process. `ClockOffset` writes the current offset to the file. C libraries read the true time,
+and so does gRPC, whose Python layer compares its deadlines with those of its C core.
 """
 
 from __future__ import annotations
 
+import importlib
 import mmap
 import runpy
 import struct
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 _FIELDS: Final = struct.Struct("=2q")
@@ -45,6 +48,15 @@ class ClockOffset:
         return int(skew_ns)
 
 
+def _keep_true_time_in_grpc() -> None:
+    """A real skew moves both of gRPC's layers. With one moved, every incoming call has expired."""
+    importlib.import_module("grpc.aio")
+    true_time = SimpleNamespace(**vars(time))
+    for name, module in sys.modules.items():
+        if name.startswith("grpc.") and vars(module).get("time") is time:
+            vars(module)["time"] = true_time
+
+
 def main() -> None:
     """Run a module with a skewed clock."""
     _, file, _python, _flag, module, *arguments = sys.argv
@@ -53,6 +65,7 @@ def main() -> None:
     def time_ns() -> int:
         return true_ns() + clock.skew_ns()
 
+    _keep_true_time_in_grpc()
     time.time_ns = time_ns
     time.time = lambda: time_ns() / 1e9
     sys.argv = [module, *arguments]

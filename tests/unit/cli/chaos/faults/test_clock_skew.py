@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import grpc
+
 from kvorum.cli.chaos.faults.clock_skew import ClockOffset
 
 PROGRAM = """
@@ -46,3 +48,35 @@ def test_offset_skews_only_the_wall_clock_until_it_is_reset(tmp_path: Path) -> N
         clock.set_offset(0.0)
         assert skews() == [0, 0, 0]
         process.stdin.close()
+
+
+SERVER = """
+import asyncio, sys, grpc
+
+async def remaining(request, context):
+    return str(context.time_remaining()).encode()
+
+async def main():
+    server, methods = grpc.aio.server(), {"Get": grpc.unary_unary_rpc_method_handler(remaining)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Time", methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    print(port, flush=True)
+    await asyncio.to_thread(sys.stdin.read)
+    await server.stop(None)
+
+asyncio.run(main())
+"""
+
+
+def test_incoming_grpc_calls_keep_their_deadline(tmp_path):
+    (tmp_path / "server.py").write_text(SERVER)
+    clock = ClockOffset(tmp_path / "dial", create=True)
+    clock.set_offset(3_600.0)
+    runner = [sys.executable, "-m", "kvorum.cli.chaos.faults.clock_skew", str(clock.path)]
+    command, pipe = [*runner, sys.executable, "-m", "server"], subprocess.PIPE
+    with (
+        subprocess.Popen(command, cwd=tmp_path, stdin=pipe, stdout=pipe) as process,
+        grpc.insecure_channel(f"127.0.0.1:{int(process.stdout.readline())}") as channel,
+    ):
+        assert float(channel.unary_unary("/Time/Get")(b"", timeout=600)) > 0
