@@ -152,6 +152,10 @@ def test_slot_migrates_with_its_blocks_and_values(tmp_path: Path) -> None:
 async def test_a_fetch_follows_the_throttle_while_it_waits(tmp_path: Path) -> None:
     """Method: one batch, whose wait outlasts the call unless the rate is read a third time."""
     rates = [1 << 30, 4, 4]
+    throttle = SimpleNamespace(
+        accept=lambda _, size_bytes=0: 0 if size_bytes else rates.pop(),
+        record_migration=lambda _: None,
+    )
     async with (
         Zones(tmp_path / "source") as source,
         Zones(tmp_path / "target", shard=1, slots=()) as target,
@@ -162,7 +166,7 @@ async def test_a_fetch_follows_the_throttle_while_it_waits(tmp_path: Path) -> No
         service = PassageService(
             cast("Any", SimpleNamespace(peer=lambda *_: None)),
             cast("Any", target[0]),
-            cast("Any", SimpleNamespace(rate=lambda _: rates.pop())),
+            cast("Any", throttle),
         )
         request = strong_pb2.FetchSlotsRequest(slots=[SLOT], bytes_per_s=1 << 30)
         response = await service.FetchSlots(request, cast("Any", None))

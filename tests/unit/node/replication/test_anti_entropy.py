@@ -50,7 +50,7 @@ async def repairing(
     gone = SimpleNamespace(id=DELETED, deleted=False, policy=Policy(2))
     limits: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
     made = partial(AntiEntropy, zone_copies=None)(
-        cast("Any", SimpleNamespace(repair_s=repair_s)),
+        cast("Any", SimpleNamespace(repair_s=repair_s, cold_dir="")),
         cast(
             "Any",
             SimpleNamespace(

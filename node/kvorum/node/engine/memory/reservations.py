@@ -439,8 +439,12 @@ class Reservations:
         self._check_staged(self._settings.staged_bytes_max // 8)
 
     def check_index(self, need: int) -> None:
-        """Raise `OverloadedError` unless `need` more bytes of index memory fit."""
-        if self.index_bytes_total + need > self._settings.index_bytes_max:
+        """Raise `OverloadedError` unless restored blocks with `need` bytes of index memory fit.
+
+        Their cold copies do not count. They did not up to release 0.3, whose disks must open whole.
+        """
+        copies = len(self._store.copies) * COPY_INDEX_BYTES
+        if self.index_bytes_total - copies + need > self._settings.index_bytes_max:
             raise self._index_full()
 
     def unstage(self, namespace: Namespace, staged: Iterable[int]) -> None:
@@ -494,7 +498,8 @@ class Reservations:
                 self._evict(victim)
 
     def _evict_for_index(self, need: int) -> None:
-        limit = self._settings.index_bytes_max
+        # After a restore the index may be far above its limit, so each store lowers it by a step.
+        limit = max(self._settings.index_bytes_max, self.index_bytes_total - 2 * need)
         victims = self._victims(None)
         while self.index_bytes_total + need > limit:
             if self._sweeper.reclaim(_RECLAIM_STEP):

@@ -276,8 +276,10 @@ def test_index_limit_also_bounds_cold_blocks() -> None:
     put(other, "chat", "q")
     snapshot = other.snapshot(SPACE, key_of("q"), 0)
     assert isinstance(snapshot, Snapshot)
+    full = engine_of(2, index_bytes_max=index_bytes(1))
+    put(full, "chat", "p")
     with pytest.raises(OverloadedError):
-        restore_one(engine, snapshot.block, 99, 0)
+        restore_one(full, snapshot.block, 99, 0)
 
 
 def _put_effects(engine: Engine, word: str) -> list[Effect]:

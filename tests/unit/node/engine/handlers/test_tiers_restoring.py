@@ -152,6 +152,17 @@ def test_restore_stops_at_the_index_limit() -> None:
     assert engine.status().cold_blocks == 4
 
 
+def test_disk_that_filled_the_index_of_release_0_3_opens_whole_and_shrinks_in_steps():
+    limit = len(WORDS) * index_bytes(1)
+    engine = engine_of(index_bytes_max=limit)
+    assert all(restore(engine, rows_of([BLOCKS[word] for word in WORDS])))
+    put(engine, "chat", "p")
+    assert engine.status().cold_blocks >= len(WORDS) - 2
+    for word in "qrstu":
+        put(engine, "chat", word)
+    assert engine.status().index_bytes <= limit
+
+
 @pytest.mark.parametrize("at_once", [True, False])
 def test_expired_block_is_not_restored(at_once: bool) -> None:
     engine = engine_of(policy=Policy(1, ttl_ms=1_000))
