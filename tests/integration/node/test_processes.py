@@ -18,6 +18,7 @@ from kvorum.node import Node
 from kvorum.node.clock import Clock
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import CALL_S, MIB, Caller, config, local_file, part, running
+from tests.integration.support.settling import eventually_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
@@ -101,6 +102,7 @@ def test_other_processes_cannot_map_the_arena_for_writing(process: Process) -> N
 
 async def test_the_status_counts_the_arena_once() -> None:
     async with running(local_file(), memory=256 * MIB) as [node], Caller(node.address) as caller:
+        await eventually_async(lambda: not node._arena.is_prefaulting)
         own = psutil.Process().memory_info().rss
         status = await caller.status()
         assert own <= status.resident_bytes < own + 128 * MIB

@@ -60,7 +60,7 @@ class Observed:
 
 
 @contextlib.contextmanager
-def observed_cluster(directory: Path, **node_flags: str) -> Iterator[Observed]:
+def observed_cluster(directory: Path, disk_bytes: int = 0, **node_flags: str) -> Iterator[Observed]:
     authority, pem = trustme.CA(), directory / "node.pem"
     issued = authority.issue_cert("127.0.0.1", *(f"kvorum-{zone}-0" for zone in "abc"))
     issued.private_key_and_cert_chain_pem.write_to_path(pem)
@@ -74,6 +74,7 @@ def observed_cluster(directory: Path, **node_flags: str) -> Iterator[Observed]:
     }
     settings = LocalSettings(
         memory_bytes=16 << 20,
+        disk_bytes=disk_bytes,
         drain_s=1,
         directory=directory,
         tenants={"acme": TOKEN},

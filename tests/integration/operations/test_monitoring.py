@@ -48,7 +48,8 @@ def program(name):
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory):
     directory = tmp_path_factory.mktemp("monitoring")
-    with observed_cluster(directory, **{"log-format": "json", "log-level": "debug"}) as running:
+    flags = {"log-format": "json", "log-level": "debug"}
+    with observed_cluster(directory, disk_bytes=256 << 20, **flags) as running:
         yield running
 
 
