@@ -19,8 +19,10 @@ from typing import Any, Final, Self, TypeVar
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.client import AsyncClient
 from kvorum.client.forks import ForkState
+from kvorum.client.ops.blocking.fetch import BlockingFetches
+from kvorum.client.ops.blocking.lookup import BlockingLookups
+from kvorum.client.ops.blocking.store import BlockingStores
 from kvorum.client.ops.calls import LookupCall, StoreCall
-from kvorum.client.ops.sync_driver import SyncDriver
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
@@ -153,7 +155,9 @@ class Client:
             writer=writer,
             settings=settings,
         )
-        self._sync_driver = SyncDriver(self.core.operations)
+        self._lookups = BlockingLookups(self.core.operations)
+        self._fetches = BlockingFetches(self.core.operations)
+        self._stores = BlockingStores(self.core.operations)
         self._forks = ForkState.count
         self._open = True
         self._runner = _LoopThread(self.core)
@@ -218,7 +222,7 @@ class Client:
     def run_lookup(self, call: LookupCall) -> Hit:
         """Internal: run a validated lookup."""
         self._check_usable()
-        hit = self._sync_driver.lookup(call) if call.blocks else None
+        hit = self._lookups.lookup(call) if call.blocks else None
         if hit is None:
             return self.run(self.core.finish_lookup(call))
         return self.core.operations.record_lookup(call, hit)
@@ -235,7 +239,7 @@ class Client:
         self._check_usable()
         call = self.core.preparation.fetch(hit, into, deadline_s, layers)
         try:
-            outcome = self._sync_driver.fetch(call)
+            outcome = self._fetches.fetch(call)
         except BaseException:
             call.destination.finish(0)
             raise
@@ -277,7 +281,7 @@ class Client:
     def run_store(self, call: StoreCall) -> StoreResult:
         """Internal: run a validated store."""
         self._check_usable()
-        blocks = self._sync_driver.store(call)
+        blocks = self._stores.store(call)
         if blocks is None:
             return self.run(self.core.finish_store(call))
         return self.core.operations.record_store(call, blocks)

@@ -97,7 +97,7 @@ def test_lossless_returns_every_bit(nodes: LocalCluster, transport: str) -> None
 
 def test_a_store_that_falls_back_to_grpc_is_encoded_once(nodes, monkeypatch):
     kv = smooth()
-    monkeypatch.setattr("kvorum.client.transport.bulk.exchange.BulkPut.run", lambda *_: None)
+    monkeypatch.setattr("kvorum.client.transport.bulk.store.BulkPut.run", lambda *_: None)
     with connect(nodes, "lossless", "tcp") as client:
         assert client.store(TOKENS, kv).stored == BLOCKS
         assert client.stats.encoded_blocks == {"LOSSLESS": BLOCKS}

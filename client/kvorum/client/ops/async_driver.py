@@ -1,6 +1,6 @@
 """Runs validated client calls on the event loop, with hedging, failover and metadata refresh.
 
-`AsyncClient` sends every call here. `Client` tries `SyncDriver` first and continues here with
+`AsyncClient` sends every call here. `Client` tries `ops.blocking` first and continues here with
 whatever that did not finish.
 """
 
@@ -45,11 +45,12 @@ from kvorum.client.results import (
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
-from kvorum.client.transport.bulk.exchange import is_large_store
 from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
+from kvorum.client.transport.bulk.store import is_large_store
 from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.messages import LookupQuery, PutContext
+from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
+from kvorum.client.transport.store_messages import PutContext
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError, NamespaceNotFoundError

@@ -2,7 +2,7 @@
 
 Each `check_*` function returns the normalized value or raises `InvalidArgumentError`.
 
-A call object also holds its progress: `SyncDriver` records results and failures in it, and
+A call object also holds its progress: `ops.blocking` records results and failures in it, and
 `AsyncDriver` continues from there. Deadlines are in seconds of `time.monotonic`.
 """
 

@@ -22,9 +22,9 @@ from kvorum.client.ops.planner import (
 )
 from kvorum.client.results import Hit, NodeLease
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk import exchange
+from kvorum.client.transport.bulk.lookup import lookup
 from kvorum.client.transport.bulk.sessions import Transports
-from kvorum.client.transport.messages import BlockInfo, LookupQuery, LookupResponse
+from kvorum.client.transport.lookup_messages import BlockInfo, LookupQuery, LookupResponse
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.lookup_mode import LookupMode
@@ -172,9 +172,7 @@ class LookupRunner:
         try:
             response = await self._bulk.executor.run_lookup(
                 member.name,
-                lambda: exchange.lookup(
-                    self._bulk, member, query, deadline, deadline - time.monotonic()
-                ),
+                lambda: lookup(self._bulk, member, query, deadline, deadline - time.monotonic()),
             )
         except KvorumError as error:
             self._rpc.record_failure(member.name, error)

@@ -1,7 +1,7 @@
 """Decides which nodes a lookup, fetch or store goes to, how long to wait, and when to retry.
 
 `RequestPlanner` holds the rules and the budgets of one client. `LookupPlan`, `FetchPlan` and
-`StorePlan` each track one operation. `SyncDriver` and `AsyncDriver` both follow them and do the
+`StorePlan` each track one operation. `ops.blocking` and `AsyncDriver` both follow them and do the
 I/O. Nothing here does I/O or reads a clock: `now` is an argument, in seconds of `time.monotonic`.
 
 Extra requests add load just when a cluster is slow. So hedges, and retries after an overload error,
@@ -28,7 +28,7 @@ from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker, NodeHealth
-from kvorum.client.transport.messages import LookupQuery, LookupResponse, Span
+from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse, Span
 from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,

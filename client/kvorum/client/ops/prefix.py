@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.results import Hit, LocatedBlock, NodeLease, full_hit
-from kvorum.client.transport.bulk.exchange import RawLookupResponse
-from kvorum.client.transport.messages import BlockInfo, Span
+from kvorum.client.transport.bulk.lookup import RawLookupResponse
+from kvorum.client.transport.lookup_messages import BlockInfo, Span
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member

@@ -28,7 +28,7 @@ from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import put_grpc
-from kvorum.client.transport.messages import PutContext
+from kvorum.client.transport.store_messages import PutContext
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.errors import (

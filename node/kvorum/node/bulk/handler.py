@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
@@ -10,30 +9,28 @@ from typing import Final, TypeAlias
 from kvorum.core import limits
 from kvorum.core.errors import (
     InvalidArgumentError,
-    KvorumError,
     MapMismatchError,
     OverloadedError,
     PermissionDeniedError,
     ProtocolVersionError,
     UnauthenticatedError,
 )
-from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.bulk.batch_write import BatchWrite
 from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.get import Job, get, get_one, report
+from kvorum.node.bulk.lookup import lookup
 from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.pull import pull, pull_file
-from kvorum.node.bulk.put import BatchWrite, DiscardReceiver, PutReceiver
+from kvorum.node.bulk.put import DiscardReceiver, PutReceiver
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
-from kvorum.node.bulk.shm import pack_locations, read_only
+from kvorum.node.bulk.shm import read_only
 from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
 from kvorum.node.bulk.view import ViewLeases, view, view_one
-from kvorum.node.engine.events import Lookup, LookupReply, NamespaceId
+from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
-from kvorum.placement.block_routing import block_shards
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
@@ -45,9 +42,6 @@ Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
 _Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
 
 _PING_BYTES_MAX: Final = 64
-_NEW_STATE: Final = partial(tuple.__new__, bulk.BlockState)  # twice as fast as calling the class
-_LOOKUP: Final = int(bulk.Opcode.LOOKUP)
-_MODES: Final = tuple(LookupMode)
 _WITH_PAYLOAD: Final = (int(bulk.Opcode.PUT), int(bulk.Opcode.CALL))
 
 
@@ -201,82 +195,8 @@ class RequestHandler:
         return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
     def _lookup(self, header: bulk.Header, body: memoryview) -> Response:
-        ns = self._ns(header)
-        keys, lease_ms = bulk.parse_lookup(header, body)
-        count, flags = header.count, header.flags
-        serve = partial(
-            self.lookup, ns, keys[:count], lease_ms, flags, header.request_id, keys[count:]
-        )
-        if not (flags & bulk.QUIET and flags & bulk.MODE):
-            return serve()
-        with contextlib.suppress(KvorumError):  # the client's next request gets the same error
-            serve()
-        return None
-
-    def lookup(
-        self,
-        ns: NamespaceHandle,
-        keys: tuple[bytes, ...],
-        lease_ms: int,
-        flags: int,
-        request_id: int,
-        successors: tuple[bytes, ...] = (),
-    ) -> bytes:
-        """Return the response to a LOOKUP; raise `KvorumError` to reject it."""
-        driver, role = self._context.driver, self._context.role
-        mode = _MODES[(flags & bulk.MODE) >> bulk.MODE_SHIFT]
-        describe = flags & bulk.DESCRIBE if mode <= LookupMode.PEEK else 0
-        locate = bool(describe and flags & bulk.LOCATE and self.views is not None)
-        if lease_ms and self._context.cold_tier is not None:
-            locate = False  # a client may map located blocks, but here a lease lets them leave
-        segment = ns.segment_blocks or self._segment_blocks(ns)
-        count, mine = len(keys), role.shard
-        if count <= segment:  # a single segment has a single shard
-            shards = [role.shards[slot_of(keys[0])]] * count
-            owned = (shards[0] == mine,) * count
-        else:
-            shards = block_shards(keys, segment, role.shards.__getitem__)
-            owned = tuple([shard == mine for shard in shards])
-        found = driver.apply(
-            Lookup(
-                ns.namespace,
-                ns.fingerprint_digest,
-                keys,
-                owned,
-                lease_ms,
-                bool(describe),
-                locate,
-                mode,
-                successors,
-            )
-        )
-        until_ms, left_ms = found.lease_until_ms or 0, 0
-        if until_ms:
-            left_ms = max(until_ms - driver.clock.now_ms(), 0)
-        states = _states(found, shards) if describe else []
-        packed_body = bulk.pack_found(bulk.LookupResult(found.present, left_ms, until_ms, states))
-        locations = pack_locations(self._context.board, found.spans) if found.spans else b""
-        if locations:
-            packed_body, describe = packed_body + locations, describe | bulk.LOCATE
-            self._context.counters.shared_bytes_out += sum([span[1] for span in found.spans])
-        return reply(
-            role,
-            _LOOKUP,
-            request_id,
-            packed_body,
-            flags=describe,
-            count=len(states),
-            staleness_ms=role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0,
-        )
-
-    def _segment_blocks(self, ns: NamespaceHandle) -> int:
-        """Return the blocks per segment, caching it in the handle if the fingerprint matches."""
-        record = self._context.driver.namespace(ns.namespace)
-        segment = blocks_per_segment(record.fingerprint.block_tokens)
-        if record.fingerprint.digest() == ns.fingerprint_digest:
-            ns.segment_blocks = segment
-            ns.namespace = record.id  # the engine's dict lookup then matches by identity
-        return segment
+        can_locate = self.views is not None
+        return lookup(self._context, self._ns(header), header, body, can_locate=can_locate)
 
     def _get(self, header: bulk.Header, body: memoryview) -> Response:
         ns, request = self._ns(header), bulk.parse_read(header, body)
@@ -373,13 +293,6 @@ class RequestHandler:
         flags |= bulk.FDS if files else 0
         head = reply(self._context.role, header.opcode, header.request_id, body, flags=flags)
         return OutgoingFrame(head, files=files)
-
-
-def _states(found: LookupReply, shards: list[int]) -> list[bulk.BlockState]:
-    return [
-        _NEW_STATE((miss or 0, shard, parts, size_bytes, group))
-        for (miss, size_bytes, parts, group), shard in zip(found.blocks, shards, strict=True)
-    ]
 
 
 def _trailer_bytes(put: bulk.PutArgs) -> int:

@@ -14,11 +14,11 @@ from typing import Final, TypeAlias
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from kvorum.node.bulk.batch_write import BatchWrite
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.get import Job
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk

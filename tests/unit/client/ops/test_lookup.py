@@ -19,7 +19,7 @@ from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.messages import LookupQuery
+from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain
 from kvorum.core.miss_reason import MissReason

@@ -12,7 +12,7 @@ from kvorum.client.ops.planner import FetchPlan, LookupBudget, LookupPlan, Reque
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.messages import LookupQuery
+from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,

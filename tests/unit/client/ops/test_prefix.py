@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.ops.prefix import PrefixMerge
-from kvorum.client.transport.messages import BlockInfo, Span
+from kvorum.client.transport.lookup_messages import BlockInfo, Span
 from kvorum.core.miss_reason import MissReason
 
 HERE = BlockInfo(None, group=1, size_bytes=10, parts=1)

@@ -14,8 +14,9 @@ from kvorum.core.errors import (
     NotOwnerError,
     OverloadedError,
 )
+from kvorum.node.bulk.batch_write import BatchWrite
 from kvorum.node.bulk.context import NamespaceHandle
-from kvorum.node.bulk.put import BatchWrite, PutReceiver, fill
+from kvorum.node.bulk.put import PutReceiver, fill
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
 from tests.unit.node.fake_node import OPAQUE, SPACE

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from kvorum.client.buffers.destinations import ScatterDestination
 from kvorum.client.buffers.sources import GatherSource
 from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.ops.blocking.fetch import BlockingFetches
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, require_writer
-from kvorum.client.ops.sync_driver import SyncDriver
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.sync import Client
 from kvorum.core import limits
@@ -55,7 +55,7 @@ class OpaqueOps:
             )
         self._client = client
         self._driver = client.core.operations
-        self._sync_driver = SyncDriver(self._driver)
+        self._fetches = BlockingFetches(self._driver)
 
     def lookup(self, names: Sequence[bytes], tokens: int, lease_s: float) -> list[int]:
         """Lease blocks and return the size of each; 0 if it is missing.
@@ -125,7 +125,7 @@ class OpaqueOps:
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
         if is_small and len(by_node) <= _PIPELINED_NODES_MAX:
-            call.partial = _PipelinedFetch(self._sync_driver, call, blocks, by_node.values()).run()
+            call.partial = _PipelinedFetch(self._fetches, call, blocks, by_node.values()).run()
             if call.partial.reason is None:
                 return self._driver.record_fetch(call, call.partial).positions
         return client.run(client.core.finish_fetch(call)).positions
@@ -161,7 +161,7 @@ class _PipelinedFetch:
 
     def __init__(
         self,
-        driver: SyncDriver,
+        driver: BlockingFetches,
         call: FetchCall,
         blocks: Sequence[OpaqueBlock],
         by_node: Iterable[list[int]],

@@ -58,7 +58,7 @@ from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.buffers.shm import SharedMemory, StagingArea
     from kvorum.client.transport.bulk.one_sided import RemoteArena
-    from kvorum.client.transport.messages import LookupQuery
+    from kvorum.client.transport.lookup_messages import LookupQuery
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Final
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.messages import PutBatch, with_checksums_at
+from kvorum.client.transport.store_messages import PutBatch, with_checksums_at
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     DeadlineError,

@@ -13,16 +13,15 @@ from kvorum.client.buffers.sources import Source
 from kvorum.client.errors import bulk_write_error
 from kvorum.client.transport.bulk.call import Call
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.exchange import BulkPut, fits_one_frame, run_on_connection
+from kvorum.client.transport.bulk.exchange import run_on_connection
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.put import put_staged, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
+from kvorum.client.transport.bulk.store import BulkPut, fits_one_frame
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, windows_of
 from kvorum.client.transport.grpc_blocks import put_results
-from kvorum.client.transport.messages import (
-    PutContext,
-)
+from kvorum.client.transport.store_messages import PutContext
 from kvorum.core.errors import (
     InternalError,
     KvorumError,

@@ -19,7 +19,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
-from kvorum.client.transport.messages import LookupQuery
+from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.checksum import crc32c
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk

@@ -18,7 +18,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.put import put
-from kvorum.client.transport.messages import PutBatch
+from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,

@@ -15,7 +15,7 @@ import pytest
 from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.strong_put import StrongPut
-from kvorum.client.transport.messages import PutContext
+from kvorum.client.transport.store_messages import PutContext
 from kvorum.core.errors import (
     DeadlineError,
     KvorumError,

@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.transport.bulk.put import put
-from kvorum.client.transport.messages import PutBatch
+from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
 from kvorum.system import memfd

@@ -1,0 +1,143 @@
+"""Lookups in the caller's thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from kvorum.client.ops.async_driver import AsyncDriver
+from kvorum.client.ops.calls import LookupCall
+from kvorum.client.ops.planner import (
+    LookupBudget,
+    LookupPlan,
+    LookupRequests,
+)
+from kvorum.client.ops.prefix import single_node_hit
+from kvorum.client.results import Hit
+from kvorum.client.transport.bulk.lookup import RawLookupResponse, lookup, lookup_all
+from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.core.errors import DeadlineError, KvorumError
+from kvorum.core.keys import Chain, slot_of
+from kvorum.core.miss_reason import MissReason
+from kvorum.placement import Member
+
+
+class BlockingLookups:
+    """Shares all state with `AsyncDriver`."""
+
+    def __init__(self, driver: AsyncDriver) -> None:
+        self._driver = driver
+        self._bulk = driver.bulk
+        self._planner = driver.planner
+        self._health = driver.health
+        self._stats = driver.stats
+
+    def lookup(self, call: LookupCall) -> Hit | None:
+        """Find the longest prefix; None to continue on the event loop."""
+        meta = self._driver.meta
+        if meta is None or not self._bulk.enabled:
+            return None
+        filters = self._driver.filters
+        if filters.enabled and filters.is_absent(meta, call.tokens, call.extras):
+            return Hit(0, reason=MissReason.NEVER_STORED)
+        chain = call.chain = meta.chain(call.tokens, call.extras)
+        budget = call.budget = self._planner.lookup_budget(
+            meta, chain, call.budget_s, time.monotonic()
+        )
+        query = LookupQuery.of(meta, chain, call.lease_s)
+        sent_at = time.monotonic()
+        caches = self._planner.caches(meta, sent_at)
+        if len(chain.keys) > meta.segment_blocks or chain.independent:
+            plan = LookupPlan(self._planner, query, chain, (), caches)
+            return self._lookup_rounds(call, budget, plan, chain)
+        replicas = meta.readers_of(slot := slot_of(chain.keys[0]))
+        if cache := caches(slot) if caches else None:
+            replicas = (cache, *replicas)
+        response = self._lookup_segment(call, budget, query, replicas, sent_at)
+        if response is None:
+            return None
+        hit = single_node_hit(meta, chain, replicas[0], response, sent_at)
+        if hit is not None:
+            return hit
+        plan = call.plan = LookupPlan(self._planner, query, chain, (), lambda _: cache)
+        plan.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
+        return self._lookup_rounds(call, budget, plan, chain)
+
+    def _lookup_rounds(
+        self, call: LookupCall, budget: LookupBudget, plan: LookupPlan, chain: Chain
+    ) -> Hit | None:
+        """Query replicas until none can extend the prefix, then retain it."""
+        located = None
+        while nodes := plan.next_round():
+            sent_at = time.monotonic()
+            responses = self._exchange(call, budget, [plan.request(node) for node in nodes])
+            plan.expect(responses)
+            for node, response in responses.items():
+                plan.add(node, sent_at, response)
+                call.plan, located = plan, response.located
+            if len(responses) < len(nodes):
+                return None
+        if nodes is None:
+            return None
+        if requests := plan.retain_requests():
+            sent_at = time.monotonic()
+            responses = self._exchange(call, budget, requests)
+            if len(responses) < len(requests):
+                return None
+            plan.add_leases(sent_at, responses)
+        return plan.hit(chain, located if len(plan.sent_at) == 1 else None)
+
+    def _exchange(
+        self, call: LookupCall, budget: LookupBudget, requests: LookupRequests
+    ) -> dict[str, LookupResponse]:
+        """Send requests in parallel; a slow node is left to the event loop, which can hedge."""
+        nodes, started = [self._health.of(member.name) for member, _ in requests], time.monotonic()
+        wait_s = self._planner.round_wait_s(nodes, call.blocks, budget, started)
+        if wait_s <= 0:
+            return {}
+        results = lookup_all(self._bulk, requests, budget.deadline, wait_s)
+        elapsed_s, responses = time.monotonic() - started, {}
+        for member, _ in requests:
+            result = results.get(member.name)
+            if isinstance(result, RawLookupResponse):
+                responses[member.name] = result.to_response(member)
+            elif result is not None:
+                call.record_error(member.name, result)
+        if len(responses) < len(requests):
+            budget.wait_s -= min(elapsed_s, wait_s)
+        elif not requests[0][1].quiet:
+            for node in nodes:
+                node.observe(elapsed_s)
+        return responses
+
+    def _lookup_segment(
+        self,
+        call: LookupCall,
+        budget: LookupBudget,
+        query: LookupQuery,
+        replicas: Sequence[Member],
+        sent_at: float,
+    ) -> RawLookupResponse | None:
+        """Query the nearest replica of one segment; None if the event loop has to continue."""
+        member, planner = replicas[0], self._planner
+        node = self._health.of(member.name)
+        if not node.breaker.healthy:
+            return None
+        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, len(replicas), budget, sent_at)
+        if member.name in query.meta.edges:
+            wait_s = budget.edge_wait_s(sent_at)
+            deadline = sent_at + wait_s
+        earn = planner.lookup_budgets.earn
+        try:
+            response = lookup(self._bulk, member, query, deadline, wait_s, earn)
+        except KvorumError as error:
+            call.record_error(member.name, error)
+            if isinstance(error, DeadlineError):
+                planner.first_lookup_timed_out(budget, deadline, wait_s, is_hedge=is_hedge)
+            return None
+        now = time.monotonic()
+        if response is not None:
+            node.record_lookup(now - sent_at)
+        elif now >= deadline:  # it accepted no connection
+            call.failed_attempts().late.append(member.name)
+        return response

@@ -1,0 +1,181 @@
+"""A store at one node over pooled bulk connections; see `exchange` for errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from kvorum.client.buffers.sources import Source
+from kvorum.client.results import StoreOutcome
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.exchange import run_on_connection
+from kvorum.client.transport.bulk.executor import CancelHandle
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.put import put, put_window
+from kvorum.client.transport.bulk.sessions import BulkTransport
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
+from kvorum.client.transport.store_messages import PutBatch, PutContext
+from kvorum.core import limits
+from kvorum.core.keys import Chain
+from kvorum.placement import Member
+from kvorum.v1.bulk import REFUSED, PutResult
+
+_RESPONSE_STALLS: Final = 2
+_ITEM_BYTES: Final = 256
+_FIRST_BYTES: Final = 1 << 20
+_FRAME_BYTES: Final = 8
+_BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
+_UNSENT: Final = PutResult(REFUSED)
+
+
+def _noop() -> None:
+    """Do nothing."""
+
+
+class BulkPut:
+    """One store at one node. `sent` counts payload bytes by transport.
+
+    `is_hung` is as in `Timeouts`, and None if there is no other replica.
+    """
+
+    def __init__(
+        self,
+        bulk: BulkTransport,
+        member: Member,
+        context: PutContext,
+        deadline: float,
+        is_hung: Callable[[], bool] | None = None,
+    ) -> None:
+        self.sent: dict[str, int] = {}
+        self.cancel_handle = CancelHandle()
+        self._bulk = bulk
+        self._member = member
+        self._context = context
+        self._deadline = deadline
+        self._is_hung = is_hung
+        self._conn: Connection | None = None
+
+    @property
+    def available(self) -> bool:
+        """Whether the node has a bulk session."""
+        return self._bulk.pool(self._member) is not None
+
+    def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
+        """Store blocks and return one result each; None to fall back to gRPC."""
+        conn = self._conn = self._bulk.acquire(self._member, self._connect_deadline())
+        if conn is None:
+            return None
+
+        timeouts = Timeouts(self._deadline, self._bulk.stall_s * _RESPONSE_STALLS, self._is_hung)
+        pool = None
+        if is_large_store(source, indices, self._context.first_block) and not conn.endpoint.is_unix:
+            pool = self._bulk.pool(self._member)
+
+        def store(conn: Connection) -> list[PutResult]:
+            if pool is None:
+                return self._put(conn, chain, source, indices, timeouts)
+            return self._put_striped(pool, conn, chain, source, indices, timeouts)
+
+        return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
+
+    def _put(
+        self,
+        conn: Connection,
+        chain: Chain,
+        source: Source,
+        indices: Sequence[int],
+        timeouts: Timeouts,
+    ) -> list[PutResult]:
+        meta, context = self._context.meta, self._context
+        handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+
+        def batches(bytes_max: int) -> Iterator[PutBatch]:
+            for chunk in _split_requests(source, indices, context.first_block, bytes_max):
+                yield context.batch(chain, source, chunk, handle, self._count_sent)
+
+        return put(conn, batches, timeouts)
+
+    def _put_striped(
+        self,
+        pool: ConnectionPool,
+        conn: Connection,
+        chain: Chain,
+        source: Source,
+        indices: Sequence[int],
+        timeouts: Timeouts,
+    ) -> list[PutResult]:
+        """Store windows in parallel, and then everything from the first failure on `conn` alone.
+
+        The node may have rejected a block only because later windows held its memory.
+        """
+        meta, context = self._context.meta, self._context
+        sizes = [sum(source.frame_sizes(index - context.first_block)) for index in indices]
+        transfer = StripedTransfer(pool, conn, pool.write_width, sizes, timeouts)
+        results, sent = [_UNSENT] * len(indices), list[int]()
+
+        def move(conn: Connection, window: slice) -> bool:
+            if transfer.width == 1:
+                results[window] = self._put(conn, chain, source, indices, timeouts)
+            else:
+                handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+                batch = context.batch(chain, source, indices[window], handle, sent.append)
+                turn = _noop if chain.independent else partial(transfer.wait_turn, conn, window)
+                results[window] = put_window(conn, batch, timeouts, turn)
+            return all(result.outcome != REFUSED for result in results[window])
+
+        try:
+            transfer.run(move)
+        finally:
+            if sent:
+                self._count_sent(sum(sent))
+        failed = next((at for at, one in enumerate(results) if one.outcome == REFUSED), None)
+        if failed is not None and transfer.width > 1:
+            again = self._put(conn, chain, source, indices[failed:], timeouts)
+            for at, result in enumerate(again, failed):
+                if result.outcome != StoreOutcome.ALREADY_STORED or results[at].outcome == REFUSED:
+                    results[at] = result
+        return results
+
+    def _connect_deadline(self) -> float:
+        deadline = self._deadline
+        return deadline if self._is_hung is None else self._bulk.connect_deadline(deadline)
+
+    def _count_sent(self, size: int) -> None:
+        if self._conn is not None:
+            transport = self._conn.transport_name
+            self.sent[transport] = self.sent.get(transport, 0) + size
+
+
+def is_large_store(source: Source, indices: Sequence[int], first_block: int) -> bool:
+    """Return whether a store may be striped, judging by its first block."""
+    count = len(indices)
+    return count > 1 and is_large(count, sum(source.frame_sizes(indices[0] - first_block)))
+
+
+def fits_one_frame(source: Source, indices: Sequence[int], first_block: int) -> bool:
+    """Return whether one frame can describe all blocks of a store."""
+    frames = sum([len(source.frame_sizes(index - first_block)) for index in indices])
+    return len(indices) * _ITEM_BYTES + frames * _FRAME_BYTES <= _BODY_BYTES
+
+
+def _split_requests(
+    source: Source, indices: Sequence[int], first_block: int, bytes_max: int
+) -> Iterator[Sequence[int]]:
+    """Split a store into requests that fit a frame body and `bytes_max` of payload.
+
+    The first requests are smaller, so that the node starts working early.
+    """
+    begin, body_left, request_bytes = 0, _BODY_BYTES, min(_FIRST_BYTES, bytes_max)
+    left = request_bytes
+    for at, index in enumerate(indices):
+        sizes = source.frame_sizes(index - first_block)
+        size, payload = _ITEM_BYTES + _FRAME_BYTES * len(sizes), sum(sizes)
+        if at > begin and (body_left < size or left < payload):
+            yield indices[begin:at]
+            request_bytes = min(2 * request_bytes, bytes_max)
+            begin, body_left, left = at, _BODY_BYTES, request_bytes
+        body_left -= size
+        left -= payload
+    yield indices[begin:]

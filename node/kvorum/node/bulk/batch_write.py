@@ -1,0 +1,320 @@
+"""Reserves and commits the items of a PUT or COMMIT in *windows* of about 4 MiB.
+
+Memory is reserved only when a window's first bytes are due, so a stalled writer holds at most one
+window.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from bisect import bisect_left
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate, chain
+from typing import Any, Final
+
+from kvorum.core import limits
+from kvorum.core.checksum import FrameSums
+from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
+from kvorum.node.bulk.context import NamespaceHandle, ServerContext
+from kvorum.node.engine.events import (
+    AbortWriteBatch,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    Condition,
+    EvictAhead,
+    Outcome,
+    WriteItem,
+    WriteReply,
+    WriteSpan,
+)
+from kvorum.v1 import bulk
+
+WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
+WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
+EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
+"""Smaller windows evict too few blocks to need `EvictAhead`."""
+DISK_WAIT_S: Final = 2.0
+"""How long a window that does not fit waits for the cold tier to write more blocks."""
+
+CONDITIONS: Final = {
+    bulk.IF_ABSENT: Condition.IF_ABSENT,
+    bulk.OVERWRITE: Condition.OVERWRITE,
+    bulk.IF_GROUP: Condition.IF_GROUP,
+}
+_STAGED: Final = Outcome.STAGED  # enum member and `value` lookups are slow
+_WRITE_FIELDS: Final = len(WriteItem._fields)
+# Twice as fast as calling the class.
+_NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
+_NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
+_NO_MEMORY: Final = (ArenaFullError, QuotaError)
+_TIER_EVENTUAL: Final = 1
+_CRC: Final = struct.Struct("<I")
+
+
+class BatchWrite:
+    """Reserves and commits the items of one PUT or COMMIT, one window at a time.
+
+    Attributes:
+        spans: the arena range of each accepted item in the open window, by item index.
+        disk_wait: the latest wait for the cold tier; see `is_waiting`.
+    """
+
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.PutArgs) -> None:
+        self.items = put.items
+        self.spans: dict[int, WriteSpan] = {}
+        self.disk_wait: asyncio.Future[Any] | None = None
+        self._may_wait = context.cold_tier is not None
+        self._wait_until_s: float | None = None
+        self._context = context
+        self._ns = ns
+        self._put = put
+        self._results: list[bulk.PutResult | None] = [None] * len(put.items)
+        self._grant_id = 0
+        self._granted = 0
+        self._freed = 0
+        self._positions: dict[int, int] = {}
+        self._starts = [0, *accumulate([item.size for item in put.items])]
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `open` opened no window, and must be called again once `disk_wait` is done."""
+        return self.disk_wait is not None and not self.disk_wait.done()
+
+    def open(self, start: int) -> tuple[int, list[memoryview | int]]:
+        """Open the window that starts at item `start`.
+
+        Returns:
+            The index after its last item, and the destinations of its payload in order: arena
+                buffers, with adjacent ones merged, or byte counts to discard.
+        """
+        items = self.items
+        size, end = self._window(start)
+        requested = self._admitted(start, end)
+        if len(requested) < end - start:
+            size = sum([items[index].size for index in requested])
+        try:
+            self._context.granted.check_for(self._ns.namespace.tenant, size)
+            self._begin(requested)
+        except KvorumError as error:
+            for index in requested:
+                self.refuse(index, error)
+        if self.is_waiting:
+            return start, []
+        return end, self._ranges(start, end)
+
+    def evict_ahead(self, start: int) -> bool:
+        """Evict one step for the window at `start`; return False if the caller must yield first."""
+        size, end = self._window(start)
+        if size < EVICT_AHEAD_BYTES_MIN or self._context.role.draining:
+            return True
+        parts = [(item.key, item.size) for item in self.items[start:end]]
+        event = EvictAhead(self._ns.namespace, parts, self._freed, self._may_wait)
+        freed = self._context.driver.apply(event)
+        self._freed = freed or 0
+        return freed is None
+
+    def new_sums(self) -> FrameSums:
+        """Return a checksummer for the payload of the window's accepted items."""
+        return FrameSums(
+            chain.from_iterable([self.items[index].frame_sizes for index in self.spans])
+        )
+
+    def commit(self, checksums: bytes, trailer: bytes = b"") -> None:
+        """Close the window, committing the items that match the packed `checksums`.
+
+        A `trailer` replaces the declared checksums of the only item. Call only when nothing writes
+        to the window any more: corrupt items are freed here.
+        """
+        if trailer:
+            self.items = [self.items[0]._replace(frame_crc32c=trailer)]
+        if checksums != b"".join([self.items[index].frame_crc32c for index in self.spans]):
+            self._abort_corrupt(checksums)
+        if self.spans:
+            context, results, indexes = self._context, self._results, list(self.spans)
+            positions = [self._positions[index] for index in indexes]
+            replies = context.driver.apply(CommitWriteBatch(self._grant_id, positions, trailer))
+            self.spans = {}
+            for index, reply in zip(indexes, replies, strict=True):
+                results[index] = result_of(context, reply)
+        self.abort()
+
+    def _abort_corrupt(self, checksums: bytes) -> None:
+        end = 0
+        for index in list(self.spans):
+            expected = self.items[index].frame_crc32c
+            start, end = end, end + len(expected)
+            if checksums[start:end] != expected:
+                self._context.counters.crc_failures += 1
+                self._context.driver.apply(
+                    AbortWriteBatch(self._grant_id, [self._positions[index]], True)
+                )
+                del self.spans[index]
+                self.refuse(index, _checksum_error(index, expected, checksums[start:end]))
+
+    def abort(self) -> None:
+        """Close the window and release its uncommitted items."""
+        if self.spans:
+            self._context.driver.apply(AbortWriteBatch(self._grant_id))
+            self.spans = {}
+        self._context.granted.release(self._ns.namespace.tenant, self._granted)
+        self._grant_id = self._granted = 0
+
+    def results(self) -> list[bulk.PutResult]:
+        """Return one result for each item."""
+        return [UNPROCESSED if result is None else result for result in self._results]
+
+    def refuse(self, index: int, error: KvorumError) -> None:
+        """Record an item's error."""
+        self._results[index] = result_of(self._context, error)
+
+    def _window(self, start: int) -> tuple[int, int]:
+        """Return the size of the window at `start` and the index after its last item."""
+        starts, last = self._starts, min(start + WINDOW_ITEMS, len(self.items))
+        end = bisect_left(starts, starts[start] + WINDOW_BYTES, start, last)
+        return starts[end] - starts[start], end
+
+    def _admitted(self, start: int, end: int) -> Sequence[int]:
+        """Return the items of a window that pass `check_admission`."""
+        role, limit = self._context.role, self._context.settings.part_bytes_max
+        shards, shard, items = role.shards, role.shard, self.items
+        if not role.draining:
+            for index in range(start, end):
+                item = items[index]
+                if shards[item[3]] != shard or item[11] > limit:
+                    break
+            else:
+                return range(start, end)
+        return [index for index in range(start, end) if self._admit(index)]
+
+    def _admit(self, index: int) -> bool:
+        try:
+            check_admission(self._context, index, self.items[index])
+        except KvorumError as error:
+            self.refuse(index, error)
+            return False
+        return True
+
+    def _begin(self, requested: Sequence[int]) -> None:
+        if not requested:
+            return
+        items = self.items
+        event = BeginWriteBatch(
+            self._ns.namespace,
+            self._ns.fingerprint_digest,
+            self._put.writer,
+            CONDITIONS[self._put.condition],
+            [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
+            self._may_wait,
+        )
+        self._grant_id, answers = self._context.driver.apply(event)
+        if self._may_wait and any(isinstance(answer, _NO_MEMORY) for answer in answers):
+            if any(isinstance(answer, WriteSpan) for answer in answers):
+                self._context.driver.apply(AbortWriteBatch(self._grant_id))
+            self._grant_id = 0
+            if not self._wait_for_disk():
+                self._may_wait = False
+                self._begin(requested)
+            return
+        self._wait_until_s = None
+        granted = 0
+        self._positions = dict(zip(requested, range(len(requested)), strict=True))
+        for index, answer in zip(requested, answers, strict=True):
+            if isinstance(answer, WriteSpan):
+                self.spans[index] = answer
+                granted += answer[1]
+            else:
+                self._results[index] = result_of(self._context, answer)
+        self._granted = granted
+        self._context.granted.acquire(self._ns.namespace.tenant, granted)
+
+    def _wait_for_disk(self) -> bool:
+        """Start to wait until more blocks have a cold copy; return False if that is futile."""
+        context = self._context
+        if self._wait_until_s is None:
+            self._wait_until_s = context.loop.time() + DISK_WAIT_S
+        left_s = self._wait_until_s - context.loop.time()
+        if left_s <= 0 or context.cold_tier is None:
+            return False
+        written = context.cold_tier.next_round()
+        if written is None:
+            return False
+
+        async def wait() -> None:
+            done, _ = await asyncio.wait([written], timeout=left_s)
+            self._may_wait = bool(done) and written.result()
+
+        self.disk_wait = asyncio.ensure_future(wait())
+        context.track(self.disk_wait)
+        return True
+
+    def _ranges(self, start: int, end: int) -> list[memoryview | int]:
+        """Return the destinations of a window's payload; see `open`."""
+        ranges: list[memoryview | int] = []
+        spans, arena = self.spans, self._context.arena.view
+        first = after = discarded = 0
+        for index in range(start, end):
+            if index not in spans:
+                discarded += self.items[index].size
+                continue
+            offset, size = spans[index]
+            if offset != after or discarded:
+                if after > first:
+                    ranges.append(arena(first, after - first))
+                if discarded:
+                    ranges.append(discarded)
+                    discarded = 0
+                first = offset
+            after = offset + size
+        if after > first:
+            ranges.append(arena(first, after - first))
+        if discarded:
+            ranges.append(discarded)
+        return ranges
+
+
+UNPROCESSED: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
+
+
+def check_admission(context: ServerContext, index: int, item: bulk.PutItem) -> None:
+    """Check that this node accepts writes of an item.
+
+    Raises:
+        DrainingError: the node is draining.
+        NotOwnerError: another shard owns the slot.
+        TooLargeError: the part exceeds `part_bytes_max`.
+    """
+    role, limit = context.role, context.settings.part_bytes_max
+    if role.draining:
+        raise role.drained()
+    if not role.owns(item.slot):
+        raise role.not_owned(f"items[{index}].block.slot")
+    if item.size > limit:
+        raise TooLargeError(
+            f"part is too large: {item.size} bytes",
+            field=f"items[{index}].frame_sizes",
+            limit=f"{limit} bytes",
+        )
+
+
+def _checksum_error(index: int, expected: bytes, actual: bytes) -> ChecksumError:
+    """Return the error for an item's first mismatch; both checksum lists are packed."""
+    frame = next(at for at, octet in enumerate(actual) if octet != expected[at]) // 4
+    (wanted,), (got,) = _CRC.unpack_from(expected, 4 * frame), _CRC.unpack_from(actual, 4 * frame)
+    return ChecksumError(
+        f"CRC-32C mismatch in frame {frame} of {len(expected) // 4}: "
+        f"expected {wanted:#010x}, got {got:#010x}",
+        field=f"items[{index}].payload",
+    )
+
+
+def result_of(context: ServerContext, answer: WriteReply | KvorumError) -> bulk.PutResult:
+    """Count an item's outcome and convert it to its wire form."""
+    if isinstance(answer, KvorumError):
+        context.counters.failed(answer)
+        return bulk.PutResult(bulk.REFUSED, answer)
+    outcome, group, replicas = answer
+    context.counters.items_stored += 1
+    zones = () if outcome is _STAGED else (context.role.zone,)
+    return _NEW_RESULT((outcome._value_, None, _TIER_EVENTUAL, group, zones, replicas))
