@@ -15,7 +15,7 @@ import pytest
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.results import Hit
-from kvorum.client.transport.bulk.connection import UNUSED_LOCATIONS_MAX
+from kvorum.client.transport.bulk.lookup import UNUSED_LOCATIONS_MAX, receive_lookup
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
@@ -146,7 +146,7 @@ def test_lookups_request_locations_only_while_they_are_used() -> None:
         def lookup_flags() -> int:
             wait = timeouts()
             send_lookup(conn, [bytes(64)], 0)
-            conn.receive_lookup(1, wait, 20.0)
+            receive_lookup(conn, 1, wait, 20.0)
             return flags[-1]
 
         assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE

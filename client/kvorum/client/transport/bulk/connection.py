@@ -16,39 +16,30 @@ from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
-    DeadlineError,
     IncarnationError,
     InternalError,
     KvorumError,
 )
-from kvorum.core.lookup_mode import LookupMode
 from kvorum.v1.bulk import (
     CALLS,
-    DESCRIBE,
     FATAL,
     FDS,
     HEADER_BYTES,
     LAST,
-    LOCATE,
     MODE,
-    MODE_SHIFT,
-    QUIET,
     REPLY,
     TRAILER,
     AuthResult,
     Header,
-    LookupResult,
     Opcode,
     ViewLease,
     check_body,
     pack_auth,
-    pack_lookup,
     pack_open,
     pack_plain,
     pack_release,
     pack_stage,
     parse_error,
-    parse_found,
     parse_header,
     parse_stage,
     parse_welcome,
@@ -58,7 +49,6 @@ from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.buffers.shm import SharedMemory, StagingArea
     from kvorum.client.transport.bulk.one_sided import RemoteArena
-    from kvorum.client.transport.lookup_messages import LookupQuery
 
 T = TypeVar("T")
 
@@ -74,17 +64,10 @@ _LATE_S: Final = 0.01
 """Time allowed for the rest of a late response once its first bytes have arrived."""
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 _UNIX: Final = Transport.UNIX.value
-_LOOKUP: Final = int(Opcode.LOOKUP)
-_USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
-_PEEK: Final = LookupMode.PEEK
-_LOCATED: Final = DESCRIBE | LOCATE
 _ERROR_WAIT_S: Final = 0.01
 
 TLS_BYTES_MAX: Final = 128 << 30
 """Bytes after which a TLS connection is replaced; a third of what RFC 8446 allows per key."""
-
-UNUSED_LOCATIONS_MAX: Final = 256
-"""Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
 
 
 class Connection:
@@ -445,64 +428,6 @@ class Connection:
             header, _ = self.call(Opcode.OPEN, pack_open(fingerprint_digest, namespace), timeouts)
             handle = self.handles[namespace, fingerprint_digest] = header.handle
         return handle
-
-    def send_lookup(self, handle: int, query: LookupQuery, timeouts: Timeouts) -> int | None:
-        """Send a lookup; `receive_lookup` must follow unless no response does.
-
-        A node without modes serves it as a plain lookup, and gets no quiet request.
-
-        Returns:
-            The number of blocks that the response describes; None if no response follows.
-        """
-        _, keys, lease_ms, _, mode, successors, quiet, is_partial = query
-        if not mode or not self.supports_modes:
-            if quiet:
-                return None
-            mode, successors = _USE, ()
-        describes = mode <= _PEEK
-        if describes:
-            flags = DESCRIBE if is_partial else self._describe_flags()
-        else:
-            flags = QUIET if quiet else 0
-        body, flags = pack_lookup(keys + successors, lease_ms), flags | mode << MODE_SHIFT
-        frame = self.frame(_LOOKUP, flags, handle, len(keys), body, timeouts.deadline)
-        self.stream.send((frame,), timeouts)
-        if quiet:
-            return None
-        return len(keys) if describes else 0
-
-    def _describe_flags(self) -> int:
-        shared = self.shared
-        if shared is None:
-            return DESCRIBE
-        shared.lookups_since_read += 1
-        return _LOCATED if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX else DESCRIBE
-
-    def receive_lookup(self, count: int, timeouts: Timeouts, wait_s: float) -> LookupResult | None:
-        """Receive the lookup response for `count` blocks; None if it takes longer than `wait_s`.
-
-        The connection stays usable after a timeout: the late response is discarded.
-        """
-        if not self.wait_for_response(wait_s):
-            self.mark_late()
-            return None
-        header, response = self.receive(self.request_id, _LOOKUP, timeouts)
-        self.check_single_frame(header)
-        self.check_consumed()
-        found = self.parse_body(parse_found, header, response)
-        if len(found.states) != count:
-            self.fail(
-                ChecksumError(
-                    f"lookup response from {self.node}: expected {count} blocks, got "
-                    f"{len(found.states)}"
-                )
-            )
-        return found
-
-    def timeout_error(self, wait_s: float) -> DeadlineError:
-        """Return the error for a late lookup response, marked as leaving the connection usable."""
-        self.node_error = error = DeadlineError(f"no response from {self.node} within {wait_s:g} s")
-        return error
 
     def open_stage(self, size: int, timeouts: Timeouts) -> StagingArea | None:
         """Return the staging area, opening up to `size` bytes on first use; None if unsupported."""

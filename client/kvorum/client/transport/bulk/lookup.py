@@ -15,12 +15,27 @@ from kvorum.client.transport.bulk.exchange import is_node_error
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.lookup_messages import BlockInfo, LookupQuery, LookupResponse
-from kvorum.core.errors import (
-    KvorumError,
-)
+from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.placement import Member
-from kvorum.v1.bulk import LookupResult
+from kvorum.v1.bulk import (
+    DESCRIBE,
+    LOCATE,
+    MODE_SHIFT,
+    QUIET,
+    LookupResult,
+    Opcode,
+    pack_lookup,
+    parse_found,
+)
 
+UNUSED_LOCATIONS_MAX: Final = 256
+"""Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
+
+_LOOKUP: Final = int(Opcode.LOOKUP)
+_USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
+_PEEK: Final = LookupMode.PEEK
+_LOCATED: Final = DESCRIBE | LOCATE
 _NO_RESPONSE: Final = LookupResult(0, 0, 0, [])
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
@@ -60,6 +75,72 @@ class RawLookupResponse(NamedTuple):
         return NodeLease(member.name, expires, lease_ms, self.incarnation)
 
 
+def send_lookup(
+    conn: Connection, handle: int, query: LookupQuery, timeouts: Timeouts
+) -> int | None:
+    """Send a lookup; `receive_lookup` must follow unless no response does.
+
+    A node without modes serves it as a plain lookup, and gets no quiet request.
+
+    Returns:
+        The number of blocks that the response describes; None if no response follows.
+    """
+    _, keys, lease_ms, _, mode, successors, quiet, is_partial = query
+    if not mode or not conn.supports_modes:
+        if quiet:
+            return None
+        mode, successors = _USE, ()
+    describes = mode <= _PEEK
+    if describes:
+        flags = DESCRIBE if is_partial else _describe_flags(conn)
+    else:
+        flags = QUIET if quiet else 0
+    body, flags = pack_lookup(keys + successors, lease_ms), flags | mode << MODE_SHIFT
+    frame = conn.frame(_LOOKUP, flags, handle, len(keys), body, timeouts.deadline)
+    conn.stream.send((frame,), timeouts)
+    if quiet:
+        return None
+    return len(keys) if describes else 0
+
+
+def _describe_flags(conn: Connection) -> int:
+    shared = conn.shared
+    if shared is None:
+        return DESCRIBE
+    shared.lookups_since_read += 1
+    return _LOCATED if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX else DESCRIBE
+
+
+def receive_lookup(
+    conn: Connection, count: int, timeouts: Timeouts, wait_s: float
+) -> LookupResult | None:
+    """Receive the lookup response for `count` blocks; None if it takes longer than `wait_s`.
+
+    The connection stays usable after a timeout: the late response is discarded.
+    """
+    if not conn.wait_for_response(wait_s):
+        conn.mark_late()
+        return None
+    header, response = conn.receive(conn.request_id, _LOOKUP, timeouts)
+    conn.check_single_frame(header)
+    conn.check_consumed()
+    found = conn.parse_body(parse_found, header, response)
+    if len(found.states) != count:
+        conn.fail(
+            ChecksumError(
+                f"lookup response from {conn.node}: expected {count} blocks, got "
+                f"{len(found.states)}"
+            )
+        )
+    return found
+
+
+def _timeout_error(conn: Connection, wait_s: float) -> DeadlineError:
+    """Return the error for a late lookup response, marked as leaving the connection usable."""
+    conn.node_error = error = DeadlineError(f"no response from {conn.node} within {wait_s:g} s")
+    return error
+
+
 def lookup(
     bulk: BulkTransport,
     member: Member,
@@ -81,11 +162,11 @@ def lookup(
         handle = conn.handles.get((meta.namespace, meta.fingerprint_digest))
         if handle is None:
             handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        count = conn.send_lookup(handle, query, timeouts)
+        count = send_lookup(conn, handle, query, timeouts)
         after_send()
-        found = _NO_RESPONSE if count is None else conn.receive_lookup(count, timeouts, wait_s)
+        found = _NO_RESPONSE if count is None else receive_lookup(conn, count, timeouts, wait_s)
         if found is None:
-            raise conn.timeout_error(wait_s)  # noqa: TRY301  # handled like any other error
+            raise _timeout_error(conn, wait_s)  # noqa: TRY301  # handled like any other error
         return _NEW(RawLookupResponse, (found, conn.incarnation, conn.transport_name, conn.shared))
     except KvorumError as error:
         if is_node_error(bulk, member, conn, error):
@@ -115,7 +196,7 @@ def lookup_all(
     def send(member: Member, query: LookupQuery, conn: Connection, until: float) -> None:
         meta, timeouts = query.meta, Timeouts(until, wait_s)
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        count = conn.send_lookup(handle, query, timeouts)
+        count = send_lookup(conn, handle, query, timeouts)
         if count is None:
             results[member.name] = RawLookupResponse(
                 _NO_RESPONSE, conn.incarnation, conn.transport_name
@@ -124,11 +205,11 @@ def lookup_all(
             sent.append((member, conn, count))
 
     def receive(member: Member, conn: Connection, count: int, until: float) -> None:
-        found = conn.receive_lookup(
-            count, Timeouts(deadline, bulk.stall_s), until - time.monotonic()
+        found = receive_lookup(
+            conn, count, Timeouts(deadline, bulk.stall_s), until - time.monotonic()
         )
         if found is None:
-            raise conn.timeout_error(wait_s)
+            raise _timeout_error(conn, wait_s)
         results[member.name] = RawLookupResponse(
             found, conn.incarnation, conn.transport_name, conn.shared
         )

@@ -15,6 +15,7 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk import lookup
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest
@@ -42,7 +43,7 @@ def timeouts(end_s: float = TIMEOUT_S, stall_s: float = TIMEOUT_S) -> Timeouts:
 
 def send_lookup(conn: Connection, keys: Sequence[bytes], lease_ms: int = 0) -> None:
     """Send a plain lookup with handle 1."""
-    conn.send_lookup(1, LookupQuery(None, tuple(keys), lease_ms), timeouts())
+    lookup.send_lookup(conn, 1, LookupQuery(None, tuple(keys), lease_ms), timeouts())
 
 
 class Peer:

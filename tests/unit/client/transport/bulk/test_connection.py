@@ -17,6 +17,7 @@ from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.get import contains
+from kvorum.client.transport.bulk.lookup import receive_lookup
 from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
@@ -57,7 +58,7 @@ def lookup_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.Lookup
     """Look up two blocks and wait up to `wait_s` for the response."""
     wait = timeouts()
     send_lookup(conn, KEYS, lease_ms)
-    return conn.receive_lookup(len(KEYS), wait, wait_s)
+    return receive_lookup(conn, len(KEYS), wait, wait_s)
 
 
 def test_lookup_returns_the_nodes_result() -> None:

@@ -19,6 +19,7 @@ from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import connection
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
+from kvorum.client.transport.bulk.lookup import receive_lookup
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.core import limits
 from kvorum.core.errors import UnauthenticatedError
@@ -211,7 +212,7 @@ def test_connection_is_reused_after_a_late_response_without_extra_bytes(
 ) -> None:
     first = must_acquire(pool)
     send_lookup(first, [bytes(limits.KEY_BYTES)], 0)
-    assert first.receive_lookup(1, timeouts(), 0.01) is None
+    assert receive_lookup(first, 1, timeouts(), 0.01) is None
     pool.release(first)
     (peer,) = server.peers
     peer.answer(peer.take(), bulk.pack_found(bulk.LookupResult(0, 0, 0, [])))
