@@ -20,5 +20,10 @@ PyMODINIT_FUNC PyInit__native(void) {
                    PyModule_AddStringConstant(module, "CRC_INSTRUCTIONS", instructions) < 0 ||
                    PyModule_AddStringConstant(module, "TLS_LIBRARY", tls_library()) < 0))
         Py_CLEAR(module);
+#ifdef __linux__
+    if (module &&
+        (PyModule_AddType(module, &ChannelType) < 0 || PyModule_AddType(module, &ReactorType) < 0))
+        Py_CLEAR(module);
+#endif
     return module;
 }

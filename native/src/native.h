@@ -43,6 +43,8 @@ extern PyTypeObject FrameSumsType;
 /* Reserves `object` for use without the GIL; None gives NULL. May set a Python exception. */
 bool sums_acquire(PyObject *object, FrameSums **sums);
 void sums_release(FrameSums *sums);
+/* Returns the packed checksums of the complete frames. */
+struct iovec sums_finished(FrameSums *self);
 /* Adds bytes, and copies them to `target` unless that is NULL. */
 void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size);
 
@@ -75,6 +77,9 @@ typedef struct {
 } FrameCodec;
 extern const FrameCodec frame_codecs[];
 extern PyTypeObject AcceleratedType;
+
+/* channel.c and reactor.c, for nodes, which run on Linux. */
+extern PyTypeObject ChannelType, ReactorType;
 
 /* planes.c */
 extern PyMethodDef plane_functions[];

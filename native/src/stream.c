@@ -1,18 +1,13 @@
 /* `Stream`: scatter/gather I/O on a socket, plain or TLS, without the GIL.
  * `kvorum.v1.bulk.stream` documents the methods and has their Python equivalent.
  */
-#include "native.h"
+#include "stream.h"
 
 #include <math.h>
 #include <poll.h>
 #include <sys/socket.h>
 #include <time.h>
 
-#ifdef __linux__
-#include <sys/sendfile.h>
-#else /* only nodes send files, and they run on Linux */
-#define sendfile(socket, file, offset, size) (errno = ENOSYS, -1)
-#endif
 #ifndef MSG_MORE
 #define MSG_MORE 0
 #endif
@@ -31,18 +26,7 @@
 /* The values of `kvorum.core.pacing.busy_poll.PollOutcome`. */
 enum { NOT_POLLED, ARRIVED, EXPIRED, PREEMPTED };
 
-typedef struct {
-    PyObject_HEAD
-    PyObject *socket;
-    int fd; /* -1 once closed */
-    Tls *tls;
-    int receive_errno; /* an error that is raised once the bytes before it are returned */
-    int poll_outcome;
-    bool busy;
-    bool closing; /* `close` was called while another thread was busy */
-} Stream;
-
-/* One call of `send` or `receive`. */
+/* One call of a method that transfers bytes. */
 typedef struct {
     Buffers buffers;
     FrameSums *sums;
@@ -82,47 +66,79 @@ ssize_t socket_send(int fd, struct iovec *vectors, size_t count, bool more) {
     return sendmsg(fd, &message, MSG_NOSIGNAL | (more ? MSG_MORE : 0));
 }
 
-/* Makes one system call for the front of a transfer's buffers. */
-static ssize_t move_plain(int fd, Transfer *transfer, bool sending, bool *drained) {
-    Buffers *buffers = &transfer->buffers;
-    size_t limit = transfer->sums ? SUMMED_BYTES : buffers->left, count = 0, size = 0;
+/* Makes one system call for the front of `buffers`. */
+static ssize_t move_plain(int fd, Buffers *buffers, size_t limit, bool sending, bool more,
+                          bool *is_short) {
+    size_t count = 0, size = 0;
     while (size < limit && count < VECTORS_MAX && buffers->next + count < buffers->end)
         size += buffers->next[count++].iov_len;
     size_t excess = size > limit ? size - limit : 0;
     buffers->next[count - 1].iov_len -= excess;
     struct msghdr message = {.msg_iov = buffers->next, .msg_iovlen = count};
-    ssize_t moved = sending ? socket_send(fd, buffers->next, count, transfer->flag)
-                            : recvmsg(fd, &message, 0);
+    ssize_t moved =
+        sending ? socket_send(fd, buffers->next, count, more) : recvmsg(fd, &message, 0);
     buffers->next[count - 1].iov_len += excess;
-    *drained = (size_t)moved < size - excess;
+    *is_short = (size_t)moved < size - excess;
     return moved;
 }
 
-/* Records moved bytes, and returns whether the transfer has ended. */
-static bool advance(Transfer *transfer, size_t moved) {
-    buffers_advance(&transfer->buffers, moved, transfer->sums);
-    transfer->done += moved;
-    return !transfer->buffers.left || (transfer->wait_s > 0 && now_s() >= transfer->deadline);
+ssize_t stream_write(Stream *self, Buffers *pieces, size_t limit, FrameSums *sums, bool more,
+                     bool *is_short) {
+    *is_short = false;
+    ssize_t sent = self->tls ? tls_send(self->tls, pieces)
+                             : move_plain(self->fd, pieces, limit, true, more, is_short);
+    if (sent > 0)
+        buffers_advance(pieces, (size_t)sent, sums);
+    return sent;
 }
 
-static void send_all(Stream *self, Transfer *transfer) {
-    Buffers *pieces = &transfer->buffers;
-    for (;;) {
-        bool full = false;
-        ssize_t sent = self->tls ? tls_send(self->tls, pieces)
-                                 : move_plain(self->fd, transfer, true, &full);
+ssize_t stream_read(Stream *self, Buffers *views, size_t limit, FrameSums *sums, bool *is_short) {
+    *is_short = false;
+    ssize_t got = (ssize_t)inbox_copy(&self->inbox, views, sums);
+    if (got)
+        return got;
+    got = self->tls ? tls_receive(self->tls, views->next->iov_base, views->next->iov_len, is_short)
+                    : move_plain(self->fd, views, limit, false, false, is_short);
+    if (got > 0)
+        buffers_advance(views, (size_t)got, sums);
+    return got;
+}
+
+bool stream_is_pending(const Stream *self) {
+    return self->inbox.begin < self->inbox.end || (self->tls && tls_pending(self->tls));
+}
+
+void stream_trim(Stream *self) {
+    inbox_trim(&self->inbox);
+    if (self->tls)
+        tls_trim(self->tls);
+}
+
+static size_t call_limit(const FrameSums *sums) { return sums ? SUMMED_BYTES : SIZE_MAX; }
+
+static bool is_late(const Transfer *transfer) {
+    return transfer->wait_s > 0 && now_s() >= transfer->deadline;
+}
+
+/* Returns whether all of `pieces` were sent. */
+static bool send_all(Stream *self, Transfer *transfer, Buffers *pieces, FrameSums *sums) {
+    while (pieces->left) {
+        bool full;
+        ssize_t sent = stream_write(self, pieces, call_limit(sums), sums, transfer->flag, &full);
         if (sent >= 0) {
-            if (advance(transfer, (size_t)sent))
-                return;
+            transfer->done += (size_t)sent;
+            if (!pieces->left || is_late(transfer))
+                break;
         } else if (errno != EAGAIN && errno != EINTR) {
             transfer->error = errno;
-            return;
+            break;
         }
         if ((sent < 0 || full) && !wait_ready(self->fd, POLLOUT, transfer->deadline)) {
             transfer->error = transfer->done ? 0 : EAGAIN;
-            return;
+            break;
         }
     }
+    return !pieces->left;
 }
 
 static bool wait_readable(Stream *self, Transfer *transfer) {
@@ -136,14 +152,14 @@ static void receive_all(Stream *self, Transfer *transfer) {
     Buffers *views = &transfer->buffers;
     self->poll_outcome = NOT_POLLED;
     while (!self->receive_errno) {
-        bool drained = true;
-        ssize_t got =
-            self->tls ? tls_receive(self->tls, views->next->iov_base, views->next->iov_len, &drained)
-                      : move_plain(self->fd, transfer, false, &drained);
+        bool drained;
+        FrameSums *sums = transfer->sums;
+        ssize_t got = stream_read(self, views, call_limit(sums), sums, &drained);
         if (!got)
             return;
         if (got > 0) {
-            if (advance(transfer, (size_t)got))
+            transfer->done += (size_t)got;
+            if (!views->left || is_late(transfer))
                 return;
             if (!drained)
                 continue;
@@ -159,16 +175,38 @@ static void receive_all(Stream *self, Transfer *transfer) {
     transfer->error = transfer->done ? 0 : self->receive_errno;
 }
 
-static PyObject *raise_errno(Stream *self, int number) {
+/* Reads until the inbox has a frame, and returns whether it has. A timeout is no error. */
+static bool await_frame(Stream *self, Transfer *transfer) {
+    while (!inbox_has_frame(&self->inbox)) {
+        bool drained = true;
+        ssize_t got = self->receive_errno ? -1 : inbox_fill(self, &drained);
+        if (self->receive_errno || !got || (got < 0 && errno != EAGAIN && errno != EINTR)) {
+            transfer->error = self->receive_errno ? self->receive_errno : got ? errno : END_ERRNO;
+            return false;
+        }
+        bool must_wait = got < 0 || (drained && !inbox_has_frame(&self->inbox));
+        if (must_wait && !wait_readable(self, transfer))
+            return false;
+    }
+    return true;
+}
+
+PyObject *stream_error(Stream *self, int number) {
     const char *text = self->tls && number == EPROTO ? tls_error(self->tls) : strerror(number);
-    PyObject *args = Py_BuildValue("is", number, text);
-    if (args)
-        PyErr_SetObject(PyExc_OSError, args);
-    Py_XDECREF(args);
+    if (number == END_ERRNO)
+        return PyObject_CallFunction(PyExc_EOFError, "s", "the peer closed the connection");
+    return PyObject_CallFunction(PyExc_OSError, "is", number, text);
+}
+
+static PyObject *raise_errno(Stream *self, int number) {
+    PyObject *error = stream_error(self, number);
+    if (error)
+        PyErr_SetObject((PyObject *)Py_TYPE(error), error);
+    Py_XDECREF(error);
     return NULL;
 }
 
-static PyObject *stream_close(Stream *self, PyObject *unused) {
+PyObject *stream_close(Stream *self, PyObject *unused) {
     self->closing = self->busy;
     if (self->busy) /* the descriptor must not be reused under the other thread */
         Py_RETURN_NONE;
@@ -190,8 +228,7 @@ static bool enter(Stream *self) {
 
 static bool leave(Stream *self) {
     self->busy = false;
-    if (self->tls)
-        tls_trim(self->tls);
+    stream_trim(self);
     if (!self->closing)
         return true;
     PyObject *closed = stream_close(self, NULL);
@@ -222,7 +259,7 @@ static PyObject *run(Stream *self, PyObject *const *args, Py_ssize_t count, bool
         Py_BEGIN_ALLOW_THREADS
         transfer.deadline = transfer.wait_s > 0 ? now_s() + transfer.wait_s : 0;
         if (sending)
-            send_all(self, &transfer);
+            send_all(self, &transfer, &transfer.buffers, transfer.sums);
         else
             receive_all(self, &transfer);
         Py_END_ALLOW_THREADS
@@ -243,30 +280,90 @@ static PyObject *stream_receive(Stream *self, PyObject *const *args, Py_ssize_t 
     return run(self, args, count, false);
 }
 
-static PyObject *stream_send_file(Stream *self, PyObject *args) {
-    int file, error = 0;
-    long long start, size;
-    double wait_s;
-    if (!PyArg_ParseTuple(args, "iLLd", &file, &start, &size, &wait_s))
-        return NULL;
-    if (self->tls || size <= 0)
-        return PyErr_Format(PyExc_ValueError, "expected a plain socket and at least one byte");
-    if (!enter(self))
-        return NULL;
-    off_t offset = (off_t)start;
-    Py_BEGIN_ALLOW_THREADS
-    double deadline = now_s() + fmin(wait_s, WAIT_S_MAX);
-    do {
-        ssize_t sent = sendfile(self->fd, file, &offset, (size_t)(size - (offset - start)));
-        if (!sent || (sent < 0 && errno != EAGAIN && errno != EINTR))
-            error = sent ? errno : EIO;
-    } while (!error && offset - start < size && wait_ready(self->fd, POLLOUT, deadline));
-    Py_END_ALLOW_THREADS
+/* Ends a call that waited for a frame. Returns it, or None after a timeout. */
+static PyObject *finish_with_frame(Stream *self, const Transfer *transfer, bool has_frame) {
+    uint64_t payload_bytes;
+    PyObject *result = has_frame ? inbox_take_frame(&self->inbox, &payload_bytes)
+                       : transfer->error ? raise_errno(self, transfer->error)
+                                         : Py_NewRef(Py_None);
+    /* `leave` may run Python code, which must not see an exception. */
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
     if (!leave(self))
+        Py_CLEAR(result);
+    if (type)
+        PyErr_Restore(type, value, traceback);
+    return result;
+}
+
+/* The arguments are wait_s and poll_s. */
+static PyObject *stream_receive_frame(Stream *self, PyObject *const *args, Py_ssize_t count) {
+    Transfer transfer = {0};
+    if (count != 2)
+        return PyErr_Format(PyExc_TypeError, "expected 2 arguments");
+    if (!to_seconds(args[0], &transfer.wait_s) || !to_seconds(args[1], &transfer.poll_s) ||
+        !enter(self))
         return NULL;
-    if (error || offset == start)
-        return raise_errno(self, error ? error : EAGAIN);
-    return PyLong_FromLongLong(offset - start);
+    self->poll_outcome = NOT_POLLED;
+    bool has_frame = inbox_has_frame(&self->inbox);
+    if (!has_frame) {
+        Py_BEGIN_ALLOW_THREADS
+        transfer.deadline = now_s() + transfer.wait_s;
+        has_frame = await_frame(self, &transfer);
+        Py_END_ALLOW_THREADS
+    }
+    return finish_with_frame(self, &transfer, has_frame);
+}
+
+static bool send_bytes(Stream *self, Transfer *transfer, void *data, size_t size) {
+    struct iovec vector = {data, size};
+    Buffers piece = {.next = &vector, .end = &vector + 1, .left = size};
+    return send_all(self, transfer, &piece, NULL);
+}
+
+/* With checksums, the frame goes first so that the node reserves memory while they are computed. */
+static bool send_request(Stream *self, Transfer *transfer) {
+    Buffers *pieces = &transfer->buffers;
+    if (!transfer->sums)
+        return send_all(self, transfer, pieces, NULL);
+    struct iovec frame = *pieces->next;
+    buffers_advance(pieces, frame.iov_len, NULL);
+    if (!send_bytes(self, transfer, frame.iov_base, frame.iov_len) ||
+        !send_all(self, transfer, pieces, transfer->sums))
+        return false;
+    struct iovec trailer = sums_finished(transfer->sums);
+    return send_bytes(self, transfer, trailer.iov_base, trailer.iov_len);
+}
+
+/* The arguments are pieces, sums, wait_s and poll_s. */
+static PyObject *stream_request(Stream *self, PyObject *const *args, Py_ssize_t count) {
+    Transfer transfer = {0};
+    if (count != 4)
+        return PyErr_Format(PyExc_TypeError, "expected 4 arguments");
+    if (!to_seconds(args[2], &transfer.wait_s) || !to_seconds(args[3], &transfer.poll_s) ||
+        !buffers_open_sequence(&transfer.buffers, args[0], false))
+        return NULL;
+    PyObject *result = NULL;
+    if (!transfer.buffers.left) {
+        PyErr_SetString(PyExc_ValueError, "no bytes to transfer");
+    } else if (sums_acquire(args[1], &transfer.sums) && enter(self)) {
+        bool has_frame = false;
+        self->poll_outcome = NOT_POLLED;
+        Py_BEGIN_ALLOW_THREADS
+        transfer.deadline = now_s() + transfer.wait_s;
+        /* The response cannot be there yet, so wait before the first read. */
+        if (send_request(self, &transfer) &&
+            (stream_is_pending(self) || wait_readable(self, &transfer)))
+            has_frame = await_frame(self, &transfer);
+        Py_END_ALLOW_THREADS
+        if (transfer.error == EAGAIN)
+            transfer.error = 0;
+        PyObject *frame = finish_with_frame(self, &transfer, has_frame);
+        result = frame ? Py_BuildValue("nN", (Py_ssize_t)transfer.done, frame) : NULL;
+    }
+    sums_release(transfer.sums);
+    buffers_close(&transfer.buffers);
+    return result;
 }
 
 static PyObject *stream_handshake(Stream *self, PyObject *unused) {
@@ -286,8 +383,7 @@ static PyObject *stream_handshake(Stream *self, PyObject *unused) {
 }
 
 static PyObject *stream_pending(Stream *self, PyObject *unused) {
-    return PyBool_FromLong(!self->busy &&
-                           (self->receive_errno || (self->tls && tls_pending(self->tls))));
+    return PyBool_FromLong(!self->busy && (self->receive_errno || stream_is_pending(self)));
 }
 
 static PyObject *stream_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
@@ -312,6 +408,7 @@ static PyObject *stream_new(PyTypeObject *type, PyObject *args, PyObject *kwargs
 
 static void stream_dealloc(Stream *self) {
     tls_free(self->tls);
+    free(self->inbox.data);
     Py_XDECREF(self->socket);
     Py_TYPE(self)->tp_free(self);
 }
@@ -332,8 +429,9 @@ PyTypeObject StreamType = {
     .tp_methods = (PyMethodDef[]){
         {"handshake", METHOD(stream_handshake), METH_NOARGS, NULL},
         {"send", METHOD(stream_send), METH_FASTCALL, NULL},
-        {"send_file", METHOD(stream_send_file), METH_VARARGS, NULL},
         {"receive", METHOD(stream_receive), METH_FASTCALL, NULL},
+        {"receive_frame", METHOD(stream_receive_frame), METH_FASTCALL, NULL},
+        {"request", METHOD(stream_request), METH_FASTCALL, NULL},
         {"pending", METHOD(stream_pending), METH_NOARGS, NULL},
         {"close", METHOD(stream_close), METH_NOARGS, NULL},
         {0},

@@ -34,6 +34,10 @@ void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size
     self->remaining -= (long long)size;
 }
 
+struct iovec sums_finished(FrameSums *self) {
+    return (struct iovec){self->frames, sizeof *self->frames * (size_t)self->done};
+}
+
 bool sums_acquire(PyObject *object, FrameSums **sums) {
     *sums = NULL;
     if (object == Py_None)

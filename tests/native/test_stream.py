@@ -21,6 +21,7 @@ import trustme
 from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.system.tls_files import TlsMaterial
+from kvorum.v1 import bulk
 from kvorum.v1.bulk.stream import PythonStream, open_stream, wait_ready
 
 DATA = memoryview(random.Random(3).randbytes(3 << 20))
@@ -263,24 +264,31 @@ def test_a_stream_is_closed_only_after_the_call_that_uses_it():
 
 
 @EACH
-def test_a_file_range_is_sent_in_parts_or_whole_and_never_around_tls(kind, tmp_path):
-    (tmp_path / "data").write_bytes(DATA)
-    into = memoryview(bytearray(len(DATA) - 7))
-    with (tmp_path / "data").open("rb") as file:
-        with pair(kind, kind, False) as (sender, receiver):
-            sent = sender.send_file(file.fileno(), 5, len(into), 0.0)
-            rest = (file.fileno(), 5 + sent, len(into) - sent)
-            with pytest.raises(BlockingIOError):
-                sender.send_file(*rest, 0.002)
-            thread = threading.Thread(target=sender.send_file, args=(*rest, 60.0))
-            thread.start()
-            assert receiver.receive([into], 0, None, 60.0, True) == len(into)
-            thread.join()
-            with pytest.raises(OSError, match="Errno 5"):
-                sender.send_file(file.fileno(), len(DATA), 1, 60.0)
-        with pair(kind, kind, True) as (sender, _), pytest.raises(ValueError, match="plain"):
-            sender.send_file(file.fileno(), 0, 1, 0.0)
-    assert into == DATA[5:-2]
+@pytest.mark.parametrize("is_tls", [False, True])
+def test_a_request_sends_its_trailer_and_returns_the_response(kind, is_tls):
+    response = bulk.pack_frame(bulk.Opcode.GET, 1, DATA[:20_000], payload_bytes=5)
+    sums, seen = FrameSums((3, 4)), memoryview(bytearray(4 + 7 + 8))
+    with pair(kind, kind, is_tls) as (client, server):
+        assert client.request([b"head", b"abc", b"defg"], sums, 0.002, 0.0) == (len(seen), None)
+        assert server.receive([seen], 0, None, 60.0, True) == len(seen)
+        assert seen == b"headabcdefg" + packed_checksums([memoryview(b"abcdefg")], (3, 4))
+        server.send([response[:70]], 0, None, 60.0)
+        assert client.receive_frame(0.002, 0.0) is None
+        server.send([response[70:], b"12345"], 0, None, 60.0)
+        assert client.request([b"next"], None, 60.0, 0.0) == (4, (response[:64], response[64:]))
+        assert client.receive([seen[:5]], 0, None, 60.0, True) == 5
+        assert (seen[:5], client.pending()) == (b"12345", False)
+        assert server.receive([seen[:4]], 0, None, 60.0, True) == 4
+        server.close()
+        with pytest.raises(EOFError):
+            client.receive_frame(60.0, 0.0)
+
+
+@EACH
+def test_a_request_that_is_not_read_reports_how_much_it_sent(kind):
+    with pair(kind, kind, False) as (client, _):
+        sent, frame = client.request([b"head", *[DATA] * 16], None, 0.002, 0.0)
+    assert (4 < sent < 16 * len(DATA), frame) == (True, None)
 
 
 def thread_priorities():

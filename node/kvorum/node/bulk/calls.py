@@ -21,9 +21,8 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.bulk.context import ServerContext
+from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import DiscardReceiver, Targets
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.node.forwarded_put import AREA
@@ -119,32 +118,6 @@ class CallRelay:
             self.release(call)
 
 
-class CallReceiver:
-    """The `PayloadReceiver` for one message. `end` is told whether all of it arrived."""
-
-    def __init__(self, target: memoryview, end: Callable[[bool], None]) -> None:
-        self.left = len(target)
-        self._target = target
-        self._end = end
-
-    def targets(self, size: int) -> Targets:
-        """See `PayloadReceiver`."""
-        begin = len(self._target) - self.left
-        return [self._target[begin : begin + size]], None
-
-    def arrived(self, count: int) -> None:
-        """See `PayloadReceiver`."""
-        self.left -= count
-        if count and not self.left:
-            self._end(True)
-
-    def abort(self) -> None:
-        """See `PayloadReceiver`."""
-        if self.left:
-            self.left = 0
-            self._end(False)
-
-
 class ConnectionCalls:
     """The calls of one connection, one at a time. `push` sends a frame on it."""
 
@@ -156,33 +129,38 @@ class ConnectionCalls:
         self._push = push
         self._call: _Call | None = None
 
-    def receive(
-        self, header: bulk.Header, body: memoryview, *, is_peer: bool
-    ) -> CallReceiver | DiscardReceiver | None:
-        """Handle a CALL frame, and return the receiver of its payload if it has one."""
+    def receive(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> Job | None:
+        """Handle a CALL frame, or return the job that does so if it has payload."""
+        job = self._receive(header, body, is_peer=is_peer)
+        if header.payload_bytes:
+            return job
+        next(job, None)  # it has nothing to wait for
+        return None
+
+    def _receive(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> Job:
         size = header.payload_bytes
         self._context.counters.call_bytes_in += bulk.HEADER_BYTES + len(body) + size
         self._check_frame(header, opens=bool(body))
         start = self._open(header, body, is_peer=is_peer) if body else None
         call = self._call
         if call is None:  # it ended while the caller was still sending
-            return DiscardReceiver(size, self._context.scratch) if size else None
+            return
         offset = slot_offset(call.number, call.received) if uses_slot(size) else 0
         target = self._relay.area[offset : offset + size] if offset else memoryview(bytearray(size))
         call.users += 1
         call.received += header.count
         call.is_closed = bool(header.flags & bulk.LAST)
-
-        def end(is_complete: bool) -> None:
-            if is_complete and call is self._call:
+        try:
+            if size:
+                yield Payload(size, (target,))
+            if call is self._call:
                 message = CallMessage(offset, size) if offset else CallMessage(inline=bytes(target))
                 self._forward(call, start, message if header.count else None, header.flags)
+        except GeneratorExit:
+            self.close()  # the call must not miss a message
+            raise
+        finally:
             self._relay.release(call)
-
-        if size:
-            return CallReceiver(target, end)
-        end(is_complete=True)
-        return None
 
     def close(self) -> None:
         """Cancel the call in progress."""
@@ -201,7 +179,7 @@ class ConnectionCalls:
             self.close()
             raise
 
-    def _open(self, header: bulk.Header, body: memoryview, *, is_peer: bool) -> CallStart:
+    def _open(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> CallStart:
         method, authorization = parse_call(body)
         if (method in PEER_METHODS) != is_peer:
             raise PermissionDeniedError(

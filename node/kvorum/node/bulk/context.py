@@ -14,9 +14,10 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.cold_tier import ColdTier
-from kvorum.node.bulk.io_threads import IoThreads, usable_cpus
+from kvorum.node.bulk.counters import Counters
+from kvorum.node.bulk.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
-from kvorum.node.bulk.outbox import PINNED_BYTES_MAX, Counters, SendfilePins
+from kvorum.node.bulk.reactor import Reactor
 from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
@@ -27,7 +28,6 @@ from kvorum.v1.bulk import Opcode
 
 _now: Final = time.monotonic
 
-SCRATCH_BYTES = 256 << 10
 TURNS_PER_SAMPLE: Final = 13
 """Reading the CPU clock is a system call. A prime avoids a client's own cycles of requests."""
 _TIMED: Final = (Opcode.LOOKUP, Opcode.GET, Opcode.VIEW, Opcode.PUT, Opcode.COMMIT)
@@ -69,6 +69,7 @@ class ServerContext:
     """Dependencies, limits and counters shared by all connections.
 
     Attributes:
+        reactor: the sockets of all connections, each of which owns its channel.
         board: generation counters in shared memory; None without a Unix socket and
             without one-sided reads.
         copy_pool: threads that copy from staging buffers.
@@ -76,8 +77,6 @@ class ServerContext:
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
         durations: time from a data request's header to its last response frame, by opcode.
-        timed_turns: yields whether to measure the CPU time of a connection's next turn.
-        scratch: receives discarded payload.
         background: work that may outlive its connection; awaited at shutdown.
         one_sided: whether clients can read the arena through a transport plug-in.
     """
@@ -88,6 +87,7 @@ class ServerContext:
     sessions: Sessions
     role: Role
     settings: BulkSettings
+    reactor: Reactor[Any]
     board: LeaseBoard | None
     copy_pool: Executor
     cold_tier: ColdTier | None
@@ -97,31 +97,44 @@ class ServerContext:
     durations: dict[int, Histogram] = field(
         default_factory=lambda: {int(opcode): Histogram() for opcode in _TIMED}
     )
-    timed_turns: Iterator[bool] = field(
-        default_factory=lambda: cycle([False] * (TURNS_PER_SAMPLE - 1) + [True])
-    )
-    scratch: memoryview = field(default_factory=lambda: memoryview(bytearray(SCRATCH_BYTES)))
     background: set[asyncio.Future[Any]] = field(default_factory=set)
     one_sided: bool = False
     pins: SendfilePins = field(init=False)
-    io_threads: IoThreads = field(init=False)
     tenants: TenantConnections = field(init=False)
     poller: BusyPoller = field(init=False)
     _readers: dict[int, str] = field(init=False, default_factory=dict)
+    _timed_turns: Iterator[bool] = field(
+        init=False, default_factory=lambda: cycle([False] * (TURNS_PER_SAMPLE - 1) + [True])
+    )
 
     def __post_init__(self) -> None:
         limit = min(PINNED_BYTES_MAX, self.driver.engine.settings.capacity_bytes // 8)
         self.pins = SendfilePins(self._uncharge, limit, self._end)
         self.tenants = TenantConnections(self.settings.connections_max)
-        threads = self.settings.io_threads if usable_cpus() > 1 else 0
-        self.io_threads = IoThreads(self.loop, threads, self.counters)
         self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
 
-    def end_turn(self) -> None:
-        """Run deferred engine work and start busy-polling, unless large transfers need the GIL."""
+    def run_turn(self, work: Callable[[], None]) -> None:
+        """Run one event-loop callback, and sample its CPU time."""
+        if not next(self._timed_turns):
+            work()
+            return
+        began_ns = time.thread_time_ns()
+        work()
+        self.counters.cpu_us += (time.thread_time_ns() - began_ns) * TURNS_PER_SAMPLE // 1000
+
+    def poll(self) -> None:
+        """Serve the reactor's events, run deferred engine work, and start busy-polling."""
+        for connection, frame in self.reactor.poll():
+            connection.on_event(frame)
         self.driver.catch_up()
-        if not self.io_threads.is_active:
+        if not self.reactor.offloaded:  # the threads need the CPUs more
             self.poller.on_request()
+
+    def observe(self, opcode: int, started_s: float) -> None:
+        """Record the duration of a request that began at `started_s` and ends now."""
+        durations = self.durations.get(opcode)
+        if durations is not None:
+            durations.observe(_now() - started_s)
 
     def begin_read(self, tenant: str, grant_id: int, size: int) -> None:
         """Charge a read grant to a tenant until `end_read`."""
@@ -152,7 +165,7 @@ class NamespaceHandle:
 
     Attributes:
         fingerprint_digest: the client's 64-byte fingerprint digest.
-        part_bytes: size of the last part read, used to size the next batch.
+        part_bytes: mean size of the last parts read, used to size the next batch.
         segment_blocks: blocks per segment; 0 until the first lookup.
     """
 

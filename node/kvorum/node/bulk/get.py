@@ -1,24 +1,22 @@
-"""Serves GET and REPORT requests.
-
-A *job* is a generator that does bounded work per step. It yields a frame to send, a future to wait
-for, or None to give up its turn. Closing it early releases what it holds.
-"""
+"""Serves GET and REPORT requests."""
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Generator, Sequence
 from functools import partial
-from itertools import compress
-from typing import Any, Final, NamedTuple, TypeAlias
+from itertools import accumulate, repeat
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from kvorum.node.bulk.channel import Run
 from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.outbox import STEP_BYTES, OutgoingFrame
+from kvorum.node.bulk.jobs import Job, OutgoingFrame, Step
+from kvorum.node.bulk.reactor import STEP_BYTES
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -32,14 +30,17 @@ from kvorum.node.engine.events import (
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.v1 import bulk
 
-Step: TypeAlias = "OutgoingFrame | asyncio.Future[Any] | None"
-Job: TypeAlias = "Generator[Step, None, None]"
-
 _ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX
 _BYTES: Final = limits.BULK_REPLY_BYTES
 _GET: Final = int(bulk.Opcode.GET)
 # Twice as fast as calling the class.
 _NEW_PART: Final = partial(tuple.__new__, bulk.Part)
+_NO_SPAN: Final = PartSpan(0, 0, (), b"", 0, 0)
+_IDENTITY: Final = itemgetter(0, 1, 2)
+_SLOT: Final = itemgetter(3)
+_FRAME_RANGE: Final = itemgetter(4, 5)
+_RUN: Final = itemgetter(3, 4)
+_SPAN_SIZE: Final = itemgetter(1)
 _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
@@ -50,14 +51,13 @@ class GrantedParts(NamedTuple):
         grant_id: 0 if all items missed.
         granted: bytes held, counting whole parts.
         parts: the response items, with their arena offsets.
+        size: the bytes of those.
     """
 
     grant_id: int
     granted: int
     parts: list[bulk.Part]
-
-
-_NEW_BATCH: Final = partial(tuple.__new__, GrantedParts)
+    size: int
 
 
 class BatchRead:
@@ -93,24 +93,29 @@ class BatchRead:
                 grant_id, answers = self._request(requested)
             if len(answers) > 1 and type(answers[-1]) is Cold:
                 answers.pop()
-        requested = requested[: len(answers)]
-        kept = _count_fitting(answers, bytes_max)
-        if kept < len(requested):  # larger than estimated
+        is_complete = set(map(type, answers)) == {PartSpan}
+        spans = answers if is_complete else [_span_or_empty(answer) for answer in answers]
+        ends = list(accumulate(map(_SPAN_SIZE, spans)))  # type: ignore[arg-type]  # all are spans
+        kept = max(bisect_right(ends, bytes_max), 1)
+        if kept < len(answers):  # larger than estimated
             self._end_read(grant_id)
-            requested = requested[:kept]
-            grant_id, answers = self._request(requested)
-        granted = sum([answer.size for answer in answers if type(answer) is PartSpan])
+            return (yield from self.begin(start, kept, bytes_max))
+        requested, granted = requested[:kept], ends[-1]
+        tenant = self._ns.namespace.tenant
         try:
-            context.granted.check_for(self._ns.namespace.tenant, granted)
-            parts = [
-                self._part(start + index, item, answer)
-                for index, (item, answer) in enumerate(zip(requested, answers, strict=True))
-            ]
+            context.granted.check_for(tenant, granted)
+            if is_complete and set(map(_FRAME_RANGE, requested)) == {(0, 0)}:
+                parts, size = _whole_parts(spans), granted  # type: ignore[arg-type]  # as above
+            else:
+                parts = list(map(self._part, range(start, start + kept), requested, answers))
+                size = sum([part.size for part in parts])
         except BaseException:
             self._end_read(grant_id)
             raise
-        context.begin_read(self._ns.namespace.tenant, grant_id, granted)
-        return GrantedParts(grant_id, granted, parts)
+        if granted:
+            self._ns.part_bytes = max(granted // kept, 1)
+        context.begin_read(tenant, grant_id, granted)
+        return GrantedParts(grant_id, granted, parts, size)
 
     def _read_ahead(self, cold_tier: ColdTier, start: int) -> None:
         if not self._reads_ahead:
@@ -126,48 +131,48 @@ class BatchRead:
         self, requested: Sequence[bulk.GetItem]
     ) -> tuple[int, list[PartSpan | Miss | Cold]]:
         """Open a read of the items up to the first cold one, whose `Cold` is the last answer."""
-        driver, owns = self._context.driver, self._context.role.owns
-        mirrors, now_ms = driver.engine.serves_mirror, driver.clock.now_ms()
-        served = [owns(item[3]) or mirrors(item[3], now_ms) for item in requested]
-        ours = [item[:3] for item in compress(requested, served)]
-        event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, ours, True)
+        driver, role = self._context.driver, self._context.role
+        ours, foreign = requested, set[int]()
+        for slot in set(map(_SLOT, requested)):
+            if not role.owns(slot) and not driver.engine.serves_mirror(slot, driver.clock.now_ms()):
+                foreign.add(slot)
+        if foreign:
+            ours = [item for item in requested if item.slot not in foreign]
+        items = list(map(_IDENTITY, ours))
+        event = BeginReadBatch(self._ns.namespace, self._ns.fingerprint_digest, items, True)
         try:
             grant_id, answers = driver.apply(event)
         except NamespaceNotFoundError:
             if not self._lease_broken:
                 raise
             return 0, [Miss.STALE_EPOCH] * len(requested)  # restarted and not synced yet
-        if len(ours) == len(requested):
+        if not foreign:
             return grant_id, answers
         mine, merged = iter(answers), list[PartSpan | Miss | Cold]()
-        for is_served in served:
-            merged.append(next(mine) if is_served else Miss.STALE_EPOCH)
+        for item in requested:
+            merged.append(Miss.STALE_EPOCH if item.slot in foreign else next(mine))
             if type(merged[-1]) is Cold:
                 break
         return grant_id, merged
 
     def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
         if type(answer) is PartSpan:
-            offset, size, sizes, checksums, group, codec = answer
-            self._ns.part_bytes = size
-            if item.frame_begin or item.frame_end:
-                return _range(index, item, answer)
-            return bulk.Part(0, codec, group, offset, size, sizes, checksums)
+            return _range(index, item, answer)
         miss = answer if isinstance(answer, Miss) else Miss.EVICTED
         if self._lease_broken and miss not in _KEPT_REASONS:
             miss = Miss.STALE_EPOCH
         return bulk.Part(int(miss))
 
 
-def _count_fitting(answers: Sequence[PartSpan | Miss | Cold], bytes_max: int) -> int:
-    """Return how many leading answers fit in `bytes_max`; at least 1."""
-    size = 0
-    for index, answer in enumerate(answers):
-        if type(answer) is PartSpan:
-            size += answer.size
-            if size > bytes_max and index:
-                return index
-    return len(answers)
+def _span_or_empty(answer: PartSpan | Miss | Cold) -> PartSpan:
+    return answer if type(answer) is PartSpan else _NO_SPAN
+
+
+def _whole_parts(spans: Sequence[PartSpan]) -> list[bulk.Part]:
+    """Return the response items for whole parts, without a Python loop."""
+    offsets, sizes, frame_sizes, checksums, groups, codecs = zip(*spans, strict=True)
+    rows = zip(repeat(0), codecs, groups, offsets, sizes, frame_sizes, checksums)
+    return list(map(_NEW_PART, rows))
 
 
 def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose: Purpose) -> Job:
@@ -217,61 +222,11 @@ def get(
             bulk.pack_parts(bulk.Parts(start, 0, 0, 0, 0, parts)),
             is_last=end == total,
             count=len(parts),
-            payload_bytes=sum([part.size for part in parts]),
+            payload_bytes=batch.size,
         )
         context.counters.items_read += len(parts)
         start = end
-        yield OutgoingFrame(head, _runs(parts), batch.grant_id, batch.granted, is_last=end == total)
-
-
-def begin_one(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs
-) -> GrantedParts | None:
-    """Fast path of `BatchRead.begin` for one whole part; raises as it does.
-
-    Returns None, without side effects, for a frame range, a cold block, a foreign slot or a stale
-    lease.
-    """
-    key, part, group, slot, begin, end = request.items[0]
-    role = context.role
-    is_plain = not begin and not end and role.shards[slot] == role.shard
-    if not is_plain or request.lease_incarnation not in (0, role.incarnation):
-        return None
-    driver, item = context.driver, (key, part, group)
-    digest, now_ms = ns.fingerprint_digest, driver.clock.now_ms()
-    granted = driver.engine.read(ns.namespace, digest, item, now_ms)
-    if granted is None:
-        grant_id, (answer,) = driver.apply(BeginReadBatch(ns.namespace, digest, (item,)))
-        if type(answer) is not PartSpan:
-            return (
-                GrantedParts(0, 0, [bulk.Part(int(answer))]) if isinstance(answer, Miss) else None
-            )
-        granted = grant_id, answer
-    grant_id, (offset, size, sizes, checksums, group, codec) = granted
-    try:
-        context.granted.check_for(ns.namespace.tenant, size)
-    except KvorumError:
-        context.driver.apply(EndRead(grant_id))
-        raise
-    context.begin_read(ns.namespace.tenant, grant_id, size)
-    ns.part_bytes = size
-    made = _NEW_PART((0, codec, group, offset, size, sizes, checksums))
-    return _NEW_BATCH((grant_id, size, [made]))
-
-
-def get_one(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
-) -> OutgoingFrame | None:
-    """Return the response to a single-part GET, or None if `begin_one` does not apply."""
-    batch = begin_one(context, ns, request)
-    if batch is None:
-        return None
-    grant_id, granted, parts = batch
-    body = bulk.pack_parts(bulk.Parts(0, 0, 0, 0, 0, parts))
-    head = reply(context.role, _GET, request_id, body, count=1, payload_bytes=granted)
-    context.counters.items_read += 1
-    runs = ((parts[0].offset, granted),) if granted else ()
-    return OutgoingFrame(head, runs, grant_id, granted)
+        yield OutgoingFrame(head, map(_RUN, parts), batch.grant_id, batch.granted, end == total)
 
 
 def report(
@@ -309,20 +264,3 @@ def _verify(context: ServerContext, part: bulk.Part) -> Generator[Step, None, bo
         if end - at >= STEP_BYTES:
             yield None
     return sums.packed == part.frame_crc32c
-
-
-def _runs(parts: Sequence[bulk.Part]) -> list[Run]:
-    """Return the parts' arena ranges, merging adjacent ones to save system calls."""
-    runs: list[Run] = []
-    start = end = 0
-    for part in parts:
-        if not part.size:
-            continue
-        if part.offset != end:
-            if end > start:
-                runs.append((start, end - start))
-            start = end = part.offset
-        end += part.size
-    if end > start:
-        runs.append((start, end - start))
-    return runs

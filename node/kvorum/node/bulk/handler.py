@@ -16,30 +16,29 @@ from kvorum.core.errors import (
     UnauthenticatedError,
 )
 from kvorum.node.bulk.batch_write import BatchWrite
-from kvorum.node.bulk.calls import CallReceiver, ConnectionCalls
+from kvorum.node.bulk.calls import ConnectionCalls
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.get import Job, get, get_one, report
+from kvorum.node.bulk.get import get, report
+from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.lookup import lookup
-from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.pull import pull, pull_file
-from kvorum.node.bulk.put import DiscardReceiver, PutReceiver
+from kvorum.node.bulk.put import put
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
 from kvorum.node.bulk.staging import StagingBuffer, commit
 from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
-from kvorum.node.bulk.view import ViewLeases, view, view_one
+from kvorum.node.bulk.view import ViewLeases, view
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
 
-_Receiver: TypeAlias = "PutReceiver | StrongPutReceiver | CallReceiver | DiscardReceiver"
-Response: TypeAlias = "bytes | OutgoingFrame | Job | _Receiver | None"
-"""A response, a job that produces one, a receiver for the payload, or None for no response."""
+Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
+"""A response, a job that produces one, or None for no response. Only a job receives payload."""
 
-_Serve: TypeAlias = "Callable[[bulk.Header, memoryview], Response]"
+_Serve: TypeAlias = "Callable[[bulk.Header, bytes], Response]"
 
 _PING_BYTES_MAX: Final = 64
 _WITH_PAYLOAD: Final = (int(bulk.Opcode.PUT), int(bulk.Opcode.CALL))
@@ -51,7 +50,6 @@ class RequestHandler:
     Attributes:
         session: None until AUTH.
         views: the client's direct reads of the arena; None if it cannot read it.
-        may_begin: returns whether a request may run inline instead of as a job.
         handles: the open namespaces by handle.
     """
 
@@ -60,7 +58,6 @@ class RequestHandler:
         context: ServerContext,
         forwarder: StrongPutForwarder | None,
         calls: ConnectionCalls | None,
-        may_begin: Callable[[], bool],
         *,
         shares: bool,
     ) -> None:
@@ -69,7 +66,6 @@ class RequestHandler:
         self._context = context
         self._forwarder = forwarder
         self._calls = calls
-        self.may_begin = may_begin
         self._shares = shares and context.board is not None
         board = context.board if shares or context.one_sided else None
         self.views = None if board is None else ViewLeases(context, board)
@@ -87,6 +83,7 @@ class RequestHandler:
             bulk.Opcode.COMMIT: self._commit,
             bulk.Opcode.REPORT: self._report,
             bulk.Opcode.PING: self._ping,
+            bulk.Opcode.CANCEL: lambda _, __: None,  # the connection ends the request
             bulk.Opcode.PULL: self._pull,
             bulk.Opcode.PULL_FILE: self._pull,
         }
@@ -94,8 +91,15 @@ class RequestHandler:
             serve[bulk.Opcode.CALL] = partial(self._call, calls)
         self._serve = {int(opcode): one for opcode, one in serve.items()}
 
-    def handle(self, header: bulk.Header, body: memoryview) -> Response:
+    def handle(self, header: bulk.Header, body: bytes) -> Response:
         """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
+        if self.session is not None:
+            self.session.check(self._context.driver.clock.now_ms())
+        elif header.opcode != bulk.Opcode.AUTH:
+            raise UnauthenticatedError(
+                f"expected AUTH as the first frame, got opcode {header.opcode}",
+                field="header.opcode",
+            )
         serve = self._serve.get(header.opcode)
         if serve is None or header.flags & bulk.REPLY:
             raise ProtocolVersionError(
@@ -126,7 +130,7 @@ class RequestHandler:
             self._context.tenants.leave(self.session.tenant)
         self._closed = True
 
-    def _auth(self, header: bulk.Header, body: memoryview) -> Response:
+    def _auth(self, header: bulk.Header, body: bytes) -> Response:
         auth = bulk.parse_auth(body)
         context, role, settings = self._context, self._context.role, self._context.settings
         session = context.sessions.find(auth.token)
@@ -168,11 +172,11 @@ class RequestHandler:
             flags |= STRIPES
         return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
 
-    def _call(self, calls: ConnectionCalls, header: bulk.Header, body: memoryview) -> Response:
+    def _call(self, calls: ConnectionCalls, header: bulk.Header, body: bytes) -> Response:
         is_peer = self.session is not None and self.session.is_peer
         return calls.receive(header, body, is_peer=is_peer)
 
-    def _open(self, header: bulk.Header, body: memoryview) -> Response:
+    def _open(self, header: bulk.Header, body: bytes) -> Response:
         opening = bulk.parse_open(body)
         limit = self._context.settings.handles_max
         if len(self.handles) >= limit:
@@ -194,59 +198,52 @@ class RequestHandler:
         self.handles[handle] = NamespaceHandle(namespace, opening.fingerprint_digest)
         return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
-    def _lookup(self, header: bulk.Header, body: memoryview) -> Response:
+    def _lookup(self, header: bulk.Header, body: bytes) -> Response:
         can_locate = self.views is not None
         return lookup(self._context, self._ns(header), header, body, can_locate=can_locate)
 
-    def _get(self, header: bulk.Header, body: memoryview) -> Response:
-        ns, request = self._ns(header), bulk.parse_read(header, body)
-        if header.count == 1 and self.may_begin():
-            answer = get_one(self._context, ns, request, header.request_id)
-            if answer is not None:
-                return answer
-        return get(self._context, ns, request, header.request_id)
+    def _get(self, header: bulk.Header, body: bytes) -> Response:
+        return get(
+            self._context, self._ns(header), bulk.parse_read(header, body), header.request_id
+        )
 
-    def _pull(self, header: bulk.Header, body: memoryview) -> Response:
+    def _pull(self, header: bulk.Header, body: bytes) -> Response:
         if self.session is None or not self.session.is_peer:
             raise PermissionDeniedError("PULL requires a member's session", field="session")
         if header.opcode == bulk.Opcode.PULL_FILE:
             return pull_file(self._context, parse_file_pull(header, body), header.request_id)
         return pull(self._context, parse_pull(header, body), header.request_id)
 
-    def _report(self, header: bulk.Header, body: memoryview) -> Response:
+    def _report(self, header: bulk.Header, body: bytes) -> Response:
         reading = bulk.parse_read(header, body)
         return report(self._context, self._ns(header), reading, header.request_id)
 
-    def _view(self, header: bulk.Header, body: memoryview) -> Response:
+    def _view(self, header: bulk.Header, body: bytes) -> Response:
         views, context, number = self.views, self._context, header.request_id
         if views is None:
             raise _no_shared_memory("VIEW")
         ns, request = self._ns(header), bulk.parse_read(header, body)
-        if header.count == 1 and self.may_begin():
-            answer = view_one(context, views, ns, request, number)
-            if answer is not None:
-                return answer
         return view(context, views, ns, request, number)
 
-    def _release(self, header: bulk.Header, body: memoryview) -> Response:
+    def _release(self, header: bulk.Header, body: bytes) -> Response:
         if self.views is None:
             raise _no_shared_memory("RELEASE")
         for lease in bulk.parse_release(header, body):
             self.views.release(lease)
         return None
 
-    def _put(self, header: bulk.Header, body: memoryview) -> Response:
+    def _put(self, header: bulk.Header, body: bytes) -> Response:
         ns = self._ns(header)
-        put = bulk.parse_put(header, body)
-        trailer_bytes = _trailer_bytes(put) if header.flags & bulk.TRAILER else 0
-        bulk.check_payload(header, put.size + trailer_bytes)
+        request = bulk.parse_put(header, body)
+        trailer_bytes = _trailer_bytes(request) if header.flags & bulk.TRAILER else 0
+        bulk.check_payload(header, request.size + trailer_bytes)
+        context = self._context
         if not trailer_bytes and self._forwarder is not None and self._is_strong(ns):
-            serve = partial(forward_write, self._context, self._forwarder, ns, put, header)
-            return StrongPutReceiver(put.size, self._context.scratch, serve)
-        write = BatchWrite(self._context, ns, put)
-        return PutReceiver(write, header.payload_bytes, self._context.scratch, trailer_bytes)
+            source = StrongPutReceiver(request.size)
+            return forward_write(context, self._forwarder, ns, request, header, source)
+        return put(context, BatchWrite(context, ns, request), header.request_id, trailer_bytes)
 
-    def _stage(self, header: bulk.Header, body: memoryview) -> Response:
+    def _stage(self, header: bulk.Header, body: bytes) -> Response:
         size = bulk.parse_stage(body)
         if not self._shares:
             raise _no_shared_memory("STAGE")
@@ -256,7 +253,7 @@ class RequestHandler:
         self._staging = StagingBuffer(self._context, size)
         return self._with_files(header, bulk.pack_stage(size), (self._staging.descriptor(),))
 
-    def _commit(self, header: bulk.Header, body: memoryview) -> Response:
+    def _commit(self, header: bulk.Header, body: bytes) -> Response:
         ns = self._ns(header)
         put = bulk.parse_put(header, body)
         if self._staging is None:
@@ -273,7 +270,7 @@ class RequestHandler:
         record = self._context.driver.engine.namespace(ns.namespace)
         return record is not None and record.policy.tier != EVENTUAL
 
-    def _ping(self, header: bulk.Header, body: memoryview) -> Response:
+    def _ping(self, header: bulk.Header, body: bytes) -> Response:
         data = bytes(body[:_PING_BYTES_MAX])
         return reply(self._context.role, header.opcode, header.request_id, data)
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from typing import Final
 
 _WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104  # recognized here, chosen by the operator
+
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""The number is from linux/tcp.h. conda-forge builds Python with headers that predate it."""
 
 
 def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
@@ -37,3 +41,10 @@ def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
     if not listeners:
         raise errors[0]
     return listeners
+
+
+def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
+    """Limit the bytes that a TCP socket queues before it has sent them, if the kernel can."""
+    # The limit only saves socket memory, so a kernel without it must not cost the connection.
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)

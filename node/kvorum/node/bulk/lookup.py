@@ -27,7 +27,7 @@ def lookup(
     context: ServerContext,
     ns: NamespaceHandle,
     header: bulk.Header,
-    body: memoryview,
+    body: bytes,
     *,
     can_locate: bool,
 ) -> bytes | None:

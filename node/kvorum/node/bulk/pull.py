@@ -12,8 +12,8 @@ import numpy as np
 
 from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.get import Job, promote
-from kvorum.node.bulk.outbox import OutgoingFrame
+from kvorum.node.bulk.get import promote
+from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import EndRead, Miss, NamespaceId, Snapshot
 from kvorum.node.engine.events.tiers import Purpose

@@ -12,6 +12,7 @@ import shutil
 import socket
 import struct
 import tempfile
+import time
 from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -21,24 +22,24 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.calls import CallRelay
-from kvorum.node.bulk.channel import Channel, limit_unsent_bytes
 from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
 from kvorum.node.bulk.connection import Connection
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.io_threads import started_pool, usable_cpus
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
-from kvorum.node.bulk.listeners import listen
+from kvorum.node.bulk.listeners import limit_unsent_bytes, listen
+from kvorum.node.bulk.reactor import Reactor
 from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
+from kvorum.node.bulk.staging import copy_pool
 from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.driver import Driver
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files
 from kvorum.system.tls_files import TlsFiles
-from kvorum.v1.bulk import Opcode
+from kvorum.v1.bulk import ARENA_HEAD_BYTES, Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
 
 if TYPE_CHECKING:
@@ -56,7 +57,6 @@ UNIX_SEND_BYTES: Final = 2 << 20
 UNSENT_BYTES_MAX: Final = 128 << 10
 """Bytes that wait in a TCP socket for a slow reader. Bytes in flight are not limited."""
 _BACKLOG: Final = 512
-_COPY_THREADS_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 107
 _CREDENTIALS: Final = struct.Struct("3i")
 _SEVERAL_TENANTS: Final = (
@@ -191,6 +191,8 @@ class BulkServer:
         """
         settings = self._settings
         loop = asyncio.get_running_loop()
+        cpus, arena = len(os.sched_getaffinity(0)), self._arena
+        threads = min(settings.io_threads, cpus) if cpus > 1 else 0
         self._context = ServerContext(
             loop=loop,
             driver=self._driver,
@@ -198,8 +200,9 @@ class BulkServer:
             sessions=self._sessions,
             role=self._role,
             settings=settings,
+            reactor=Reactor(arena.view(0, arena.capacity), arena.file, ARENA_HEAD_BYTES, threads),
             board=self._board() if settings.unix or settings.one_sided_transport else None,
-            copy_pool=started_pool(min(_COPY_THREADS_MAX, usable_cpus()), "kvorum-copy"),
+            copy_pool=copy_pool(cpus),
             cold_tier=self.cold_tier,
             granted=GrantLimit(
                 min(settings.granted_bytes_max, self._driver.engine.settings.capacity_bytes // 2)
@@ -226,6 +229,8 @@ class BulkServer:
             ) from error
         if settings.one_sided_transport:
             await self._register_arena(self._context)
+        context = self._context
+        loop.add_reader(context.reactor.fileno(), context.run_turn, context.poll)
         for listener in self._listeners:
             loop.add_reader(listener.fileno(), self._accept, listener)
         return Endpoints(address, path, settings.tls)
@@ -286,7 +291,8 @@ class BulkServer:
             if context.background:
                 await asyncio.wait(context.background, timeout=self._settings.stall_s)
             context.copy_pool.shutdown(wait=True)
-            context.io_threads.close()
+            context.loop.remove_reader(context.reactor.fileno())
+            context.reactor.close()
             await asyncio.sleep(0)  # run the done callbacks of background work
             if context.board is not None:
                 self._driver.engine.publish([1])
@@ -309,10 +315,15 @@ class BulkServer:
         if context is None:
             return {}
         errors = {f"errors_{name.lower()}": n for name, n in context.counters.errors.items()}
+        counters, channels = context.counters, [one.channel for one in self._connections]
         return (
-            context.counters.as_dict()
+            counters.as_dict()
             | errors
             | {
+                "bytes_in": counters.bytes_in + sum([one.received_bytes for one in channels]),
+                "bytes_out": counters.bytes_out + sum([one.sent_bytes for one in channels]),
+                "cpu_us": counters.cpu_us + context.reactor.thread_cpu_us,
+                "thread_transfers": context.reactor.thread_transfers,
                 "granted_bytes": context.granted.held,
                 "staged_bytes": context.staged.held,
                 "views": 0 if context.board is None else context.board.in_use,
@@ -408,20 +419,18 @@ class BulkServer:
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             limit_unsent_bytes(connection, UNSENT_BYTES_MAX)
-        if self.tls is not None and not is_unix:
-            channel = Channel(open_stream(connection, self.tls.current()), self._arena, copies=True)
-        elif is_unix:
+        tls = None if is_unix or self.tls is None else self.tls.current()
+        if is_unix:
             copies = not self._may_share_arena()
-            channel = Channel(open_stream(connection), self._arena, copies=copies)
             context.counters.arena_shared += not copies
         else:
-            copies = self._settings.tcp_copies or self._is_multi_tenant()
-            channel = Channel(open_stream(connection), self._arena, copies=copies)
+            copies = tls is not None or self._settings.tcp_copies or self._is_multi_tenant()
+        stream = open_stream(connection, tls)
+        self._connections.add(
+            Connection(context, stream, self.forwarder, self.relay, self._closed, copies=copies)
+        )
         context.counters.accepted += 1
         context.counters.connections += 1
-        self._connections.add(
-            Connection(context, channel, self.forwarder, self.relay, self._closed)
-        )
         if self._sweep is None:
             self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
 
@@ -452,7 +461,10 @@ class BulkServer:
         self._connections.discard(connection)
         self._closed_zone_bytes.update(connection.zone_bytes())
         if self._context is not None:
-            self._context.counters.connections -= 1
+            counters = self._context.counters
+            counters.connections -= 1
+            counters.bytes_in += connection.channel.received_bytes
+            counters.bytes_out += connection.channel.sent_bytes
 
     def _check_timeouts(self) -> None:
         """Check every connection's timeouts; the timer runs only while there are connections."""
@@ -460,7 +472,7 @@ class BulkServer:
         context = self._context
         if context is None or not self._connections:
             return
-        now_s, now_ms = context.loop.time(), context.driver.clock.now_ms()
+        now_s, now_ms = time.monotonic(), context.driver.clock.now_ms()
         before = context.counters.cut_off
         for connection in list(self._connections):
             connection.check(now_s, now_ms)

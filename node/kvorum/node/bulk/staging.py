@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from itertools import starmap
 from typing import Final, TypeAlias
 
@@ -16,9 +18,8 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.batch_write import BatchWrite
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.get import Job
+from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk
@@ -26,9 +27,29 @@ from kvorum.v1 import bulk
 INLINE_BYTES: Final = 1 << 20
 """Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
 
+_COPY_THREADS_MAX: Final = 4
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
 """Sources and their targets."""
+
+
+def copy_pool(cpus: int) -> ThreadPoolExecutor:
+    """Return the threads that copy from staging buffers, all of them running.
+
+    If `submit` had to start one and failed, it would raise but still run the work later, when the
+    caller has released the memory that the work writes to.
+    """
+    count = min(cpus, _COPY_THREADS_MAX)
+    pool = ThreadPoolExecutor(count, "kvorum-copy")
+    barrier = threading.Barrier(count + 1)
+    try:
+        for _ in range(count):
+            pool.submit(barrier.wait)
+        barrier.wait()
+    except BaseException:
+        barrier.abort()
+        raise
+    return pool
 
 
 class StagingBuffer:

@@ -14,10 +14,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import OverloadedError, TooLargeError, UnavailableError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.get import Job
+from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.outbox import OutgoingFrame
-from kvorum.node.bulk.put import Targets
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.staging import StagingBuffer
 from kvorum.node.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
@@ -37,57 +35,49 @@ class _Pending(NamedTuple):
 
 
 class StrongPutReceiver:
-    """The `PayloadReceiver` for a PUT. It leaves the payload in the socket until `read_into`.
+    """The payload of a PUT, which stays in the socket until `read_into` asks for it.
 
     Attributes:
-        job: serves the request.
-        wake: called when `is_paused` has become false.
+        left: the bytes that were not read yet.
     """
 
-    def __init__(
-        self, size: int, scratch: memoryview, serve: Callable[[StrongPutReceiver], Job]
-    ) -> None:
+    def __init__(self, size: int) -> None:
         self.left = size
-        self.job = serve(self)
-        self.wake: Callable[[], object] = lambda: None
-        self._scratch = scratch
-        self._target = scratch[:0]
+        self._wanted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._target: memoryview | None = None
         self._filled = asyncio.Event()
         self._is_aborted = False
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether the connection must not read."""
-        return not (self._target or self._is_aborted)
 
     async def read_into(self, target: memoryview) -> None:
         """Fill `target` with the next bytes; raise `UnavailableError` after `abort`."""
         self._target = target
         if not self._is_aborted:
             self._filled.clear()
-            self.wake()
+            self._wake()
             await self._filled.wait()
-        if self._target:
+        if self._target is not None:
             raise UnavailableError("the store ended before its payload arrived", field="payload")
 
-    def targets(self, size: int) -> Targets:
-        """See `PayloadReceiver`."""
-        target = self._scratch[: self.left] if self._is_aborted else self._target
-        return [target[:size]] if target else [], None
-
-    def arrived(self, count: int) -> None:
-        """See `PayloadReceiver`."""
-        self.left -= count
-        if not self._is_aborted:
-            self._target = self._target[count:]
-            if not self._target:
+    def receive(self, done: _Results) -> Job:
+        """Serve the calls of `read_into` until the payload is complete or the store is `done`."""
+        done.add_done_callback(lambda _: self._wake())
+        while self.left and not done.done():
+            yield self._wanted
+            self._wanted = asyncio.get_running_loop().create_future()
+            if self._target is not None:
+                yield Payload(len(self._target), (self._target,))
+                self.left -= len(self._target)
+                self._target = None
                 self._filled.set()
 
     def abort(self) -> None:
-        """Discard the remaining payload."""
+        """Fail the current and all later reads."""
         self._is_aborted = True
         self._filled.set()
-        self.wake()
+
+    def _wake(self) -> None:
+        if not self._wanted.done():
+            self._wanted.set_result(None)
 
 
 class StrongPutForwarder:
@@ -199,6 +189,8 @@ def forward_write(
     left_s = min(header.deadline_ms / 1000, limit_s) if header.deadline_ms else limit_s
     try:
         done = forwarder.forward(source, ns, put, left_s, context.staged.limit)
+        if isinstance(source, StrongPutReceiver):
+            yield from source.receive(done)
         yield done
     finally:
         if isinstance(source, StrongPutReceiver):

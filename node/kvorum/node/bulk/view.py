@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.errors import OverloadedError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.get import BatchRead, GrantedParts, Job, begin_one
+from kvorum.node.bulk.get import BatchRead, GrantedParts
+from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
-from kvorum.node.bulk.outbox import OutgoingFrame
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.v1 import bulk
@@ -72,7 +72,7 @@ class ViewLeases:
         slot, generation = taken
         ends_ms = self._context.driver.clock.now_ms() + lease_ms
         self._share.held += batch.granted
-        self._context.counters.shared_bytes_out += sum([part.size for part in batch.parts])
+        self._context.counters.shared_bytes_out += batch.size
         self._views[slot] = _View(generation, batch.grant_id, batch.granted, ends_ms)
         return slot, generation, lease_ms, ends_ms
 
@@ -99,24 +99,6 @@ class ViewLeases:
         self._share.held -= view.granted
         self._board.release(slot)  # invalidate before releasing the memory
         self._context.end_read(view.grant_id, view.granted)
-
-
-def view_one(
-    context: ServerContext,
-    views: ViewLeases,
-    ns: NamespaceHandle,
-    request: bulk.ReadArgs,
-    request_id: int,
-) -> bytes | None:
-    """Return the response to a single-part VIEW, or None if `begin_one` does not apply."""
-    batch = begin_one(context, ns, request)
-    if batch is None:
-        return None
-    lease = views.open(batch, request.view_ms or _LEASE_MS_DEFAULT)
-    context.counters.items_read += 1
-    parts = batch.parts
-    body = bulk.pack_parts(bulk.Parts(0, *lease, parts))
-    return reply(context.role, _VIEW, request_id, body, count=1)
 
 
 def view(

@@ -7,21 +7,27 @@ system call and holds the GIL only at the start and end of a call.
 from __future__ import annotations
 
 import contextlib
-import errno
 import functools
-import os
 import select
 import socket
 import ssl
+import struct
 import time
 from collections.abc import Iterator, Sequence
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from kvorum import native
-from kvorum.core.checksum import FrameSums
-from kvorum.core.runs import split_rows
+from kvorum.core import limits
+from kvorum.core.checksum import FrameSums, crc32c
+from kvorum.core.runs import byte_count, split_rows
 from kvorum.system.tls_files import TlsMaterial
 
+RawFrame: TypeAlias = tuple[bytes, bytes]
+"""A header and its body, both unverified. A header whose checksum is wrong has an empty body."""
+
+_HEADER_BYTES: Final = limits.BULK_HEADER_BYTES
+_LENGTHS: Final = struct.Struct("<40xI4xQ4xI")  # of the body and the payload, and the header's CRC
+_INBOX_BYTES: Final = 16 << 10
 _WAIT_S_MAX: Final = 3600.0
 _RECORD_BYTES: Final = 16 << 10
 """`ssl` rejects the retry of a longer write unless that offers all of its bytes again."""
@@ -60,9 +66,6 @@ class Stream(Protocol):
         The next call must continue with exactly the unsent bytes, which may be encrypted already.
         """
 
-    def send_file(self, file: int, offset: int, size: int, wait_s: float, /) -> int:
-        """Send a range of a file without copying it; raises `ValueError` with TLS."""
-
     def receive(
         self,
         views: Sequence[memoryview],
@@ -77,6 +80,29 @@ class Stream(Protocol):
 
         Only with `fill` does it wait again once it has bytes. It may busy-poll for up to `poll_s`
         before it sleeps.
+        """
+
+    def receive_frame(self, wait_s: float, poll_s: float, /) -> RawFrame | None:
+        """Return the next frame, or None if it is still incomplete after `wait_s`.
+
+        Bytes that were read beyond it are kept for the next call of this or `receive`.
+
+        Raises:
+            EOFError: the stream has ended.
+        """
+
+    def request(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        sums: FrameSums | None,
+        wait_s: float,
+        poll_s: float,
+        /,
+    ) -> tuple[int, RawFrame | None]:
+        """Send `pieces` and then do `receive_frame`, all within `wait_s`.
+
+        With `sums`, all pieces but the first are added to them, and `sums.packed` is sent last.
+        Returns the number of bytes sent, and the frame.
         """
 
     def pending(self) -> bool:
@@ -113,7 +139,12 @@ def tls_context(
 
 
 class PythonStream:
-    """The `Stream` without the native module. It does not busy-poll."""
+    """The `Stream` without the native module. It does not busy-poll.
+
+    Attributes:
+        inbox: bytes that `receive_frame` has read and not returned.
+        received_bytes: all bytes read so far.
+    """
 
     poll_outcome = 0
 
@@ -125,6 +156,8 @@ class PythonStream:
     ) -> None:
         sock.setblocking(False)
         self.socket = sock
+        self.inbox = bytearray()
+        self.received_bytes = 0
         self._tls: ssl.SSLSocket | None = None
         self._error: OSError | None = None
         if context is not None:
@@ -173,20 +206,6 @@ class PythonStream:
                     return done
         return done
 
-    def send_file(self, file: int, offset: int, size: int, wait_s: float, /) -> int:
-        """See `Stream`."""
-        if self._tls is not None or size <= 0:
-            raise ValueError("expected a plain socket and at least one byte")
-        deadline, done = time.monotonic() + wait_s, 0
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                count = os.sendfile(self.socket.fileno(), file, offset + done, size - done)
-                if not count:
-                    raise OSError(errno.EIO, "the file ended early")
-                done += count
-            if done == size or not self._wait(select.POLLOUT, deadline):
-                return _nonzero(done)
-
     def receive(
         self,
         views: Sequence[memoryview],
@@ -202,7 +221,7 @@ class PythonStream:
         for view in _remaining(views, skip):
             rest = view
             while rest:
-                count = self._receive_once(rest, has_bytes=done > 0)
+                count = self._take_buffered(rest) or self._receive_once(rest, has_bytes=done > 0)
                 if count is None:
                     if (fill or not done) and self._wait(select.POLLIN, deadline):
                         continue
@@ -214,15 +233,71 @@ class PythonStream:
                     return done
         return done
 
+    def receive_frame(self, wait_s: float, poll_s: float, /) -> RawFrame | None:  # noqa: ARG002  # see the class
+        """See `Stream`."""
+        deadline, inbox = time.monotonic() + wait_s, self.inbox
+        while len(inbox) < (size := self._frame_bytes()):
+            room = memoryview(bytearray(max(size, _INBOX_BYTES) - len(inbox)))
+            count = self._receive_once(room, has_bytes=False)
+            if count == 0:
+                raise EOFError("the peer closed the connection")
+            if count is not None:
+                inbox += room[:count]
+            elif not self._wait(select.POLLIN, deadline):
+                return None
+        frame = bytes(inbox[:_HEADER_BYTES]), bytes(inbox[_HEADER_BYTES:size])
+        del inbox[:size]
+        return frame
+
+    def request(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        sums: FrameSums | None,
+        wait_s: float,
+        poll_s: float,
+        /,
+    ) -> tuple[int, RawFrame | None]:
+        """See `Stream`."""
+        deadline, done = time.monotonic() + wait_s, 0
+
+        def send(runs: Sequence[bytes | memoryview], added_to: FrameSums | None) -> bool:
+            nonlocal done
+            end = done + byte_count(runs)
+            with contextlib.suppress(BlockingIOError):
+                done += self.send(runs, 0, added_to, deadline - time.monotonic())
+            return done == end
+
+        is_sent = send(pieces[:1], None) and send(pieces[1:], sums)
+        if not is_sent or (sums is not None and not send((sums.packed,), None)):
+            return done, None
+        return done, self.receive_frame(deadline - time.monotonic(), poll_s)
+
+    def has_frame_bytes(self) -> bool:
+        """Return whether `receive_frame` may make progress although the socket is not readable."""
+        return len(self.inbox) >= self._frame_bytes() or self._is_readable()
+
+    def _frame_bytes(self) -> int:
+        """Return the size of the first frame in the inbox, as far as it is known."""
+        return _HEADER_BYTES + _lengths(bytes(self.inbox[:_HEADER_BYTES]))[0]
+
+    def _take_buffered(self, view: memoryview) -> int:
+        count = min(len(view), len(self.inbox))
+        view[:count] = self.inbox[:count]
+        del self.inbox[:count]
+        return count
+
     def _receive_once(self, view: memoryview, *, has_bytes: bool) -> int | None:
         """Return None if it would block. With `has_bytes`, an error is left for the next call."""
         if self._error is None:
             try:
-                return self.socket.recv_into(view)
+                count = self.socket.recv_into(view)
             except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 return None
             except OSError as error:
                 self._error = error.with_traceback(None)
+            else:
+                self.received_bytes += count
+                return count
         if has_bytes:
             return 0
         raise OSError(self._error.errno, str(self._error))
@@ -233,11 +308,29 @@ class PythonStream:
 
     def pending(self) -> bool:
         """See `Stream`."""
+        return bool(self.inbox) or self._is_readable()
+
+    def _is_readable(self) -> bool:
         return self._error is not None or (self._tls is not None and self._tls.pending() > 0)
 
     def close(self) -> None:
         """See `Stream`."""
         self.socket.close()
+
+
+def payload_bytes_of(frame: RawFrame) -> int:
+    """Return the size of the payload that follows a frame; 0 if its header is invalid."""
+    return _lengths(frame[0])[1]
+
+
+def _lengths(header: bytes) -> tuple[int, int]:
+    """Return the bytes of the body and the payload; none if the header is incomplete or invalid."""
+    if len(header) < _HEADER_BYTES:
+        return 0, 0
+    body_bytes, payload_bytes, checksum = _LENGTHS.unpack(header)
+    if crc32c(header[:-4]) != checksum or body_bytes > limits.BULK_BODY_BYTES_MAX:
+        return 0, 0
+    return body_bytes, payload_bytes
 
 
 def wait_ready(sock: socket.socket, events: int, wait_s: float) -> bool:

@@ -11,7 +11,7 @@ import struct
 import pytest
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.outbox import UNACKED_BYTES_MAX
+from kvorum.node.bulk.deliveries import UNDELIVERED_BYTES_MAX
 from kvorum.node.bulk.server import UNSENT_BYTES_MAX
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
@@ -80,7 +80,7 @@ async def test_stalled_reader_holds_bounded_memory_and_is_disconnected(where: st
             return rig.server.status()["cut_off"] == 1
 
         await eventually_async(is_cut_off)
-        assert 0 < max(held) <= UNACKED_BYTES_MAX + 16 * MIB  # type: ignore[type-var,operator]
+        assert 0 < max(held) <= UNDELIVERED_BYTES_MAX + 16 * MIB  # type: ignore[type-var,operator]
         await rig.settled()
 
 

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError
-from kvorum.node.bulk import get
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import BeginReadBatch, Cold, Miss, NamespaceId, ReadBatch
 from kvorum.v1 import bulk
@@ -136,9 +135,3 @@ async def test_cold_block_is_reported_as_evicted_without_a_cold_tier(
         client = await rig.client()
         got = await cold_read(rig, ColdEngine(rig, monkeypatch), client)
         assert [part.miss for part, _ in got] == [0, Miss.EVICTED, Miss.EVICTED, 0]
-
-
-def test_adjacent_arena_ranges_are_merged_into_one_run() -> None:
-    places = [(0, 100), (100, 50), (4_096, 10), (0, 0), (4_106, 5)]
-    parts = [bulk.Part(0, offset=offset, size=size) for offset, size in places]
-    assert get._runs(parts) == [(0, 150), (4_096, 15)]

@@ -2,54 +2,54 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+import socket
 from functools import partial
 
 import pytest
 
 from kvorum.core.errors import (
     ChecksumError,
+    DeadlineError,
     DrainingError,
     InvalidArgumentError,
     NotOwnerError,
     OverloadedError,
 )
-from kvorum.node.bulk.batch_write import BatchWrite
-from kvorum.node.bulk.context import NamespaceHandle
-from kvorum.node.bulk.put import PutReceiver, fill
 from kvorum.v1 import bulk
-from tests.unit.node.bulk.rig import MIB, Rig, item, refused, running, wanted
-from tests.unit.node.fake_node import OPAQUE, SPACE
+from tests.integration.support.settling import eventually_async
+from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 
 DATA = random.Random(11).randbytes(2 * MIB)
 
 
-def feed(incoming: PutReceiver, data: bytes, draw: random.Random) -> list[bulk.PutResult]:
-    """Deliver bytes in pieces of random size, as a connection does."""
-    while incoming.left:
-        fill(incoming, memoryview(data)[-incoming.left :][: draw.choice((1, 7, 1_000, 1 << 20))])
-    return incoming.results()
-
-
-def receiver(rig: Rig, one: bulk.PutItem, trailer_bytes: int = 0) -> PutReceiver:
-    context = rig.server._context
-    put = bulk.PutArgs(1, "w", [one], one.size)
-    write = BatchWrite(context, NamespaceHandle(SPACE, OPAQUE.digest()), put)
-    return PutReceiver(write, one.size + trailer_bytes, context.scratch, trailer_bytes)
+async def feed(rig, client, one, payload, pieces, flags=0):
+    """Send a PUT in pieces of random size, each once the node has read the previous one."""
+    body, rest = bulk.pack_put([one], "rig"), memoryview(payload)
+    client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=len(payload), flags=flags)
+    while rest:
+        rest = rest[client.socket.send(rest[: pieces()]) :]
+        for _ in range(3):
+            await asyncio.sleep(0)
+    reply = await rig.call(client.receive)
+    return bulk.parse_results(reply.header, reply.body)
 
 
 @pytest.mark.parametrize("flaw", [None, 0, 9_999, 10_000, 59_999])
 async def test_pieces_of_any_size_are_verified(flaw: int | None) -> None:
     """Goal: 40 random splits of frames of 4,000 to 30,000 bytes, with one corrupt byte or none."""
     async with running() as rig:
-        draw = random.Random(5)
+        client = await rig.client()
+        pieces = partial(random.Random(5).choice, (1, 7, 1_000, 1 << 20))
         sizes = (10_000, 4_000, 16_000, 30_000)
         for at in range(0, 40 * 1_000, 1_000):
             data = DATA[at : at + 60_000]
             sent = bytearray(data)
             if flaw is not None:
                 sent[flaw] ^= 1
-            results = feed(receiver(rig, item(data, *sizes)), bytes(sent), draw)
+            results = await feed(rig, client, item(data, *sizes), sent, pieces)
             assert refused(results) == [None if flaw is None else ChecksumError]
         status = rig.server.status()
         assert (status["granted_bytes"], status["crc_failures"]) == (0, 40 * (flaw is not None))
@@ -78,17 +78,19 @@ async def test_refused_payload_is_drained_and_keeps_the_connection() -> None:
         assert data == DATA
 
 
-async def test_failed_put_releases_its_memory_immediately() -> None:
+async def test_cancelled_put_releases_its_memory_before_its_payload_has_arrived():
     async with running() as rig:
-        straight = receiver(rig, item(DATA))
-        fill(straight, memoryview(DATA[:100]))
-        assert rig.server.status()["granted_bytes"] == len(DATA)
-        straight.fail(OverloadedError("enough"))
-        assert rig.server.status()["granted_bytes"] == 0
-        assert rig.fake_node.open_grants == 0
-        while straight.left:
-            straight.arrived(sum(map(len, straight.targets(1 << 20)[0])))
-        straight.abort()
+        client = await rig.client()
+        body = bulk.pack_put([item(DATA)], "rig")
+        number = client.send(bulk.Opcode.PUT, body, DATA[:100], count=1, payload_bytes=len(DATA))
+        await eventually_async(lambda: rig.server.status()["granted_bytes"] == len(DATA))
+        (connection,) = rig.server._connections
+        connection._cancel(number)
+        assert rig.server.status()["granted_bytes"] == rig.fake_node.open_grants == 0
+        await rig.call(client.socket.sendall, DATA[100:])
+        with pytest.raises(DeadlineError):
+            await rig.call(client.receive)
+        assert refused(await rig.call(client.put, item(DATA), payload=DATA)) == [None]
 
 
 def blank(one: bulk.PutItem) -> bulk.PutItem:
@@ -99,29 +101,16 @@ def blank(one: bulk.PutItem) -> bulk.PutItem:
 async def test_trailer_is_verified_however_it_is_split(flaw: int | None, frame: int) -> None:
     """Goal: a flipped bit in the 60 bytes or the two trailing checksums names its frame."""
     async with running() as rig:
-        draw = random.Random(6)
+        client, pieces = await rig.client(), partial(random.Random(6).randint, 1, 30)
         for _ in range(60):
             one = item(DATA[:60], 20, 40)
             sent = bytearray(DATA[:60] + one.frame_crc32c)
             if flaw is not None:
                 sent[flaw] ^= 1
-            store = receiver(rig, blank(one), 8)
-            while store.left:
-                fill(store, memoryview(sent)[-store.left :][: draw.randint(1, 30)])
-            (result,) = store.results()
+            (result,) = await feed(rig, client, blank(one), sent, pieces, bulk.TRAILER)
             assert refused([result]) == [None if flaw is None else ChecksumError]
             assert flaw is None or f"frame {frame} of 2" in str(result.error)
         assert rig.server.status()["granted_bytes"] == rig.fake_node.open_grants == 0
-
-
-async def test_one_receive_takes_a_block_and_its_trailer() -> None:
-    async with running() as rig:
-        one = item(DATA[:60], 20, 40)
-        store = receiver(rig, blank(one), 8)
-        views, sums = store.targets(MIB)
-        sums.copy([memoryview(DATA[:60] + one.frame_crc32c)], views)
-        store.arrived(68)
-        assert (store.left, refused(store.results())) == (0, [None])
 
 
 @pytest.mark.parametrize("sizes", [(MIB,), (1_000, MIB - 1_000)])

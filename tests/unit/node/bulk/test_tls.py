@@ -102,25 +102,14 @@ async def test_invalid_certificate_file_is_refused_at_startup(tmp_path: Path) ->
     assert caught.value.field == "bulk.tls_cert"
 
 
-async def test_requests_in_the_tls_buffer_are_served_after_backpressure(certificates, monkeypatch):
-    """Method: all requests are sent before the node reads, and their responses exceed its limit."""
-    monkeypatch.setattr("kvorum.node.bulk.connection.WAITING_BYTES_MAX", 1_000)
+async def test_requests_in_the_tls_buffer_are_served_without_a_socket_event(certificates):
+    """Method: all requests are sent before the node reads, and are more than it takes per turn."""
     async with running(**certificates.settings()) as rig:
         client = await rig.call(certificates.connect, rig, certificates.client)
         await rig.call(client.open)
-        (connection,) = rig.server._connections
-        body = bulk.pack_lookup([DATA[:64]] * 20)
-        fields = {"count": 20, "flags": bulk.DESCRIBE, "handle": client.handle}
-        frames = [bulk.pack_frame(bulk.Opcode.LOOKUP, at, body, **fields) for at in range(40)]
-        with monkeypatch.context() as full:
-            full.setattr(connection._channel, "send", blocked)
-            client.socket.sendall(b"".join(frames))
-            while any(fcntl.ioctl(client.socket, termios.TIOCOUTQ, bytes(4))):
-                time.sleep(0.001)  # blocks the node until the kernel has delivered everything
-            await eventually_async(lambda: not connection._watch.reads)
+        frames = [bulk.pack_frame(bulk.Opcode.PING, at, DATA[:64]) for at in range(300)]
+        client.socket.sendall(b"".join(frames))
+        while any(fcntl.ioctl(client.socket, termios.TIOCOUTQ, bytes(4))):
+            time.sleep(0.001)  # blocks the node until the kernel has delivered everything
         replies = await rig.call(lambda: [client.receive() for _ in frames])
-        assert [reply.header.request_id for reply in replies] == list(range(40))
-
-
-def blocked(*_):
-    raise BlockingIOError
+        assert [reply.header.request_id for reply in replies] == list(range(300))

@@ -1,0 +1,207 @@
+"""The C reactor and the Python one give the same events and bytes, with and without threads."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import select
+import socket
+import time
+
+import pytest
+
+from kvorum import native
+from kvorum.core.checksum import FrameSums, packed_checksums
+from kvorum.node.arena import Arena
+from kvorum.node.bulk.reactor import UNSENT_HEAD_BYTES_MAX, PythonReactor
+from kvorum.v1 import bulk
+from kvorum.v1.bulk.stream import PythonStream
+from tests.fuzz import connections
+
+MIB = 1 << 20
+DATA = random.Random(21).randbytes(8 * MIB)
+HAS_THREADS = native.ENABLED and len(os.sched_getaffinity(0)) > 1
+
+
+class Rig:
+    """One channel, and the socket of its peer."""
+
+    def __init__(self, kind, copies):
+        self.has_threads = kind == "threads"
+        self.arena = Arena(len(DATA))
+        self.arena.view(0, len(DATA))[:] = DATA
+        is_python = kind == "python"
+        make = PythonReactor if is_python else native.extension.Reactor
+        memory, threads = self.arena.view(0, len(DATA)), 2 * self.has_threads
+        self.reactor = make(memory, self.arena.file, bulk.ARENA_HEAD_BYTES, threads)
+        near, self.peer = socket.socketpair()
+        self.peer.setblocking(False)
+        stream = (PythonStream if is_python else native.extension.Stream)(near)
+        self.channel = self.reactor.add(stream, "owner", copies=copies)
+        self.frames, self.notices = [], 0
+        self.unsent, self.received, self.has_ended = b"", bytearray(), False
+
+    def run_until(self, is_done, reads=True):
+        """Poll only when the reactor's descriptor is readable, as the event loop does."""
+        deadline = time.monotonic() + 30
+        while not is_done():
+            assert time.monotonic() < deadline
+            with contextlib.suppress(BlockingIOError):
+                if self.unsent:
+                    self.unsent = memoryview(self.unsent)[self.peer.send(self.unsent) :]
+            with contextlib.suppress(BlockingIOError):
+                if reads:
+                    self.received += (data := self.peer.recv(MIB))
+                    self.has_ended = not data
+            if select.select([self.reactor.fileno()], [], [], 0.001)[0]:
+                for owner, frame in self.reactor.poll():
+                    assert owner == "owner"
+                    self.frames += [frame] if frame else []
+                    self.notices += frame is None
+
+    def settle(self, reads=True):
+        turns = iter(range(20))
+        self.run_until(lambda: next(turns, None) is None, reads)
+
+
+@pytest.fixture(params=["python", "native", "threads"])
+def make_rig(request):
+    if request.param != "python" and not native.ENABLED:
+        pytest.skip(native.DESCRIPTION)
+    if request.param == "threads" and not HAS_THREADS:
+        pytest.skip("one CPU")
+    rigs = []
+    yield lambda copies=False: rigs.append(Rig(request.param, copies)) or rigs[-1]
+    for rig in rigs:
+        rig.reactor.close()
+        rig.peer.close()
+        rig.arena.close()
+
+
+def frame(request_id, body=b"", payload_bytes=0):
+    return bulk.pack_frame(bulk.Opcode.PUT, request_id, body, payload_bytes=payload_bytes)
+
+
+def test_frames_of_any_size_arrive_whole_and_in_order(make_rig):
+    rig = make_rig()
+    sent = [frame(at, DATA[:size]) for at, size in enumerate([0, 1, 16_320, MIB, 5] + [3] * 200)]
+    rig.unsent = b"".join(sent)
+    rig.run_until(lambda: len(rig.frames) == len(sent))
+    assert [head + body for head, body in rig.frames] == sent
+    assert (rig.channel.received_bytes, rig.channel.is_within_frame) == (sum(map(len, sent)), False)
+
+
+def test_an_invalid_header_is_delivered_without_trusting_its_lengths(make_rig):
+    rig = make_rig()
+    damaged = bytearray(frame(1, b"body", 500)[:64])
+    damaged[9] ^= 1
+    rig.unsent = bytes(damaged) + frame(2)
+    rig.run_until(lambda: len(rig.frames) == 2)
+    assert rig.frames == [(damaged, b""), (frame(2), b"")]
+
+
+@pytest.mark.parametrize("size", [10, 100_000, 6 * MIB])
+def test_payload_waits_for_its_targets_and_is_checksummed(make_rig, size):
+    rig = make_rig()
+    rig.unsent = frame(1, b"b", size + 70_000) + DATA[: size + 70_000] + frame(2)
+    rig.run_until(lambda: rig.frames)
+    rig.settle()
+    assert (len(rig.frames), rig.channel.is_within_frame) == (1, True)
+    with pytest.raises(ValueError, match="more bytes"):
+        rig.channel.discard(size + 70_001)
+    into, sums = memoryview(bytearray(size)), FrameSums((3, size - 3))
+    if not rig.channel.receive([into[:7], into[7:]], sums):
+        rig.run_until(lambda: rig.notices)
+    assert not rig.channel.is_receiving
+    assert into == DATA[:size]
+    assert sums.packed == packed_checksums([into], (3, size - 3))
+    rig.channel.discard(70_000)
+    rig.run_until(lambda: len(rig.frames) == 2)
+    assert rig.frames[1] == (frame(2), b"")
+    assert bool(rig.reactor.thread_transfers) == (rig.has_threads and size > MIB)
+
+
+def test_an_abandoned_receive_writes_no_further_byte(make_rig):
+    rig, into = make_rig(), memoryview(bytearray(4 * MIB))
+    rig.unsent = frame(1, b"", 5 * MIB) + DATA[:MIB]
+    rig.run_until(lambda: rig.frames)
+    assert not rig.channel.receive([into], None)
+    rig.run_until(lambda: rig.channel.received_bytes == 64 + MIB)
+    rig.channel.discard(MIB)
+    rig.unsent = DATA[MIB : 5 * MIB] + frame(2)
+    rig.run_until(lambda: len(rig.frames) == 2)
+    assert into == DATA[:MIB] + bytes(3 * MIB)
+
+
+@pytest.mark.parametrize("copies", [False, True])
+def test_heads_and_arena_ranges_are_sent_in_order(make_rig, copies):
+    rig = make_rig(copies)
+    runs = [(100, 10), (110, 5), (0, 0), (4 * MIB, 4 * MIB), (7, 1)]
+    expected = b"head" + b"".join(DATA[at : at + size] for at, size in runs) + b"next"
+    assert rig.channel.send(b"head", iter(runs)) == len(expected) - 4
+    assert rig.channel.send(memoryview(b"next")) == len(expected)
+    rig.settle(reads=False)
+    assert rig.channel.is_sending
+    assert (rig.channel.delivered_bytes() <= 0) != copies
+    rig.run_until(lambda: len(rig.received) == len(expected) and rig.notices)
+    assert rig.received == expected
+    assert rig.channel.delivered_bytes() == rig.channel.sent_bytes == len(expected)
+    assert bool(rig.reactor.thread_transfers) == rig.has_threads
+    with pytest.raises(ValueError, match="arena"):
+        rig.channel.send(b"head", [(len(DATA), 1)])
+
+
+def test_requests_arrive_during_a_stalled_send_until_too_many_responses_wait(make_rig):
+    rig = make_rig()
+    rig.channel.send(b"head", [(0, len(DATA))])
+    rig.unsent = frame(1)
+    rig.run_until(lambda: rig.frames, reads=False)
+    rig.channel.send(bytes(UNSENT_HEAD_BYTES_MAX))
+    rig.unsent = frame(2)
+    rig.settle(reads=False)
+    assert len(rig.frames) == 1
+    assert not select.select([rig.reactor.fileno()], [], [], 0)[0], "the event loop would spin"
+    rig.run_until(lambda: len(rig.frames) == 2)
+
+
+def test_descriptors_travel_with_the_first_byte_and_are_closed(make_rig):
+    rig = make_rig()
+    reader, writer = os.pipe()
+    rig.channel.send(b"head", (), (writer,))
+    rig.run_until(lambda: not rig.channel.is_sending, reads=False)
+    data, (copy,), _, _ = socket.recv_fds(rig.peer, 10, 4)
+    os.close(copy)
+    assert (data, os.read(reader, 1)) == (b"head", b"")
+    os.close(reader)
+
+
+def test_finish_sends_the_queue_and_discards_input_until_the_peer_closes(make_rig):
+    rig = make_rig()
+    rig.channel.send(b"head", [(0, 3 * MIB)])
+    rig.channel.finish()
+    rig.unsent = frame(1) + DATA
+    rig.run_until(lambda: rig.has_ended and not rig.unsent)
+    assert (len(rig.received), rig.frames) == (4 + 3 * MIB, [])
+    rig.peer.shutdown(socket.SHUT_WR)
+    rig.run_until(lambda: rig.channel.error)
+    assert isinstance(rig.channel.error, EOFError)
+
+
+def test_closing_during_a_transfer_releases_the_buffers(make_rig):
+    rig, into = make_rig(), bytearray(4 * MIB)
+    rig.unsent = frame(1, b"", 4 * MIB) + DATA[:MIB]
+    rig.run_until(lambda: rig.frames)
+    rig.channel.receive([memoryview(into)], None)
+    rig.settle()
+    rig.channel.close()
+    rig.channel.close()
+    into.clear()  # raises while a view exists
+    assert (rig.reactor.poll(), rig.reactor.offloaded) == ([], 0)
+
+
+def test_random_connections_get_the_right_responses():
+    """`make fuzz` is the long form."""
+    outcomes = connections.run(seed=1, connections=24)
+    assert all(outcomes[name] for name in ("intact", "damaged", "blocks read", "error"))
+    assert bool(outcomes["thread transfers"]) == HAS_THREADS
