@@ -2,7 +2,8 @@
 
 The arena is prefaulted after startup, so requests take no page faults and a machine with too little
 memory fails before the node is ready instead of under load. That takes about a CPU second per GiB,
-so it runs on several threads while the node already serves.
+so it runs on several threads while the node already serves. Where the kernel can, the pages are
+huge, which takes less time and makes `sendfile` and copies faster.
 
 It is a memfd. The node's two processes map it for writing and local clients map it for reading;
 `seal` enforces the latter.
@@ -11,6 +12,7 @@ It is a memfd. The node's two processes map it for writing and local clients map
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
 import threading
@@ -26,7 +28,14 @@ _PREFAULT_THREADS_MAX: Final = 16
 _PREFAULT_STEP_BYTES: Final = 8 << 20
 """Small, because the process cannot map or unmap other memory during a step."""
 _MADV_POPULATE_READ: Final = 22
-_LIBC: Final = ctypes.CDLL(None)
+_MADV_COLLAPSE: Final = 25
+_MAP_FIXED: Final = 0x10
+_MAP_NORESERVE: Final = 0x4000
+_HUGE_PAGE: Final = 2 << 20
+_COLLAPSE_FAILURES_MAX: Final = 8
+"""Consecutive failures after which small pages are used. Each may have compacted memory first."""
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+_LIBC.mmap.restype = ctypes.c_ssize_t
 
 
 class Arena:
@@ -52,7 +61,7 @@ class Arena:
         self.capacity = capacity
         file = _memory_file(capacity) if file is None else file
         self._file: int | None = file
-        self._mapping: memoryview | None = memoryview(_map(capacity, file))
+        self._mapping: memoryview | None = _map(capacity, file)
         self._bytes: memoryview | None = self._mapping[ARENA_HEAD_BYTES:]
         self._prefaulters: list[threading.Thread] = []
 
@@ -95,11 +104,15 @@ class Arena:
         return any(thread.is_alive() for thread in self._prefaulters)
 
     def _prefault_steps(self, starts: Iterator[int]) -> None:
+        failures = 0
         for start in starts:
             mapping = self._mapping
             if mapping is None:
                 return
-            _populate(mapping[start : start + _PREFAULT_STEP_BYTES])
+            pages = mapping[start : start + _PREFAULT_STEP_BYTES]
+            if failures < _COLLAPSE_FAILURES_MAX:
+                failures = 0 if _collapse(pages) else failures + 1
+            _populate(pages)
 
     def seal(self) -> bool:
         """Forbid new writable mappings and resizing; return whether the kernel supports this.
@@ -138,19 +151,56 @@ def _memory_file(capacity: int) -> int:
     return file
 
 
-def _map(capacity: int, file: int) -> mmap.mmap:
+def _map(capacity: int, file: int) -> memoryview:
     try:
-        return mmap.mmap(file, ARENA_HEAD_BYTES + capacity, flags=mmap.MAP_SHARED)
+        return _map_aligned(ARENA_HEAD_BYTES + capacity, file)
     except (OSError, ValueError) as error:
         os.close(file)
         raise _allocation_error(capacity, error) from error
 
 
+def _map_aligned(size: int, file: int) -> memoryview:
+    """Map a file at a multiple of the huge page size, as huge pages require.
+
+    Python's `mmap` takes no address. So the file replaces a part of a larger anonymous mapping,
+    which unmaps both when its last view is dropped.
+    """
+    if os.fstat(file).st_size < size:
+        raise ValueError("its file is smaller")
+    region = memoryview(mmap.mmap(-1, size + _HUGE_PAGE, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE))
+    skip = -_address(region) % _HUGE_PAGE
+    mapping = region[skip : skip + size]
+    place = ctypes.c_void_p(_address(mapping)), ctypes.c_size_t(size)
+    protection, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
+    if _LIBC.mmap(*place, protection, flags, file, ctypes.c_long(0)) == -1:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return mapping
+
+
+def _address(pages: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(pages))
+
+
+def _advise(pages: memoryview, advice: int) -> bool:
+    """Return whether `madvise` succeeded. Unlike `mmap.madvise`, ctypes releases the GIL."""
+    return not _LIBC.madvise(ctypes.c_void_p(_address(pages)), ctypes.c_size_t(len(pages)), advice)
+
+
+def _collapse(pages: memoryview) -> bool:
+    """Back aligned memory with huge pages, keeping its contents; return False if there are none.
+
+    From Linux 6.1 on this needs no privilege, and works even if `shmem_enabled` is `never`.
+    """
+    whole = pages[: len(pages) - len(pages) % _HUGE_PAGE]
+    whole[::_HUGE_PAGE].tobytes()  # the kernel skips a range without any page
+    if not whole or _advise(whole, _MADV_COLLAPSE):
+        return True
+    return ctypes.get_errno() == errno.EAGAIN  # a page is busy, often with the other process's call
+
+
 def _populate(pages: memoryview) -> None:
     """Fault pages in. In a memory file, reading a page allocates it and maps it for writing too."""
-    # Unlike `mmap.madvise`, ctypes releases the GIL.
-    address = ctypes.byref(ctypes.c_char.from_buffer(pages))
-    if _LIBC.madvise(address, ctypes.c_size_t(pages.nbytes), _MADV_POPULATE_READ):
+    if not _advise(pages, _MADV_POPULATE_READ):
         for offset in range(0, pages.nbytes, _PAGE):  # before Linux 5.14
             _ = pages[offset]
 

@@ -18,6 +18,7 @@ from kvorum.v1.bulk import ARENA_HEAD_BYTES
 from tests.integration.support.settling import eventually
 
 PAGE = 4096
+MIB = 1 << 20
 
 
 def test_views_share_the_bytes_of_the_arena() -> None:
@@ -78,6 +79,40 @@ def test_prefault_makes_the_arena_resident_and_keeps_its_contents(
     arena.close()
 
 
+def test_prefault_uses_huge_pages_in_both_processes_and_keeps_the_contents() -> None:
+    """Method: a second arena over the same memory file, as the data process has it."""
+    before = arena_mappings()
+    first = Arena(9 * MIB)
+    second = Arena.attach(os.dup(first.file), 9 * MIB)
+    first.view(3 * MIB, 4)[:] = b"abcd"
+    first.seal()
+    for arena in (first, second):
+        arena.prefault()
+        eventually(lambda arena=arena: not arena.is_prefaulting)
+    huge_kib = [resident_kib(span, "ShmemPmdMapped") for span in arena_mappings() - before]
+    assert bytes(second.view(3 * MIB, 4)) == b"abcd"
+    is_supported = arena_module._collapse(first._mapping)
+    first.close()
+    second.close()
+    if not is_supported:
+        pytest.skip("the kernel gives no huge pages")
+    assert huge_kib == [8 * 1024] * 2
+
+
+def test_prefault_stops_asking_for_huge_pages_that_it_does_not_get(monkeypatch) -> None:
+    attempts = []
+    monkeypatch.setattr(arena_module, "_collapse", attempts.append)
+    monkeypatch.setattr(arena_module, "_PREFAULT_STEP_BYTES", PAGE)
+    monkeypatch.setattr(arena_module, "_PREFAULT_THREADS_MAX", 1)
+    before = arena_mappings()
+    arena = Arena(64 * PAGE)
+    [mine] = arena_mappings() - before
+    arena.prefault()
+    eventually(lambda: not arena.is_prefaulting)
+    assert (len(attempts), resident_kib(mine)) == (8, 65 * PAGE // 1024)
+    arena.close()
+
+
 def test_arena_is_unmapped_after_the_last_view() -> None:
     """Method: look the mapping up in the process's own map, by its name."""
     before = arena_mappings()
@@ -129,8 +164,7 @@ def arena_mappings() -> set[str]:
     return {line.split()[0] for line in lines if "kvorum-arena" in line}
 
 
-def resident_kib(span: str) -> int:
+def resident_kib(span: str, kind: str = "Rss") -> int:
     text = Path(f"/proc/{os.getpid()}/smaps").read_text()
     section = text[text.index(span) :].splitlines()
-    [rss] = [line for line in section[:10] if line.startswith("Rss:")]
-    return int(rss.split()[1])
+    return int(next(line for line in section if line.startswith(f"{kind}:")).split()[1])
