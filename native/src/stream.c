@@ -419,6 +419,10 @@ static PyObject *stream_poll_outcome(Stream *self, void *closure) {
     return PyLong_FromLong(self->poll_outcome);
 }
 
+static PyObject *stream_buffered_bytes(Stream *self, void *closure) {
+    return PyLong_FromSize_t(self->busy ? 0 : self->inbox.end - self->inbox.begin);
+}
+
 PyTypeObject StreamType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "kvorum.native._native.Stream",
@@ -438,6 +442,7 @@ PyTypeObject StreamType = {
     },
     .tp_getset = (PyGetSetDef[]){
         {"socket", (getter)stream_socket, NULL, NULL, NULL},
+        {"buffered_bytes", (getter)stream_buffered_bytes, NULL, NULL, NULL},
         {"poll_outcome", (getter)stream_poll_outcome, NULL, NULL, NULL},
         {0},
     },

@@ -100,7 +100,7 @@ class PythonChannel:
     @property
     def is_within_frame(self) -> bool:
         """Whether a frame or its payload has begun to arrive, and is not consumed."""
-        return bool(self._payload_bytes or self._stream.inbox)
+        return bool(self._payload_bytes or self._stream.buffered_bytes)
 
     def send(
         self, head: bytes | memoryview, runs: Iterable[Run] = (), files: tuple[int, ...] = (), /

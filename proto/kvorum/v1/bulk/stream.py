@@ -47,7 +47,11 @@ class Stream(Protocol):
 
     @property
     def poll_outcome(self) -> int:
-        """The `PollOutcome` of the last `receive`."""
+        """The `PollOutcome` of the last call that received."""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes that `receive_frame` has read and not returned."""
 
     def handshake(self) -> int:
         """Continue the TLS handshake; return the `poll` events that it waits for, or 0 if done."""
@@ -142,7 +146,6 @@ class PythonStream:
     """The `Stream` without the native module. It does not busy-poll.
 
     Attributes:
-        inbox: bytes that `receive_frame` has read and not returned.
         received_bytes: all bytes read so far.
     """
 
@@ -156,7 +159,7 @@ class PythonStream:
     ) -> None:
         sock.setblocking(False)
         self.socket = sock
-        self.inbox = bytearray()
+        self._inbox = bytearray()
         self.received_bytes = 0
         self._tls: ssl.SSLSocket | None = None
         self._error: OSError | None = None
@@ -167,6 +170,11 @@ class PythonStream:
             self.socket = self._tls = context.wrap_socket(
                 sock, server_name is None, False, server_hostname=server_name
             )
+
+    @property
+    def buffered_bytes(self) -> int:
+        """See `Stream`."""
+        return len(self._inbox)
 
     def handshake(self) -> int:
         """See `Stream`."""
@@ -235,7 +243,7 @@ class PythonStream:
 
     def receive_frame(self, wait_s: float, poll_s: float, /) -> RawFrame | None:  # noqa: ARG002  # see the class
         """See `Stream`."""
-        deadline, inbox = time.monotonic() + wait_s, self.inbox
+        deadline, inbox = time.monotonic() + wait_s, self._inbox
         while len(inbox) < (size := self._frame_bytes()):
             room = memoryview(bytearray(max(size, _INBOX_BYTES) - len(inbox)))
             count = self._receive_once(room, has_bytes=False)
@@ -274,16 +282,16 @@ class PythonStream:
 
     def has_frame_bytes(self) -> bool:
         """Return whether `receive_frame` may make progress although the socket is not readable."""
-        return len(self.inbox) >= self._frame_bytes() or self._is_readable()
+        return len(self._inbox) >= self._frame_bytes() or self._is_readable()
 
     def _frame_bytes(self) -> int:
         """Return the size of the first frame in the inbox, as far as it is known."""
-        return _HEADER_BYTES + _lengths(bytes(self.inbox[:_HEADER_BYTES]))[0]
+        return _HEADER_BYTES + _lengths(bytes(self._inbox[:_HEADER_BYTES]))[0]
 
     def _take_buffered(self, view: memoryview) -> int:
-        count = min(len(view), len(self.inbox))
-        view[:count] = self.inbox[:count]
-        del self.inbox[:count]
+        count = min(len(view), len(self._inbox))
+        view[:count] = self._inbox[:count]
+        del self._inbox[:count]
         return count
 
     def _receive_once(self, view: memoryview, *, has_bytes: bool) -> int | None:
@@ -308,7 +316,7 @@ class PythonStream:
 
     def pending(self) -> bool:
         """See `Stream`."""
-        return bool(self.inbox) or self._is_readable()
+        return bool(self._inbox) or self._is_readable()
 
     def _is_readable(self) -> bool:
         return self._error is not None or (self._tls is not None and self._tls.pending() > 0)

@@ -140,23 +140,19 @@ class _SyncFetch:
         self._stall_s = driver.bulk.stall_s
         self._call = call
         self._member = member
-        self._outcomes: list[MissReason | bool] = [MissReason.NODE_DOWN] * len(call.hit.blocks)
-        self._arrived = 0
+        self._outcomes: dict[int, MissReason | bool] = {}
 
     def run(self, conn: Connection, wait_s: float, pool: ConnectionPool | None) -> None:
         """Read the whole response, waiting up to `wait_s` for its first byte."""
         call = self._call
         timeouts = Timeouts(call.deadline, self._stall_s)
-        sink = BlockSink(call.destination, _always, with_decoding(call.destination, self._done))
+        done = with_decoding(call.destination, self._outcomes.__setitem__)
+        sink = BlockSink(call.destination, _always, done)
         blocks = call.hit.blocks
         request = self.get_context.bulk_request(conn, timeouts, range(len(blocks)), blocks, sink)
         self.bulk_get = BulkGet(conn, request, timeouts, wait_s, pool)
         self.bulk_get.after_send = call.after_send
         self.bulk_get.run()
-
-    def _done(self, at: int, outcome: MissReason | bool) -> None:
-        self._arrived += (outcome is True) - (self._outcomes[at] is True)
-        self._outcomes[at] = outcome
 
     def record_latency(self, node: NodeHealth) -> None:
         """Record the time to the first byte."""
@@ -172,14 +168,13 @@ class _SyncFetch:
         """Return what was received so far."""
         outcomes, bulk_get, member = self._outcomes, self.bulk_get, self._member
         size = 0 if bulk_get is None else bulk_get.payload_bytes
-        kept, reason = len(outcomes), None
-        if self._arrived == kept:
-            received = frozenset(range(kept))
+        kept, reason = len(self._call.hit.blocks), None
+        if len(outcomes) == kept and set(map(type, outcomes.values())) == {bool}:
+            received = frozenset(outcomes)  # nothing competes for the blocks, so none is False
         else:
-            received = frozenset([at for at, outcome in enumerate(outcomes) if outcome is True])
-            kept = next(at for at, outcome in enumerate(outcomes) if outcome is not True)
-            missed = outcomes[kept]
-            reason = missed if isinstance(missed, MissReason) else MissReason.NODE_DOWN
+            received = frozenset([at for at, outcome in outcomes.items() if outcome is True])
+            kept = next(at for at in range(kept) if at not in received)
+            reason = outcomes.get(kept) or MissReason.NODE_DOWN  # type: ignore[assignment]  # not True
         by_transport = {} if bulk_get is None else bulk_get.bytes_by_transport
         by_zone, tried = {member.zone: size}, frozenset((member.name,))
         return FetchOutcome(kept, reason, by_zone, [], received, by_transport, tried)

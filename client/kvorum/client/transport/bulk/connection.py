@@ -16,15 +16,17 @@ from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     ChecksumError,
+    DeadlineError,
     IncarnationError,
     InternalError,
     KvorumError,
+    UnavailableError,
 )
+from kvorum.core.runs import byte_count
 from kvorum.v1.bulk import (
     CALLS,
     FATAL,
     FDS,
-    HEADER_BYTES,
     LAST,
     MODE,
     REPLY,
@@ -45,6 +47,7 @@ from kvorum.v1.bulk import (
     parse_welcome,
 )
 from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.stream import RawFrame
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.buffers.shm import SharedMemory, StagingArea
@@ -52,7 +55,6 @@ if TYPE_CHECKING:  # these load NumPy, which a node's control process does witho
 
 T = TypeVar("T")
 
-BUFFER_BYTES: Final = 16 << 10
 _DESCRIPTORS_MAX: Final = 8
 _LOG: Final = logging.getLogger(__name__)
 
@@ -65,6 +67,8 @@ _LATE_S: Final = 0.01
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 _UNIX: Final = Transport.UNIX.value
 _ERROR_WAIT_S: Final = 0.01
+_FIRST_WAIT_S: Final = 0.02
+"""How long a request waits for its response before the checks of `Timeouts` begin."""
 
 TLS_BYTES_MAX: Final = 128 << 30
 """Bytes after which a TLS connection is replaced; a third of what RFC 8446 allows per key."""
@@ -103,8 +107,7 @@ class Connection:
         self._is_unix, self._transport_name = endpoint.is_unix, endpoint.transport.value
         self._map_digest = map_digest
         self._epoch = int.from_bytes(map_digest[:8], "little")
-        self._buffer = memoryview(bytearray(BUFFER_BYTES))
-        self._buffered = self._buffer[:0]
+        self._frame: RawFrame | None = None  # received, but not returned yet
         self._late_ids: set[int] = set()
 
     @classmethod
@@ -167,27 +170,18 @@ class Connection:
 
     def wait_for_response(self, wait_s: float) -> bool:
         """Return whether the next frame begins within `wait_s`."""
-        if not self._buffered:
-            self._buffered = self._buffer[: self.stream.receive_within(self._buffer, wait_s)]
-        return bool(self._buffered)
+        self._frame = self._frame or self.stream.frame_within(wait_s)
+        return self._has_input()
+
+    def _has_input(self) -> bool:
+        return self._frame is not None or self.stream.has_buffered_bytes
 
     def receive_frame(self, timeouts: Timeouts) -> tuple[Header, bytes]:
-        """Receive the header and body of the next frame, but not its payload.
-
-        Excess bytes stay buffered for `fill` or the next frame.
-        """
-        data, buffer = self._buffered, self._buffer
-        while (got := len(data)) < HEADER_BYTES:
-            buffer[:got] = data
-            data = buffer[: got + self.stream.receive_any(buffer[got:], timeouts)]
+        """Receive the header and body of the next frame, but not its payload."""
+        head, body = self._frame or self.stream.receive_frame(timeouts)
+        self._frame = None
         try:
-            header = parse_header(data)
-            end = HEADER_BYTES + header.body_bytes
-            body, self._buffered = bytes(data[HEADER_BYTES:end]), data[end:]
-            if got < end:
-                rest = memoryview(bytearray(end - got))
-                self.stream.receive((rest,), timeouts)
-                body += rest
+            header = parse_header(head)
             check_body(header, body)
         except KvorumError as error:
             self.fail(error)
@@ -195,12 +189,9 @@ class Connection:
 
     def receive_with_descriptors(self, timeouts: Timeouts) -> tuple[Header, bytes, list[int]]:
         """Receive a frame without its payload, and the file descriptors attached to it."""
-        if not self._is_unix or self._buffered:
+        if not self._is_unix or self._has_input():
             return (*self.receive_frame(timeouts), [])
-        got, descriptors = self.stream.receive_with_descriptors(
-            self._buffer, timeouts, _DESCRIPTORS_MAX
-        )
-        self._buffered = self._buffer[:got]
+        descriptors = self.stream.peek_descriptors(timeouts, _DESCRIPTORS_MAX)
         try:
             header, body = self.receive_frame(timeouts)
             if descriptors and not header.flags & FDS:
@@ -217,24 +208,12 @@ class Connection:
     def fill(
         self, pieces: Sequence[memoryview], timeouts: Timeouts, sums: FrameSums | None = None
     ) -> None:
-        """Receive payload into `pieces`, starting with any buffered bytes, and add it to `sums`."""
-        rest = list(pieces)
-        while self._buffered and rest:
-            first = rest.pop(0)
-            if first.ndim > 1:
-                rest[:0] = (first[:1].cast("B"), first[1:]) if first else ()
-                continue
-            count = min(len(first), len(self._buffered))
-            first[:count], self._buffered = self._buffered[:count], self._buffered[count:]
-            if sums is not None:
-                sums.update(first[:count])
-            if count < len(first):
-                rest.insert(0, first[count:])
-        self.stream.receive(rest, timeouts, sums)
+        """Receive payload into `pieces`, and add it to `sums`."""
+        self.stream.receive(pieces, timeouts, sums)
 
     def check_consumed(self) -> None:
         """Check that no bytes were received beyond the end of a response."""
-        if self._buffered:
+        if self.stream.has_buffered_bytes:
             self.fail(ChecksumError(f"{self.node} sent extra bytes after the response"))
 
     def parse_body(self, parse: Callable[[Header, bytes], T], header: Header, body: bytes) -> T:
@@ -250,6 +229,39 @@ class Connection:
         raise error
 
     # Requests and responses
+
+    def request(  # noqa: PLR0913, PLR0917  # header fields; positional for speed
+        self,
+        opcode: int,
+        flags: int,
+        handle: int,
+        count: int,
+        body: bytes,
+        timeouts: Timeouts,
+        wait_s: float | None = None,
+        payload: Sequence[memoryview] = (),
+        sums: FrameSums | None = None,
+        trailer_bytes: int = 0,
+    ) -> tuple[Header, bytes] | None:
+        """Send a request and return the first frame of its response, as `receive` does.
+
+        That is normally one native call. With `sums`, the payload's checksums are computed while it
+        is sent, and follow it as a trailer of `trailer_bytes`. Returns None if the response has not
+        begun `wait_s` after the request; without `wait_s`, `timeouts` apply.
+        """
+        size = byte_count(payload) + trailer_bytes if payload else 0
+        frame = self.frame(opcode, flags, handle, count, body, timeouts.deadline, size)
+        first_wait_s = _FIRST_WAIT_S if wait_s is None else wait_s
+        try:
+            self._frame = self.stream.request(
+                (frame, *payload), len(frame) + size, sums, timeouts, first_wait_s
+            )
+        except (DeadlineError, UnavailableError):
+            self.raise_node_error()
+            raise
+        if self._frame is None and wait_s is not None and not self.stream.has_buffered_bytes:
+            return None
+        return self.receive(self.request_id, opcode, timeouts)
 
     def send(  # noqa: PLR0913  # header fields
         self,
@@ -300,7 +312,14 @@ class Connection:
 
     def receive(self, request: int, opcode: int, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive and validate the next response frame of `request`, without its payload."""
-        return self.check(*self.next_frame(timeouts), request, opcode)
+        header, body = self.receive_frame(timeouts)
+        is_expected = header.request_id == request and header.opcode == opcode
+        if is_expected and header.flags & REPLY and header.incarnation == self.incarnation:
+            return header, body
+        if header.request_id in self._late_ids:
+            self._late_ids.discard(header.request_id)
+            return self.receive(request, opcode, timeouts)
+        return self.check(header, body, request, opcode)
 
     def next_frame(self, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive the next frame, skipping late responses."""
@@ -410,14 +429,14 @@ class Connection:
         """Discard late responses that have arrived; return whether the connection is idle."""
         timeouts = Timeouts(time.monotonic() + _LATE_S, _LATE_S)
         try:
-            while self._late_ids and self.open and (self._buffered or self.stream.wait(0)):
+            while self._late_ids and self.open and self.stream.wait(0):
                 header, _ = self.receive_frame(timeouts)
                 if header.request_id not in self._late_ids:
                     return False
                 self._late_ids.remove(header.request_id)
         except KvorumError:
             return False
-        return not self._buffered and self.stream.idle()
+        return not self._has_input() and self.stream.idle()
 
     # Operations
 
@@ -463,7 +482,7 @@ class Connection:
 
     def _read_node_error(self) -> KvorumError | None:
         try:
-            if not self._buffered and not self.stream.wait(0):
+            if not self.stream.wait(0):
                 return None
             header, body = self.receive_frame(
                 Timeouts(time.monotonic() + _ERROR_WAIT_S, _ERROR_WAIT_S)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
+from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.client.buffers.destinations import Destination
@@ -25,12 +27,27 @@ from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
 from kvorum.core.miss_reason import MissReason
-from kvorum.v1.bulk import LAST, GetItem, Opcode, Part, Parts, ViewLease, pack_read, parse_parts
+from kvorum.v1.bulk import (
+    LAST,
+    GetItem,
+    Header,
+    Opcode,
+    Part,
+    Parts,
+    ViewLease,
+    pack_read,
+    parse_parts,
+)
 
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)
 _VIEW: Final = int(Opcode.VIEW)
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
+_GROUP: Final = itemgetter(2)  # of a `GetItem`; the others are of a `Part`
+_RANGE: Final = itemgetter(3, 4)
+_SIZE: Final = itemgetter(4)
+_FRAME_SIZES: Final = itemgetter(5)
+_CHECKSUMS: Final = itemgetter(6)
 
 VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of the arena."""
@@ -63,7 +80,7 @@ def contains(arena: ArenaReader, parts: Parts) -> bool:
 
 
 def read_responses(
-    conn: Connection, request: int, opcode: int, count: int, timeouts: Timeouts
+    conn: Connection, first_frame: tuple[Header, bytes], count: int, timeouts: Timeouts
 ) -> Iterator[Parts]:
     """Yield the response frames of a GET or VIEW, checking that each item appears once.
 
@@ -71,10 +88,8 @@ def read_responses(
     """
     at = 0  # next expected item
     missing: set[int] | None = None  # tracked only once frames arrive out of order
-    last = False
-    while not last:
-        header, body = conn.receive(request, opcode, timeouts)
-        last = bool(header.flags & LAST)
+    header, body = first_frame
+    while True:
         parts = conn.parse_body(parse_parts, header, body)
         first, end = parts.first, parts.first + header.count
         if missing is None and first == at and end <= count:
@@ -90,9 +105,12 @@ def read_responses(
                     )
                 )
             missing -= indices
-        if opcode == _VIEW and header.payload_bytes:
+        if header.opcode == _VIEW and header.payload_bytes:
             conn.fail(ChecksumError("VIEW response has a payload", field="payload"))
         yield parts
+        if header.flags & LAST:
+            break
+        header, body = conn.receive(header.request_id, header.opcode, timeouts)
     conn.check_consumed()
     if at < count if missing is None else missing:
         conn.fail(
@@ -103,10 +121,14 @@ def read_responses(
 
 
 def view_responses(
-    conn: Connection, arena: ArenaReader, request: int, count: int, timeouts: Timeouts
+    conn: Connection,
+    arena: ArenaReader,
+    first_frame: tuple[Header, bytes],
+    count: int,
+    timeouts: Timeouts,
 ) -> Iterator[Parts]:
     """Yield the response frames of a VIEW, checking that they point into the arena."""
-    for parts in read_responses(conn, request, _VIEW, count, timeouts):
+    for parts in read_responses(conn, first_frame, count, timeouts):
         if not contains(arena, parts):
             conn.fail(ChecksumError("VIEW response points outside shared memory", field="parts"))
         yield parts
@@ -142,6 +164,23 @@ class GetRequest(NamedTuple):
     claim: Callable[[int], bool]
     done: Callable[[int, MissReason | bool], None]
     item_bytes_max: int = 1
+
+
+@dataclass(slots=True)
+class _Payload:
+    """The payload of one response frame.
+
+    Attributes:
+        indices: the index in the request of each of `parts`.
+        kept: those of the parts that go to the destination.
+        targets: the buffers for the bytes of all parts.
+    """
+
+    indices: Sequence[int]
+    parts: Sequence[Part]
+    kept: Collection[int]
+    targets: Sequence[memoryview]
+    sums: FrameSums
 
 
 class BulkGet:
@@ -210,29 +249,28 @@ class BulkGet:
         if self.corrupt_items:
             self._report()
 
-    def _send_request(self, opcode: int, view_ms: int) -> int:
-        """Send the request, wait for its response to begin, and return its id."""
+    def _send_request(self, opcode: int, view_ms: int) -> tuple[Header, bytes]:
+        """Send the request, and return the first frame of its response."""
         request, conn, timeouts = self._request, self._conn, self._timeouts
-        body, count = (
-            pack_read(request.items, request.lease_incarnation, view_ms),
-            len(request.items),
-        )
-        request_id = conn.send(opcode, body, timeouts, handle=request.handle, count=count)
-        if self.after_send is not None:
+        body = pack_read(request.items, request.lease_incarnation, view_ms)
+        count, wait_s = len(request.items), min(self._first_wait_s, timeouts.wait_s())
+        if self.after_send is None:
+            frame = conn.request(opcode, 0, request.handle, count, body, timeouts, wait_s)
+        else:
+            request_id = conn.send(opcode, body, timeouts, handle=request.handle, count=count)
             self.after_send()
-        wait_s = min(self._first_wait_s, timeouts.wait_s())
-        if not conn.wait_for_response(wait_s):
+            has_begun = conn.wait_for_response(min(wait_s, timeouts.wait_s()))
+            frame = conn.receive(request_id, opcode, timeouts) if has_begun else None
+        if frame is None:
             conn.fail(DeadlineError(f"no response from {conn.node} within {wait_s:g} s"))
-        return request_id
+        return frame
 
     def _get(self) -> None:
         conn, count = self._conn, len(self._request.items)
-        request_id = self._send_request(_GET, 0)
-        for parts in read_responses(conn, request_id, _GET, count, self._timeouts):
-            present, kept = self._accept_all(parts)
-            sums = FrameSums([size for part in present.values() for size in part.frame_sizes])
-            conn.fill(self._targets(present, kept), self._timeouts, sums)
-            self._finish(present, kept, sums)
+        for parts in read_responses(conn, self._send_request(_GET, 0), count, self._timeouts):
+            payload = self._accept_frame(parts)
+            conn.fill(payload.targets, self._timeouts, payload.sums)
+            self._finish(payload)
 
     def _striped_sizes(self) -> Sequence[int]:
         """Return the estimated size of each item; nothing if one connection is enough."""
@@ -322,9 +360,9 @@ class BulkGet:
 
     def _view(self, arena: ArenaReader) -> None:
         conn, count, leases = self._conn, len(self._request.items), list[ViewLease]()
-        request_id = self._send_request(_VIEW, VIEW_MS)
+        first_frame = self._send_request(_VIEW, VIEW_MS)
         try:
-            for parts in view_responses(conn, arena, request_id, count, self._timeouts):
+            for parts in view_responses(conn, arena, first_frame, count, self._timeouts):
                 if parts.generation:
                     leases.append(ViewLease(parts.slot, parts.generation))
                 self._copy(parts, arena)
@@ -333,34 +371,63 @@ class BulkGet:
 
     def _copy(self, parts: Parts, arena: ArenaReader) -> None:
         """Copy items out of the arena; valid only if the lease holds afterwards."""
-        _, kept = self._accept_all(parts)
-        if not kept:
+        payload = self._accept_frame(parts, skips=True)
+        if not payload.kept:
             return
         if not self._conn.open:
             raise DeadlineError(f"transfer with {self._conn.node} was aborted")
-        sums = FrameSums([size for part in kept.values() for size in part.frame_sizes])
-        ranges = [(part.offset, part.size) for part in kept.values()]
-        arena.read(ranges, self._targets(kept, kept), sums)
+        arena.read(map(_RANGE, payload.parts), payload.targets, payload.sums)
         if parts.generation and arena.valid(((parts.slot, parts.generation),)):
-            self._finish(kept, kept, sums)
+            self._finish(payload)
             return
-        for index in kept:
+        for index in payload.kept:
             self._done(index, MissReason.TIMEOUT)
 
-    def _accept_all(self, parts: Parts) -> tuple[dict[int, Part], dict[int, Part]]:
-        """Report a frame's misses; return its other items, and those to keep, by request index."""
+    def _accept_frame(self, frame: Parts, *, skips: bool = False) -> _Payload:
+        """Report a frame's misses, and prepare for the payload of its other items.
+
+        With `skips`, that payload omits the items that are not kept.
+        """
         whole = self._whole or self
         if not whole.begun:
             whole.begun, whole.first_byte_s = True, _now() - whole._started_at  # noqa: SLF001  # same class
+        payload = self._accept_alike(frame)
+        if payload is not None:
+            return payload
         present, kept = {}, {}
-        for index, part in enumerate(parts.parts, parts.first):
+        for index, part in enumerate(frame.parts, frame.first):
             if part.miss:
                 self._done(index, parse_miss_reason(part.miss) or MissReason.NODE_DOWN)
                 continue
             present[index] = part
             if self._accept(index, part):
                 kept[index] = part
-        return present, kept
+        if skips:
+            present = kept
+        parts = list(present.values())
+        sums = FrameSums(chain.from_iterable(map(_FRAME_SIZES, parts)))
+        return _Payload(list(present), parts, kept, self._targets(present, kept), sums)
+
+    def _accept_alike(self, frame: Parts) -> _Payload | None:
+        """Accept a frame at once if it has only the expected raw blocks, all of one shape."""
+        request, parts = self._request, frame.parts
+        begin, end = frame.first, frame.first + len(parts)
+        misses, codecs, groups, _, sizes, frame_sizes, _ = zip(*parts, strict=True)
+        shape, positions = request.frame_sizes or frame_sizes[0], request.positions[begin:end]
+        if any(misses) or any(codecs) or frame_sizes.count(shape) != len(parts):
+            return None
+        if groups != tuple(map(_GROUP, request.items[begin:end])):
+            return None
+        places = range(positions[0], positions[0] + len(parts))
+        is_consecutive = positions == places or list(positions) == list(places)
+        if not is_consecutive or not all(map(request.claim, positions)):
+            return None
+        try:
+            targets = request.destination.place(places.start, places.stop, sizes[0])
+        except KvorumError:
+            return None  # each item gets its own outcome
+        indices = range(begin, end)
+        return _Payload(indices, parts, indices, targets, FrameSums(shape * len(parts)))
 
     def _accept(self, index: int, part: Part) -> bool:
         """Return whether an item matches the request and this request may write it."""
@@ -405,13 +472,19 @@ class BulkGet:
                 targets += [_SCRATCH[: part.size - at] for at in range(0, part.size, len(_SCRATCH))]
         return targets + runs(begin, end) if end > begin else targets
 
-    def _finish(self, present: dict[int, Part], kept: dict[int, Part], sums: FrameSums) -> None:
+    def _finish(self, payload: _Payload) -> None:
         """Report the outcome of each kept item of a fully received frame."""
-        done, positions, actual, at = self._request.done, self._request.positions, sums.packed, 0
-        for index, (_, _, _, _, size, _, expected) in present.items():
-            is_intact, at = actual.startswith(expected, at), at + len(expected)
-            self.payload_bytes += size
-            if index not in kept:
+        done, positions, actual = self._request.done, self._request.positions, payload.sums.packed
+        self.payload_bytes += sum(map(_SIZE, payload.parts))
+        if actual == b"".join(map(_CHECKSUMS, payload.parts)):
+            for index in payload.kept:
+                done(positions[index], True)
+            return
+        at = 0
+        for index, part in zip(payload.indices, payload.parts, strict=True):
+            is_intact = actual.startswith(part.frame_crc32c, at)
+            at += len(part.frame_crc32c)
+            if index not in payload.kept:
                 continue
             if not is_intact:
                 self.corrupt += 1
@@ -473,9 +546,10 @@ def view_blocks(
     items = get_items(request.blocks, request.part, request.frames)
     body = pack_read(items, 0, request.lease_ms)
     request_id = conn.send(_VIEW, body, timeouts, handle=handle, count=len(items))
+    first_frame = conn.receive(request_id, _VIEW, timeouts)
     response, arrays = ViewResponse(shared, until, [], []), dict[int, Array]()
     try:
-        for parts in view_responses(conn, shared, request_id, len(items), timeouts):
+        for parts in view_responses(conn, shared, first_frame, len(items), timeouts):
             _add_frame(response, arrays, parts, request, items)
     except KvorumError:
         conn.pending_releases += response.leases  # release the leases granted before the error

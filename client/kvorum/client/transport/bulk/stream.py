@@ -15,7 +15,7 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.core.runs import byte_count
-from kvorum.v1.bulk.stream import Stream, wait_ready
+from kvorum.v1.bulk.stream import RawFrame, Stream, wait_ready
 
 _now: Final = time.monotonic
 _RESET: Final = struct.pack("ii", 1, 0)
@@ -85,7 +85,7 @@ class SocketStream:
     def idle(self) -> bool:
         """Return whether the stream is open and has neither unread bytes nor EOF.
 
-        Skips the system call right after a request; the next request detects a close anyway.
+        Skips the system call right after a response; the next request detects a close anyway.
         """
         return self.open and (_now() < self._fresh_until or not self.wait(0.0))
 
@@ -95,15 +95,67 @@ class SocketStream:
         is_closed = stream.socket.fileno() < 0
         return is_closed or stream.pending() or wait_ready(stream.socket, select.POLLIN, seconds)
 
+    @property
+    def has_buffered_bytes(self) -> bool:
+        """Whether bytes were received beyond the last frame or payload."""
+        return self._stream.buffered_bytes > 0
+
+    def request(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        size: int,
+        sums: FrameSums | None,
+        timeouts: Timeouts,
+        wait_s: float,
+    ) -> RawFrame | None:
+        """Send a request of `size` bytes as `Stream.request` does, normally in one call of it.
+
+        Returns the next frame; None if that is not complete within `wait_s` after the request.
+        """
+        stream, polling = self._stream, self._polling
+        slice_s = min(self._slice_s(timeouts, 0.0), wait_s)
+        self.progress_at = started_at = _now()
+        poll_s = polling.span_s if polling.begin(started_at) else 0.0
+        try:
+            sent, frame = stream.request(pieces, sums, slice_s, poll_s)
+        except (OSError, EOFError) as error:
+            self._fail(error)
+        self.moved_bytes += sent
+        now = _now()
+        polling.record(stream.poll_outcome, now)
+        if frame is not None:
+            self.progress_at, self._fresh_until = now, now + _FRESH_S
+            self.moved_bytes += len(frame[1])
+            return frame
+        if sent == size:
+            return self.frame_within(wait_s - slice_s)
+        self._send_rest(pieces, sent, sums, timeouts)
+        return self.frame_within(wait_s)
+
+    def _send_rest(
+        self,
+        pieces: Sequence[bytes | memoryview],
+        sent: int,
+        sums: FrameSums | None,
+        timeouts: Timeouts,
+    ) -> None:
+        if sums is None:
+            self.send(pieces, timeouts, skip=sent)
+            return
+        self.send(pieces[:1], timeouts, skip=sent)
+        self.send(pieces[1:], timeouts, sums, max(sent - len(pieces[0]), 0))
+        self.send((sums.packed,), timeouts, skip=max(sent - byte_count(pieces), 0))
+
     def send(
         self,
         pieces: Sequence[bytes | memoryview],
         timeouts: Timeouts,
         sums: FrameSums | None = None,
+        skip: int = 0,
     ) -> None:
-        """Send all pieces without copying them, and add them to `sums`."""
-        done, total, quiet_s = 0, byte_count(pieces), 0.0
-        self.moved_bytes += total
+        """Send all but the first `skip` bytes without copying them, and add them to `sums`."""
+        done, total, quiet_s = skip, byte_count(pieces), 0.0
+        self.moved_bytes += max(total - skip, 0)
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
             try:
@@ -118,65 +170,65 @@ class SocketStream:
         self, views: Sequence[memoryview], timeouts: Timeouts, sums: FrameSums | None = None
     ) -> None:
         """Fill all views in order, and add their bytes to `sums`."""
+        stream, polling = self._stream, self._polling
         done, total, quiet_s = 0, byte_count(views), 0.0
+        self.moved_bytes += total
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
-            got = self._receive(views, done, sums, wait_s, fill=True)
-            done, quiet_s = done + got, 0.0 if got else quiet_s + wait_s
+            poll_s = polling.span_s if polling.begin(_now()) else 0.0
+            try:
+                done += stream.receive(views, done, sums, wait_s, True, poll_s) or self._fail(None)
+                self.progress_at, quiet_s = _now(), 0.0
+            except BlockingIOError:
+                quiet_s += wait_s
+            except OSError as error:
+                self._fail(error)
+            polling.record(stream.poll_outcome, _now())
 
-    def receive_any(self, into: memoryview, timeouts: Timeouts) -> int:
-        """Receive whatever is available, waiting for at least one byte."""
+    def receive_frame(self, timeouts: Timeouts) -> RawFrame:
+        """Receive the next frame, without its payload."""
         quiet_s = 0.0
-        while not (
-            got := self._receive((into,), 0, None, wait_s := self._slice_s(timeouts, quiet_s))
-        ):
-            quiet_s += wait_s
-        return got
+        while True:
+            wait_s, buffered_bytes = self._slice_s(timeouts, quiet_s), self._stream.buffered_bytes
+            if (frame := self._receive_frame(wait_s)) is not None:
+                return frame
+            if self._stream.buffered_bytes == buffered_bytes:
+                quiet_s += wait_s
+            else:
+                self.progress_at, quiet_s = _now(), 0.0
 
-    def receive_within(self, into: memoryview, wait_s: float) -> int:
-        """Like `receive_any`, but return 0 and stay open if nothing arrives within `wait_s`."""
+    def frame_within(self, wait_s: float) -> RawFrame | None:
+        """Like `receive_frame`, but return None and stay open after `wait_s`."""
         now = _now()
         until, self._fresh_until = now + wait_s, now + _FRESH_S
-        while not (got := self._receive((into,), 0, None, min(wait_s, _SLICE_S))):
+        while (frame := self._receive_frame(min(wait_s, _SLICE_S))) is None:
             if (wait_s := until - _now()) <= 0:
                 break
-        return got
+        return frame
 
-    def _receive(
-        self,
-        views: Sequence[memoryview],
-        skip: int,
-        sums: FrameSums | None,
-        wait_s: float,
-        *,
-        fill: bool = False,
-    ) -> int:
-        """Return the bytes received within `wait_s`, which may be none."""
+    def _receive_frame(self, wait_s: float) -> RawFrame | None:
         stream, polling = self._stream, self._polling
         poll_s = polling.span_s if polling.begin(_now()) else 0.0
         try:
-            got = stream.receive(views, skip, sums, wait_s, fill, poll_s) or self._fail(None)
-        except BlockingIOError:
-            polling.record(stream.poll_outcome, _now())
-            return 0
-        except OSError as error:
+            frame = stream.receive_frame(wait_s, poll_s)
+        except (OSError, EOFError) as error:
             self._fail(error)
-        self.moved_bytes += got
-        self.progress_at = now = _now()
+        now = _now()
         polling.record(stream.poll_outcome, now)
-        return got
+        if frame is not None:
+            self.progress_at = now
+            self.moved_bytes += len(frame[1])
+        return frame
 
-    def receive_with_descriptors(
-        self, into: memoryview, timeouts: Timeouts, descriptors_max: int
-    ) -> tuple[int, list[int]]:
-        """Like `receive_any`; also return the attached descriptors, which the caller then owns."""
+    def peek_descriptors(self, timeouts: Timeouts, descriptors_max: int) -> list[int]:
+        """Wait for the next byte, and return copies of its descriptors, which the caller owns."""
         quiet_s = 0.0
         while not self.wait(wait_s := self._slice_s(timeouts, quiet_s)):
             quiet_s += wait_s
         room = socket.CMSG_SPACE(descriptors_max * struct.calcsize("i"))
         try:
-            got, ancillary, _, _ = self._stream.socket.recvmsg_into(
-                [into], room, socket.MSG_CMSG_CLOEXEC
+            _, ancillary, _, _ = self._stream.socket.recvmsg(
+                1, room, socket.MSG_PEEK | socket.MSG_CMSG_CLOEXEC
             )
         except OSError as error:
             self._fail(error)
@@ -184,7 +236,7 @@ class SocketStream:
         for level, kind, data in ancillary:
             if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                 found += struct.unpack_from(f"{len(data) // struct.calcsize('i')}i", data)
-        return got or self._fail(None), found
+        return found
 
     def _slice_s(self, timeouts: Timeouts, quiet_s: float) -> float:
         """Return how long the next call may wait; raise `DeadlineError` if a limit is reached.
@@ -204,9 +256,11 @@ class SocketStream:
         self.open = False
         raise DeadlineError(message)
 
-    def _fail(self, error: OSError | None) -> NoReturn:
+    def _fail(self, error: OSError | EOFError | None) -> NoReturn:
         self.open = False
         if self._aborted:
             raise UnavailableError(f"transfer with {self.peer} was aborted") from error
-        cause = "was closed by the node" if error is None else f"failed: {error.strerror or error}"
+        cause = "was closed by the node"
+        if isinstance(error, OSError):
+            cause = f"failed: {error.strerror or error}"
         raise UnavailableError(f"bulk connection to {self.peer} {cause}") from error

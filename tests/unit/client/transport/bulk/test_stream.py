@@ -18,9 +18,14 @@ from kvorum.client import Tls
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.endpoints import Endpoint, connect
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
+from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import DeadlineError, UnavailableError
+from kvorum.v1 import bulk
 from kvorum.v1.bulk.stream import open_stream
 from tests.unit.client.transport.bulk.peer import timeouts
+
+BODY = b"answer"
+HEAD = bulk.pack_frame(bulk.Opcode.PING, 1, BODY)[: bulk.HEADER_BYTES]
 
 MIB = 1 << 20
 PIECES_MAX = 1_024  # Linux's IOV_MAX
@@ -135,6 +140,23 @@ def test_a_closed_connection_is_unavailable(half: int) -> None:
         assert not stream.open
 
 
+@pytest.mark.parametrize("has_trailer", [False, True])
+@BOTH
+def test_a_request_that_outlasts_its_first_call_is_sent_whole(kind: Kind, has_trailer) -> None:
+    data = memoryview(bytes(range(256)) * 65_536)
+    sums = FrameSums((5, len(data) - 5)) if has_trailer else None
+    expected = b"ask" + data + (packed_checksums([data], (5, len(data) - 5)) if sums else b"")
+    with kind() as (stream, peer), peer.makefile("rb") as file:
+        seen = []
+        timer = threading.Timer(
+            0.05, lambda: (seen.append(file.read(len(expected))), peer.sendall(HEAD + BODY))
+        )
+        timer.start()
+        frame = stream.request([b"ask", data], len(expected), sums, timeouts(), 20.0)
+        timer.join()
+    assert (frame, seen == [expected]) == ((HEAD, BODY), True)
+
+
 def test_the_idle_check_is_skipped_right_after_a_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -142,8 +164,8 @@ def test_the_idle_check_is_skipped_right_after_a_response(
     now = [100.0]
     monkeypatch.setattr("kvorum.client.transport.bulk.stream._now", lambda: now[0])
     with plain() as (stream, far):
-        far.sendall(b"answer")
-        assert stream.receive_within(memoryview(bytearray(6)), 5.0) == 6
+        far.sendall(HEAD + BODY)
+        assert stream.frame_within(5.0) == (HEAD, BODY)
         far.sendall(b"x")
         assert stream.idle()
         now[0] += 1.0
@@ -159,12 +181,10 @@ def test_a_stream_with_something_to_read_is_not_idle() -> None:
 
 @pytest.mark.parametrize("wait_s", [1.0, 0.04, 20.0])
 @BOTH
-def test_a_wait_returns_the_available_bytes(kind: Kind, wait_s: float) -> None:
+def test_a_wait_returns_the_frame(kind: Kind, wait_s: float) -> None:
     with kind() as (stream, peer):
-        peer.sendall(b"answer")
-        into = bytearray(10)
-        got = stream.receive_within(memoryview(into), wait_s)
-        assert (got, bytes(into[:got])) == (6, b"answer")
+        peer.sendall(HEAD + BODY)
+        assert stream.frame_within(wait_s) == (HEAD, BODY)
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.01, 0.06])
@@ -172,8 +192,8 @@ def test_a_wait_returns_the_available_bytes(kind: Kind, wait_s: float) -> None:
 def test_a_wait_that_times_out_leaves_the_stream_open(kind: Kind, wait_s: float) -> None:
     with kind() as (stream, peer):
         into = memoryview(bytearray(4))
-        assert stream.receive_within(into, wait_s) == 0
-        assert stream.receive_within(into, wait_s) == 0
+        assert stream.frame_within(wait_s) is None
+        assert stream.frame_within(wait_s) is None
         assert stream.open
         peer.sendall(b"late")
         stream.receive([into], timeouts())
@@ -182,9 +202,9 @@ def test_a_wait_that_times_out_leaves_the_stream_open(kind: Kind, wait_s: float)
 
 def test_wait_for_a_response_spans_several_time_slices() -> None:
     with plain() as (stream, peer):
-        timer = threading.Timer(0.1, peer.sendall, (b"late",))
+        timer = threading.Timer(0.1, peer.sendall, (HEAD + BODY,))
         timer.start()
-        assert stream.receive_within(memoryview(bytearray(4)), 20.0) == 4
+        assert stream.request([b"ask"], 3, None, timeouts(), 20.0) == (HEAD, BODY)
         timer.join()
 
 
@@ -205,7 +225,7 @@ def test_a_wait_for_a_closed_peer_fails(kind: Kind) -> None:
     with kind() as (stream, peer):
         peer.close()
         with pytest.raises(UnavailableError):
-            stream.receive_within(memoryview(bytearray(4)), 5.0)
+            stream.frame_within(5.0)
         assert not stream.open
 
 

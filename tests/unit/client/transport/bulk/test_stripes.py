@@ -69,7 +69,7 @@ async def transfer(pool, move):
 
 def block(conn):
     """Wait for bytes that never come."""
-    conn.stream.receive_any(memoryview(bytearray(1)), timeouts())
+    conn.stream.receive([memoryview(bytearray(1))], timeouts())
 
 
 @pytest.mark.parametrize("number", range(20))
