@@ -174,7 +174,8 @@ class _SyncFetch:
         else:
             received = frozenset([at for at, outcome in outcomes.items() if outcome is True])
             kept = next(at for at in range(kept) if at not in received)
-            reason = outcomes.get(kept) or MissReason.NODE_DOWN  # type: ignore[assignment]  # not True
+            missed = outcomes.get(kept)
+            reason = missed if isinstance(missed, MissReason) else MissReason.NODE_DOWN
         by_transport = {} if bulk_get is None else bulk_get.bytes_by_transport
         by_zone, tried = {member.zone: size}, frozenset((member.name,))
         return FetchOutcome(kept, reason, by_zone, [], received, by_transport, tried)
