@@ -241,26 +241,7 @@ static PyObject *parsed_lookup(PyObject *const *context, const Body *body) {
     return RECORD((PyObject *)&PyTuple_Type, keys, NUMBER(head->lease_ms));
 }
 
-static PyObject *pack_found(PyObject *const *context, PyObject *const *args) {
-    size_t count;
-    PyObject *body, **found = fields_of(args[0], 5);
-    PyObject **states = found ? items_of(found[3], &count) : NULL;
-    FoundHead *head = states ? new_zeroed(&body, sizeof *head + count * sizeof(State)) : NULL;
-    if (!head)
-        return NULL;
-    bool ok = SET(head->present, found[0]) && SET(head->lease_ms, found[1]) &&
-              SET(head->expires, found[2]);
-    for (size_t at = 0; ok && at < count; at++) {
-        State *out = (State *)(head + 1) + at;
-        PyObject **state = fields_of(states[at], 5);
-        ok = state && SET(out->miss, state[0]) && SET(out->shard, state[1]) &&
-             SET(out->parts, state[2]) && SET(out->size, state[3]) && SET(out->group, state[4]);
-    }
-    return keep_if(ok, body);
-}
-
-/* context: LookupResult, BlockState */
-static PyObject *parsed_found(PyObject *const *context, const Body *body) {
+static PyObject *split_found_body(PyObject *const *context, const Body *body) {
     const FoundHead *head = (const FoundHead *)body->data;
     size_t count = body->header.flags & DESCRIBE ? body->header.count : 0;
     size_t end = sizeof *head + count * sizeof(State);
@@ -268,15 +249,39 @@ static PyObject *parsed_found(PyObject *const *context, const Body *body) {
     if (body->size < end || (body->size > end && !has_places) ||
         head->present > (count ? count : LOOKUP_BLOCKS_MAX))
         return NULL;
-    PyObject *states = PyList_New((Py_ssize_t)count);
-    for (size_t at = 0; states && at < count; at++) {
-        State state = ((const State *)(head + 1))[at];
-        put(&states, at,
-            RECORD(context[1], NUMBER(state.miss), NUMBER(state.shard), NUMBER(state.parts),
-                   NUMBER(state.size), NUMBER(state.group)));
+    return RECORD((PyObject *)&PyTuple_Type, NUMBER(head->present), NUMBER(head->lease_ms),
+                  NUMBER(head->expires), BYTES((const char *)(head + 1), end - sizeof *head),
+                  BYTES(body->data + end, body->size - end));
+}
+
+/* The function of `kvorum.client.ops.prefix`. context: LocatedBlock */
+static PyObject *locate_blocks(PyObject *const *context, PyObject *const *args) {
+    PyObject *keys = args[0], *packed = args[1], *slot = args[3], *nodes = args[4];
+    PyObject **shape = fields_of(args[5], 3);
+    uint64_t parts, size_min, size_max;
+    uint32_t first;
+    if (!PyTuple_CheckExact(keys) || !PyBytes_CheckExact(packed) || !SET(first, args[2]) ||
+        !shape || !SET(parts, shape[0]) || !SET(size_min, shape[1]) || !SET(size_max, shape[2]))
+        return NULL;
+    const State *states = (const State *)PyBytes_AS_STRING(packed);
+    size_t size = (size_t)PyBytes_GET_SIZE(packed), described = size / sizeof(State), count = 0;
+    if (size % sizeof(State) || first + described > (size_t)PyTuple_GET_SIZE(keys))
+        return NULL;
+    for (; count < described; count++) {
+        State state = states[count];
+        if (state.miss || state.parts != parts || !state.group || state.size < size_min ||
+            state.size > size_max)
+            break;
     }
-    return RECORD(context[0], NUMBER(head->present), NUMBER(head->lease_ms), NUMBER(head->expires),
-                  states, BYTES(body->data + end, body->size - end));
+    PyObject *blocks = PyTuple_New((Py_ssize_t)count);
+    for (size_t at = 0; blocks && at < count; at++) {
+        PyObject *key = PyTuple_GET_ITEM(keys, (Py_ssize_t)(first + at));
+        put(&blocks, at,
+            RECORD(context[0], NUMBER(first + at), Py_NewRef(key), Py_NewRef(slot),
+                   NUMBER(states[at].group), NUMBER(states[at].size), NUMBER(parts),
+                   Py_NewRef(nodes)));
+    }
+    return blocks;
 }
 
 /* The frame sizes and checksums that follow the records of a body. */
@@ -659,7 +664,7 @@ static PyObject *parsed_results(PyObject *const *context, const Body *body) {
     }
 BODY_PARSER(check_body, checked_body)
 BODY_PARSER(parse_lookup, parsed_lookup)
-BODY_PARSER(parse_found, parsed_found)
+BODY_PARSER(split_found, split_found_body)
 BODY_PARSER(parse_read, parsed_read)
 BODY_PARSER(parse_parts, parsed_parts)
 BODY_PARSER(parse_put, parsed_put)
@@ -668,7 +673,8 @@ BODY_PARSER(parse_results, parsed_results)
 #define CODEC(name, context_size, args_count) {#name, name, context_size, args_count}
 const FrameCodec frame_codecs[] = {
     CODEC(pack_plain, 0, 10),  CODEC(parse_header, 1, 1),  CODEC(check_body, 0, 2),
-    CODEC(parse_lookup, 0, 2), CODEC(pack_found, 0, 1),    CODEC(parse_found, 2, 2),
+    CODEC(parse_lookup, 0, 2), CODEC(split_found, 0, 2),   CODEC(locate_blocks, 1, 6),
+    CODEC(hash_blocks, 0, 4),  CODEC(pack_token_ids, 0, 1),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

@@ -81,6 +81,9 @@ extern PyTypeObject AcceleratedType;
 /* channel.c and reactor.c, for nodes, which run on Linux. */
 extern PyTypeObject ChannelType, ReactorType;
 
+/* keys.c: functions like those of frames.c */
+FrameFunction hash_blocks, pack_token_ids;
+
 /* planes.c */
 extern PyMethodDef plane_functions[];
 

@@ -14,11 +14,14 @@ from collections import Counter
 from collections.abc import Callable
 
 from kvorum import native
+from kvorum.client.ops.prefix import locate_blocks
 from kvorum.core import limits
+from kvorum.core.block_states import STATE
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX
+from kvorum.v1.bulk.lookups import split_found
 from kvorum.v1.bulk.reads import LEASE_MS_MAX
 from kvorum.v1.bulk.writes import INDEX_MAX
 
@@ -119,10 +122,21 @@ class Fuzzer:
 
     def found(self):
         ends, count = (2**8, 2**16, 2**32, 2**64, 2**64), self.count()
-        states = [bulk.BlockState(*map(self.number, ends)) for _ in range(count)]
-        found = bulk.LookupResult(self.number(count + 1), self.number(), self.number(2**64), states)
+        states = [bulk.BlockState(*(self.number(end) % end for end in ends)) for _ in range(count)]
+        numbers = self.number(count + 1) % 2**32, self.number() % 2**32, self.number(2**64) % 2**64
         flags = self.random.choice((0, bulk.DESCRIBE, bulk.DESCRIBE, bulk.DESCRIBE | bulk.LOCATE))
-        return bulk.parse_found, self.compare(bulk.pack_found, found), count, flags, 0
+        self.locate()
+        return split_found, bulk.pack_found(bulk.LookupResult(*numbers, states)), count, flags, 0
+
+    def locate(self):
+        """Compare `locate_blocks` on valid states, of which some bytes are then changed."""
+        count, first = self.count(), self.random.randrange(3)
+        states = STATE.pack(0, 0, 2, 100, 1 + self.number() % 2**32) * count
+        if self.random.random() < 0.7:
+            states = self.mutate(states)[: len(states)].ljust(len(states), b"\0")
+        shape = 2, self.random.choice((1, 100, 101)), self.random.choice((99, 100, 2**40))
+        keys = tuple(self.keys[: first + count])
+        self.compare(locate_blocks, keys, states, first, 7, ("a",), shape)
 
     def read(self):
         ends, items = (limits.PARTS_MAX, 2**64, limits.SLOTS), []

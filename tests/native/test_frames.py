@@ -24,7 +24,9 @@ def test_every_function_accepts_and_rejects_what_python_does():
         for name, value in vars(bulk).items()
         if isinstance(value, native.extension.Accelerated)
     }
-    assert len(names) == 14
+    names.add("split_found")
+    assert len(names) == 13
+    assert outcomes["locate_blocks", "equal"] > 50
     assert [name for name in names if not outcomes[name, "equal"] > 50] == []
     assert [name for name in names if not outcomes[name, "rejected"] > 5] == []
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import threading
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
@@ -14,6 +13,7 @@ import numpy.typing as npt
 
 from kvorum.client.topology import NodeInfo, NodeState, Topology
 from kvorum.core import limits
+from kvorum.core.checksum import crc32c
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
 from kvorum.core.extras import KeyExtras
@@ -25,6 +25,7 @@ from kvorum.core.keys import (
     OpaqueKeys,
     blocks_per_segment,
     chain_of,
+    hash_blocks,
     root_key,
 )
 from kvorum.core.layout import BlockLayout
@@ -36,11 +37,10 @@ from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys | KnownKeys
 """What names the blocks of a call: the result of `token_array`, or opaque keys."""
 
-KEY_CACHE_ENTRY_BYTES_MAX: Final = 32 << 10
-"""Token-id bytes of the longest prompt that is cached."""
+_SegmentName: TypeAlias = tuple[bytes, int, tuple[bytes, ...]]
 
-KEY_CACHE_BYTES_MAX: Final = 2 << 20
-"""Approximate total size of the key cache."""
+KEY_CACHE_BYTES_MAX: Final = 16 << 20
+"""Approximate total size of the key cache: three million tokens in blocks of 128."""
 
 _ENTRY_BYTES: Final = 512
 _KEY_BYTES: Final = 112
@@ -50,54 +50,42 @@ _HOLDERS_MAX: Final = 1_024
 STATES: Final = {int(state): state for state in NodeState}
 
 
-def cache_key(ids: bytes, extras: KeyExtras | None, block_tokens: int) -> bytes:
-    """Return the key of a prompt in `KeyCache`.
+class KeyCache:
+    """Thread-safe FIFO cache of the block keys of segments, for one block size.
 
-    Extras add 33 bytes, so the result cannot equal the 4-byte token ids of another prompt.
-    """
-    if extras is None:
-        return ids
-    return ids + hashlib.sha3_256(b"".join(extras.suffixes(block_tokens).values())).digest() + b"x"
+    Hashing dominates a long lookup, but its store, the conversation's next turn and other prompts
+    with the same beginning share its segments. An entry is found by its parent key and a checksum,
+    which is much faster than Python's hash, and counts only if its token ids are equal.
 
-
-class KeyCache(dict[bytes, Chain]):
-    """Thread-safe FIFO cache of key chains by `cache_key`. Add entries only with `put`.
-
-    A lookup is usually followed by a fetch or store of the same prompt, and hashing dominates the
-    cost of a long lookup.
+    `_lock` guards `_bytes` and changes to `_segments`.
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        self._segments = OrderedDict[_SegmentName, tuple[bytes, tuple[bytes, ...]]]()
         self._lock = threading.Lock()
         self._bytes = 0
 
-    def put(self, ids: bytes, chain: Chain) -> None:
-        """Cache a chain unless it is too long, evicting the oldest entries."""
-        if len(ids) > KEY_CACHE_ENTRY_BYTES_MAX:
-            return
+    def hash_segment(
+        self, parent: bytes, ids: bytes, block_bytes: int, suffixes: tuple[bytes, ...]
+    ) -> tuple[bytes, ...]:
+        """Return what `hash_blocks` does, and remember it."""
+        name = parent, crc32c(ids), suffixes
+        known = self._segments.get(name)
+        if known is not None and known[0] == ids:
+            return known[1]
+        keys = hash_blocks(parent, ids, block_bytes, suffixes)
         with self._lock:
-            if ids in self:
-                return
-            self._bytes += _entry_bytes(ids, chain)
-            self[ids] = chain
+            if name not in self._segments:
+                self._segments[name] = ids, keys
+                self._bytes += _entry_bytes(name, ids, keys)
             while self._bytes > KEY_CACHE_BYTES_MAX:
-                oldest = next(iter(self))
-                self._bytes -= _entry_bytes(oldest, self.pop(oldest))
+                oldest, entry = self._segments.popitem(last=False)
+                self._bytes -= _entry_bytes(oldest, *entry)
+        return keys
 
 
-def _entry_bytes(ids: bytes, chain: Chain) -> int:
-    return _ENTRY_BYTES + len(ids) + _KEY_BYTES * len(chain.keys)
-
-
-@dataclass(frozen=True, slots=True)
-class Segment:
-    """Blocks `begin` to `end` (exclusive) that share a slot, and its readers, nearest first."""
-
-    begin: int
-    end: int
-    slot: int
-    replicas: tuple[Member, ...]
+def _entry_bytes(name: _SegmentName, ids: bytes, keys: tuple[bytes, ...]) -> int:
+    return _ENTRY_BYTES + sum(map(len, name[2])) + len(ids) + _KEY_BYTES * len(keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +104,7 @@ class ClusterMetadata:
         offload: the slots that they serve; None if there are none.
         root: root key (H0) of every prompt.
         segment_blocks: consecutive blocks that share a slot.
-        block_sizes: valid sizes of a block, summed over its parts.
+        block_shape: the parts of a valid block, and the least and greatest sum of their sizes.
     """
 
     map: ClusterMap
@@ -138,7 +126,7 @@ class ClusterMetadata:
     key_cache: KeyCache = field(default_factory=KeyCache, repr=False, compare=False)
     root: bytes = field(init=False, repr=False, compare=False)
     segment_blocks: int = field(init=False, repr=False, compare=False)
-    block_sizes: range = field(init=False, repr=False, compare=False)
+    block_shape: tuple[int, int, int] = field(init=False, repr=False, compare=False)
     _nearest: dict[int, tuple[Member, ...]] = field(
         init=False, repr=False, compare=False, default_factory=dict
     )
@@ -153,7 +141,8 @@ class ClusterMetadata:
         fingerprint = self.fingerprint
         object.__setattr__(self, "root", root_key(fingerprint, self.salt))
         object.__setattr__(self, "segment_blocks", blocks_per_segment(fingerprint.block_tokens))
-        object.__setattr__(self, "block_sizes", _block_sizes(fingerprint, self.codec))
+        sizes = _block_sizes(fingerprint, self.codec)
+        object.__setattr__(self, "block_shape", (fingerprint.parts, sizes[0], sizes[-1]))
 
     @property
     def nodes(self) -> tuple[Member, ...]:
@@ -171,16 +160,11 @@ class ClusterMetadata:
 
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
         """Return the block keys of a prompt, using the key cache."""
-        if isinstance(tokens, OpaqueKeys | KnownKeys):
+        if not isinstance(tokens, np.ndarray):
             return tokens.chain(self.root)
-        ids = tokens.tobytes()
-        key = cache_key(ids, extras, self.fingerprint.block_tokens)
-        chain = self.key_cache.get(key)
-        if chain is None:
-            # Hash the copy, so that a concurrent change to `tokens` cannot poison the cache.
-            chain = chain_of(self.root, self.fingerprint.block_tokens, ids, extras)
-            self.key_cache.put(key, chain)
-        return chain
+        # Hash a copy, so that a concurrent change to `tokens` cannot poison the cache.
+        ids, size = tokens.tobytes(), self.fingerprint.block_tokens
+        return chain_of(self.root, size, ids, extras, self.key_cache.hash_segment)
 
     def replicas_of(self, slot: int) -> tuple[Member, ...]:
         """Return the replicas of a slot, nearest first.
@@ -257,15 +241,6 @@ class ClusterMetadata:
         if self.fingerprint.parts > 1 and not (self.local and self.zone in self.map.zones):
             return self.map.replicas(slot, self.replicas)
         return self.replicas_of(slot)
-
-    def segments(self, keys: Chain, begin: int = 0) -> tuple[Segment, ...]:
-        """Return the segments of a prompt's blocks from `begin` on."""
-        size, count = keys.blocks_per_segment, len(keys.keys)
-        starts = [begin, *range(begin - begin % size + size, count, size)] if begin < count else []
-        return tuple(
-            Segment(start, min(start - start % size + size, count), slot, self.readers_of(slot))
-            for start, slot in ((start, keys.slot(start)) for start in starts)
-        )
 
 
 def _permutation(members: list[Member], number: int) -> tuple[Member, ...]:

@@ -105,9 +105,10 @@ _UnfrozenHit: Final = make_dataclass(
 )
 
 
-def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
+def new_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     tokens: int,
     blocks: tuple[LocatedBlock, ...],
+    reason: MissReason | None,
     lease_until: float | None,
     namespace: str,
     fingerprint_digest: bytes,
@@ -115,7 +116,7 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     transports: tuple[str, ...],
     located: ShmLocations | None,
 ) -> Hit:
-    """Build an eventual-tier `Hit` in which every block was found.
+    """Build an eventual-tier `Hit`.
 
     A frozen dataclass takes 2 us to initialize, as long as sending the request. So this fills an
     unfrozen twin and then changes its class.
@@ -123,7 +124,7 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     draft: Any = _UnfrozenHit(
         tokens,
         blocks,
-        None,
+        reason,
         lease_until,
         namespace,
         fingerprint_digest,

@@ -11,15 +11,16 @@ Python's hash seed nor the tokens' integer type. See docs/reference/keys.md and
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.validation import check_name
+from kvorum.native import accelerated
 
 if TYPE_CHECKING:
     import numpy as np
@@ -30,7 +31,11 @@ if TYPE_CHECKING:
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 32
 _ID_BYTES: Final = 4
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 _SALT_MAGIC: Final = b"kvorum.tenant-salt.v1\0"
+
+HashBlocks: TypeAlias = "Callable[[bytes, bytes, int, tuple[bytes, ...]], tuple[bytes, ...]]"
+"""`hash_blocks`, or a cache in front of it."""
 
 
 def tenant_salt(cluster_secret: bytes, tenant: str) -> bytes:
@@ -59,8 +64,7 @@ def slot_of(segment_key: bytes) -> int:
     return segment_key[0] << 6 | segment_key[1] >> 2
 
 
-@dataclass(frozen=True, slots=True)
-class Chain:
+class Chain(NamedTuple):
     """The keys of a prompt's full blocks.
 
     Attributes:
@@ -194,11 +198,47 @@ def chain_from(
     return chain_of(root, block_tokens, tokens.tobytes(), extras)
 
 
-def chain_of(root: bytes, block_tokens: int, ids: bytes, extras: KeyExtras | None = None) -> Chain:
+@accelerated()
+def hash_blocks(
+    parent: bytes, ids: bytes, block_bytes: int, suffixes: tuple[bytes, ...]
+) -> tuple[bytes, ...]:
+    """Return the keys of the full blocks in `ids`. `suffixes` has the extras of the first ones."""
+    keys = []
+    for at in range(len(ids) // block_bytes):
+        block = ids[at * block_bytes : (at + 1) * block_bytes]
+        suffix = suffixes[at] if at < len(suffixes) else b""
+        parent = hashlib.sha3_512(parent + block + suffix).digest()
+        keys.append(parent)
+    return tuple(keys)
+
+
+def chain_of(
+    root: bytes,
+    block_tokens: int,
+    ids: bytes,
+    extras: KeyExtras | None = None,
+    hash_segment: HashBlocks = hash_blocks,
+) -> Chain:
     """Return the chain from `root` for token ids packed as little-endian uint32."""
-    links, link, step, sha3 = [], root, _ID_BYTES * block_tokens, hashlib.sha3_512
-    suffixes = extras.suffixes(block_tokens) if extras else {}
-    for index, end in enumerate(range(step, len(ids) + 1, step)):
-        link = sha3(link + ids[end - step : end] + suffixes.get(index, b"")).digest()
-        links.append(link)
-    return Chain(root, tuple(links), block_tokens, len(ids) // _ID_BYTES)
+    block_bytes = _ID_BYTES * block_tokens
+    segment_bytes = limits.SEGMENT_TOKENS // block_tokens * block_bytes
+    whole = ids[: len(ids) - len(ids) % block_bytes]
+    suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
+    keys: list[bytes] = []
+    parent = root
+    for begin in range(0, len(whole), segment_bytes):
+        segment = whole[begin : begin + segment_bytes]
+        keys += hash_segment(parent, segment, block_bytes, suffixes.get(len(keys), ()))
+        parent = keys[-1]
+    return _NEW(Chain, (root, tuple(keys), block_tokens, len(ids) // _ID_BYTES, False))
+
+
+def _segment_suffixes(extras: KeyExtras, block_tokens: int) -> dict[int, tuple[bytes, ...]]:
+    """Return the `suffixes` for `hash_blocks`, by the index of a segment's first block."""
+    size = blocks_per_segment(block_tokens)
+    segments: dict[int, tuple[bytes, ...]] = {}
+    for index, suffix in sorted(extras.suffixes(block_tokens).items()):
+        first = index - index % size
+        earlier = segments.get(first, ())
+        segments[first] = (*earlier, *[b""] * (index - first - len(earlier)), suffix)
+    return segments

@@ -6,13 +6,14 @@ Separate from `keys` because it needs NumPy, which a node's control process does
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Protocol, TypeAlias, cast, runtime_checkable
+from typing import Final, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.native import accelerated
 
 _KINDS: Final = "a sequence, array or tensor of integers in host memory"
 _ID_BYTES: Final = 4
@@ -44,7 +45,7 @@ def token_array(tokens: Tokens) -> npt.NDArray[np.uint32]:
         and 0 < tokens.size <= limits.PROMPT_TOKENS_MAX
         and tokens.flags.c_contiguous
     ):
-        return cast("npt.NDArray[np.uint32]", tokens)  # dtype checked above
+        return tokens  # type: ignore[return-value]  # checked above, and `cast` is a call
     array = _as_array(tokens)
     if array.ndim != 1:
         raise InvalidArgumentError(
@@ -93,7 +94,7 @@ def _as_array(tokens: Tokens) -> npt.NDArray[np.generic]:
             f"tokens is a {type(tokens).__name__}", field="tokens", limit=_KINDS
         )
     if isinstance(tokens, Sequence):
-        return _from_sequence(tokens)
+        return np.frombuffer(pack_token_ids(tokens), _IDS)
     if isinstance(tokens, SupportsNumpy):
         try:
             return np.asarray(tokens)
@@ -104,7 +105,9 @@ def _as_array(tokens: Tokens) -> npt.NDArray[np.generic]:
     raise InvalidArgumentError(f"tokens is a {type(tokens).__name__}", field="tokens", limit=_KINDS)
 
 
-def _from_sequence(tokens: Sequence[int]) -> npt.NDArray[np.generic]:
+@accelerated()
+def pack_token_ids(tokens: Sequence[int]) -> bytes:
+    """Return a sequence of ids as little-endian uint32; raises as `token_array` does."""
     try:
         count = len(tokens)
     except OverflowError:  # range(2**70)
@@ -122,10 +125,12 @@ def _from_sequence(tokens: Sequence[int]) -> npt.NDArray[np.generic]:
             "tokens holds an element that is not an integer", field="tokens", limit="integers"
         )
     try:
-        return np.fromiter(tokens, np.int64, count)
+        array = np.fromiter(tokens, np.int64, count)
     except OverflowError:
         raise InvalidArgumentError(
             "tokens holds an id that is out of range",
             field="tokens",
             limit=f"0 to {limits.TOKEN_ID_MAX}",
         ) from None
+    _check_ids(array)
+    return array.astype(_IDS).tobytes()

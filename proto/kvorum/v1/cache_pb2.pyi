@@ -29,13 +29,19 @@ class _LookupModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LookupMode
     LOOKUP_MODE_UNSPECIFIED: _LookupMode.ValueType  # 0
     """Report, refresh and lease every block that is present."""
     LOOKUP_MODE_PEEK: _LookupMode.ValueType  # 1
-    """Report the blocks; neither refresh nor lease them."""
+    """Report the blocks without refreshing them. With `lease_ms`, the node may lease the first
+    `present_blocks`; those of 0.2.0 and 0.3.0 never do.
+    """
     LOOKUP_MODE_RETAIN: _LookupMode.ValueType  # 2
     """Refresh and lease the blocks, and record the order of their segments for eviction.
     `present_blocks` counts all that are present. Needs `keys`, and no `describe`.
     """
     LOOKUP_MODE_ANNOUNCE: _LookupMode.ValueType  # 3
     """Before a store: record the order of the segments. Needs `keys`, and no `describe`."""
+    LOOKUP_MODE_RELEASE: _LookupMode.ValueType  # 4
+    """Give back the lease that a PEEK took on these blocks, at most once. Other callers' leases stay.
+    Needs `keys`, and no `describe`.
+    """
 
 class LookupMode(_LookupMode, metaclass=_LookupModeEnumTypeWrapper):
     """What a lookup does to the blocks that it finds. A prompt of several segments spans several nodes:
@@ -45,13 +51,19 @@ class LookupMode(_LookupMode, metaclass=_LookupModeEnumTypeWrapper):
 LOOKUP_MODE_UNSPECIFIED: LookupMode.ValueType  # 0
 """Report, refresh and lease every block that is present."""
 LOOKUP_MODE_PEEK: LookupMode.ValueType  # 1
-"""Report the blocks; neither refresh nor lease them."""
+"""Report the blocks without refreshing them. With `lease_ms`, the node may lease the first
+`present_blocks`; those of 0.2.0 and 0.3.0 never do.
+"""
 LOOKUP_MODE_RETAIN: LookupMode.ValueType  # 2
 """Refresh and lease the blocks, and record the order of their segments for eviction.
 `present_blocks` counts all that are present. Needs `keys`, and no `describe`.
 """
 LOOKUP_MODE_ANNOUNCE: LookupMode.ValueType  # 3
 """Before a store: record the order of the segments. Needs `keys`, and no `describe`."""
+LOOKUP_MODE_RELEASE: LookupMode.ValueType  # 4
+"""Give back the lease that a PEEK took on these blocks, at most once. Other callers' leases stay.
+Needs `keys`, and no `describe`.
+"""
 Global___LookupMode: _TypeAlias = LookupMode  # noqa: Y015
 
 class _PutCondition:

@@ -2,7 +2,9 @@
 
 import gc
 import logging
+import time
 import weakref
+from contextlib import ExitStack
 from dataclasses import replace
 
 import numpy as np
@@ -10,6 +12,8 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, MissReason
+from kvorum.client.ops import lookup
+from kvorum.client.ops.planner import LookupPlan
 from kvorum.core.errors import ArenaFullError
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.settling import eventually
@@ -28,12 +32,12 @@ def cluster():
         yield started
 
 
-def open_client(cluster, **settings):
+def open_client(cluster, zone="a", **settings):
     client = Client(
         cluster.endpoints,
         namespace="long",
         fingerprint=FINGERPRINT,
-        zone="a",
+        zone=zone,
         settings=replace(NO_HEDGING, **settings),
     )
     client.connect(TIMEOUT_S)
@@ -74,8 +78,40 @@ def test_only_the_usable_prefix_is_leased(cluster, transport):
         hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=60)
         assert (hit.tokens, hit.reason) == (3 * 2048, MissReason.NEVER_STORED)
         assert hit.leases
-        leased = [block.lease_s > 0 for block in client.stat(tokens)]
-        assert leased == [True] * 3 * SEGMENT + [False] * 5 * SEGMENT
+        eventually(
+            lambda: [block.lease_s > 0 for block in client.stat(tokens)],
+            "the blocks beyond the gap are released",
+            holds=lambda leased: leased == [True] * 3 * SEGMENT + [False] * 5 * SEGMENT,
+        )
+        assert time.monotonic() < hit.lease_until
+
+
+@pytest.mark.parametrize("transport", ["tcp", "grpc"])
+@pytest.mark.parametrize("closes", [False, True], ids=["in the background", "at close"])
+def test_one_round_leases_a_prompt_and_all_replicas_are_refreshed_later(
+    cluster, monkeypatch, transport, closes
+):
+    """Method: `stat` reports the nearest replica, so the zones' clients together see all."""
+
+    def idle_s():
+        return max(block.idle_s for client in observers for block in client.stat(tokens))
+
+    monkeypatch.setattr(LookupPlan, "add_leases", None)  # only a further round calls it
+    if closes:
+        monkeypatch.setattr(lookup, "FOLLOW_UP_DELAY_S", 3_600)
+    tokens = draw(8, f"refresh {transport} {closes}")
+    with ExitStack() as stack:
+        observers = [stack.enter_context(open_client(cluster, zone)) for zone in "abc"]
+        client = stack.enter_context(open_client(cluster, transport=transport))
+        assert client.store(tokens, [b"x"] * 8 * SEGMENT)
+        eventually(lambda: all(len(one.zones) == 2 for one in client.stat(tokens)), "two copies")
+        time.sleep(0.5)
+        before = time.monotonic() - 0.25
+        hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=60)
+        assert (hit.tokens, bool(hit.leases)) == (len(tokens), True)
+        if closes:
+            client.close()
+        eventually(lambda: idle_s() < time.monotonic() - before, "every replica is refreshed")
 
 
 def test_a_budget_that_ends_in_the_client_is_a_timeout_and_warns_once(cluster, caplog):

@@ -92,21 +92,6 @@ def test_choose_map_prefers_the_majority_then_the_newer_epoch() -> None:
     assert choose_map([ours]) == ours
 
 
-def test_segments_cover_the_blocks_and_start_where_slots_change() -> None:
-    seen = meta("b")
-    keys = chain(seen.fingerprint, SALT, range(7 * 1024 + 5))
-    segments = seen.segments(keys)
-    assert [(s.begin, s.end) for s in segments] == [(0, 2), (2, 4), (4, 6), (6, 7)]
-    for segment in segments:
-        assert {keys.slot(at) for at in range(segment.begin, segment.end)} == {segment.slot}
-        assert segment.replicas == seen.replicas_of(segment.slot)
-
-
-def test_empty_chain_has_no_segments() -> None:
-    seen = meta("b")
-    assert seen.segments(chain(seen.fingerprint, SALT, [1, 2, 3])) == ()
-
-
 @pytest.mark.parametrize("zone", ["a", "b", "c", None])
 def test_replicas_of_a_slot_list_the_local_zone_first(zone: str | None) -> None:
     seen = meta(zone)

@@ -1,58 +1,94 @@
-"""`KeyCache`: caches recently hashed chains in bounded memory and is thread-safe."""
+"""`KeyCache`: hashes a known prefix only once, in bounded memory, and is thread-safe."""
 
 from __future__ import annotations
 
 import threading
 
+import numpy as np
+import pytest
+
 from kvorum.client import metadata
-from kvorum.client.metadata import KEY_CACHE_BYTES_MAX, KEY_CACHE_ENTRY_BYTES_MAX, KeyCache
-from kvorum.core.keys import Chain
+from kvorum.client.metadata import KeyCache
+from kvorum.core.extras import KeyExtras, MediaHash
+from kvorum.core.keys import chain_of, hash_blocks
+
+ROOT = bytes(64)
+BLOCK_TOKENS = 128
 
 
-def chain(blocks: int) -> Chain:
-    return Chain(bytes(64), (bytes(64),) * blocks, 16, 16 * blocks)
+@pytest.fixture
+def hashed(monkeypatch) -> list[int]:
+    """The number of blocks of each segment that the cache hashes."""
+    counts = []
+
+    def counting(*args):
+        keys = hash_blocks(*args)
+        counts.append(len(keys))
+        return keys
+
+    monkeypatch.setattr(metadata, "hash_blocks", counting)
+    return counts
 
 
-def ids(number: int, blocks: int = 1) -> bytes:
-    return number.to_bytes(64 * blocks, "little")
+def ids(tokens: int, seed: int = 0) -> bytes:
+    return np.arange(seed, seed + tokens, dtype="<u4").tobytes()
 
 
-def test_get_returns_the_cached_chain() -> None:
-    cache, one = KeyCache(), chain(1)
-    cache.put(ids(1), one)
-    assert cache.get(ids(1)) is one
-    assert cache.get(ids(2)) is None
+def check(cache: KeyCache, packed: bytes, extras: KeyExtras | None = None) -> None:
+    cached = chain_of(ROOT, BLOCK_TOKENS, packed, extras, cache.hash_segment)
+    assert cached == chain_of(ROOT, BLOCK_TOKENS, packed, extras)
 
 
-def test_oversized_prompt_is_not_cached() -> None:
+@pytest.mark.parametrize("extras", [None, KeyExtras("salt", media=[MediaHash(5_000, 9, "image")])])
+def test_a_growing_conversation_hashes_only_from_its_last_segment_on(hashed, extras) -> None:
     cache = KeyCache()
-    cache.put(bytes(KEY_CACHE_ENTRY_BYTES_MAX + 4), chain(1))
-    assert not cache
-    cache.put(bytes(KEY_CACHE_ENTRY_BYTES_MAX), chain(1))
-    assert len(cache) == 1
+    check(cache, ids(130_000), extras)
+    hashed.clear()
+    check(cache, ids(130_001), extras)
+    assert hashed == []
+    check(cache, ids(131_200), extras)
+    assert hashed == [16, 1]
 
 
-def test_oldest_entries_are_evicted_at_the_byte_limit() -> None:
-    cache, count = KeyCache(), 6_000
-    for number in range(count):
-        cache.put(ids(number, 4), chain(4))
-        cache.put(ids(number, 4), chain(4))  # a duplicate uses no memory
-    assert sum(64 * 4 + 64 * len(one.keys) for one in cache.values()) <= KEY_CACHE_BYTES_MAX
-    assert list(cache) == [ids(number, 4) for number in range(count - len(cache), count)]
-    assert len(cache) > 1_000
+def test_other_extras_share_only_the_segments_before_them(hashed) -> None:
+    cache = KeyCache()
+    for digest in ("first", "second"):
+        hashed.clear()
+        check(cache, ids(8_192), KeyExtras(media=[MediaHash(5_000, 9, digest)]))
+    assert hashed == [16, 16]
+    check(cache, ids(8_192), KeyExtras("salt"))
+    assert len(hashed) == 6
 
 
-def test_byte_count_is_exact_under_concurrent_puts() -> None:
+def test_segments_with_the_same_checksum_get_their_own_keys(monkeypatch) -> None:
+    monkeypatch.setattr(metadata, "crc32c", lambda _: 0)
+    cache = KeyCache()
+    for seed in (0, 1, 0, 1):
+        check(cache, ids(256, seed))
+
+
+def test_the_oldest_entries_are_evicted_at_the_byte_limit(hashed, monkeypatch) -> None:
+    monkeypatch.setattr(metadata, "KEY_CACHE_BYTES_MAX", 100_000)
+    cache = KeyCache()
+    for seed in (*range(20), 19, 12):
+        check(cache, ids(2_048, seed))
+    assert len(hashed) == 20
+    check(cache, ids(2_048, 0))
+    assert len(hashed) == 21
+
+
+def test_byte_count_is_exact_under_concurrent_use(monkeypatch) -> None:
+    monkeypatch.setattr(metadata, "KEY_CACHE_BYTES_MAX", 1 << 20)
     cache = KeyCache()
 
     def fill(begin: int) -> None:
-        for number in range(begin, begin + 3_000):
-            cache.put(ids(number % 4_000, 8), chain(8))
+        for seed in range(begin, begin + 1_500):
+            cache.hash_segment(ROOT, ids(BLOCK_TOKENS, seed % 2_000), 4 * BLOCK_TOKENS, ())
 
-    threads = [threading.Thread(target=fill, args=(1_000 * at,)) for at in range(4)]
+    threads = [threading.Thread(target=fill, args=(500 * at,)) for at in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    weight = sum(metadata._entry_bytes(key, one) for key, one in cache.items())
-    assert weight == cache._bytes <= KEY_CACHE_BYTES_MAX
+    weight = sum(metadata._entry_bytes(name, *entry) for name, entry in cache._segments.items())
+    assert weight == cache._bytes <= 1 << 20

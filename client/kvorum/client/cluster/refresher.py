@@ -15,7 +15,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -275,6 +275,7 @@ class MetadataRefresher:
         meta: None before bootstrap and after a permanent error.
         last_meta: the metadata of the last successful refresh, which a permanent error keeps.
         error: why the last refresh failed, if it did.
+        background: further tasks that run from `start` to `close`.
     """
 
     def __init__(
@@ -288,6 +289,7 @@ class MetadataRefresher:
         self.meta: ClusterMetadata | None = None
         self.last_meta: ClusterMetadata | None = None
         self.error: KvorumError | None = None
+        self.background: list[Callable[[], Coroutine[None, None, NoReturn]]] = []
         self._target = target
         self._rpc = rpc
         self._bulk = transports.bulk
@@ -461,6 +463,8 @@ class MetadataRefresher:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._refresh_loop(group))
                 group.create_task(self.usage.run())
+                for run in self.background:
+                    group.create_task(run())
                 if self._target.token_file is not None:
                     group.create_task(self._follow_token(self._target.token_file))
                 if self._bulk.enabled:

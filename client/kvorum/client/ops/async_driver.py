@@ -94,6 +94,8 @@ class AsyncDriver:
         self._refresh_for_retry = self._refresher.refresh_for_retry
         self.planner = RequestPlanner(settings, self.health, self.stats, random.uniform)
         self._lookups = LookupRunner(self.transports, self.planner)
+        self.defer_follow_up = self._lookups.defer
+        self._refresher.background.append(self._lookups.run_follow_ups)
         self._store = StoreRunner(self.transports, self.planner, self.hangs)
         self._timeout_warning = TimeoutWarning()
         self._warn_at = 0.0
@@ -482,7 +484,10 @@ class AsyncDriver:
         """Stop background tasks, report the remaining usage and close all connections."""
         meta = self._refresher.meta
         await self._refresher.close()
-        self.bulk.close()
+        try:
+            await self._lookups.send_follow_ups()
+        finally:
+            self.bulk.close()
         try:
             await self.usage.close(meta)
         finally:

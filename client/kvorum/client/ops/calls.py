@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.destinations import Destination, open_destination
@@ -48,6 +49,7 @@ _SECONDS_MAX: Final = 3_600.0
 _SINGLE_WRITER: Final = "single"
 _WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
 _GIB: Final = 1 << 30
+_SIZE_BYTES: Final = attrgetter("size_bytes")
 
 
 @dataclass(slots=True)
@@ -362,7 +364,7 @@ class CallValidator:
     ) -> FetchCall:
         """Validate a fetch and open its destination."""
         hit = check_hit(hit, self._namespace, *self._digests)
-        sizes = [block.size_bytes for block in hit.blocks]
+        sizes = list(map(_SIZE_BYTES, hit.blocks))
         limit_s = self.fetch_deadline_s(sum(sizes))
         deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
         layers = check_layers(layers, self._fingerprint)
@@ -410,9 +412,7 @@ class CallValidator:
         hit = check_hit(hit, self._namespace, *self._digests)
         layers = check_layers(layers, self._fingerprint)
         lease_s = check_lease(lease_s) or limits.LEASE_S_DEFAULT
-        deadline = time.monotonic() + self.fetch_deadline_s(
-            sum([one.size_bytes for one in hit.blocks])
-        )
+        deadline = time.monotonic() + self.fetch_deadline_s(sum(map(_SIZE_BYTES, hit.blocks)))
         return ViewCall(hit, layers, lease_s, verify=bool(verify), deadline=deadline)
 
     def fetch_deadline_s(self, size_bytes: int) -> float:

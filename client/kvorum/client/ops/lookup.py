@@ -1,20 +1,23 @@
 """Finds the longest cached prefix of a prompt on the event loop, with hedging and failover.
 
-A prompt of one segment takes one request. A longer one takes two parallel rounds: `PEEK` finds the
-prefix, and `RETAIN` leases and refreshes exactly that prefix on its replicas.
+A lookup normally takes one round; see `LookupPlan`. What a long one leaves for later, the refresh
+of its prefix on all replicas, is sent from here for both clients.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import deque
 from collections.abc import Collection
-from typing import Final
+from functools import partial
+from typing import Final, NoReturn
 
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.ops.planner import (
+    QUIET_S,
     LookupBudget,
     LookupPlan,
     LookupRequests,
@@ -22,17 +25,24 @@ from kvorum.client.ops.planner import (
 )
 from kvorum.client.results import Hit, NodeLease
 from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.lookup import lookup
+from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.bulk.sessions import Transports
-from kvorum.client.transport.lookup_messages import BlockInfo, LookupQuery, LookupResponse
-from kvorum.core.errors import KvorumError
+from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.core.block_states import STATE
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.keys import Chain
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
+FOLLOW_UP_DELAY_S: Final = 0.01
+"""Keeps the refreshes away from the fetch that follows a lookup, and collects them in batches."""
+_SEND_S: Final = 0.5
+"""Time limit of a batch of refreshes over one transport. No lookup waits for it."""
+_ALL_NODES: Final = "*"
 _WARN_TIMEOUTS: Final = 3
 _WARN_WINDOW_S: Final = 300.0
 
@@ -66,6 +76,9 @@ class LookupRunner:
         self._rpc, self._bulk = transports
         self._health = planner.health
         self._planner = planner
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._wakeup = asyncio.Event()
+        self._is_idle = False
 
     async def run(
         self,
@@ -91,10 +104,49 @@ class LookupRunner:
         plan.finish(budget, tried, time.monotonic())
         if not plan.sent_at:
             await asyncio.sleep(0)  # a caller that retries at once must not starve the probes
-        if requests := plan.retain_requests():
-            sent_at = time.monotonic()
+        sent_at = time.monotonic()
+        if requests := plan.lease_requests(sent_at):
             plan.add_leases(sent_at, await self.broadcast(requests, budget.deadline))
+        self.defer(plan)
         return plan.hit(chain)
+
+    def defer(self, plan: LookupPlan) -> None:
+        """Queue the follow-up requests of a finished lookup. Callable from any thread."""
+        if not plan.has_follow_up:
+            return
+        self._planner.follow_ups.append(plan)
+        if self._is_idle and self._loop is not None:
+            self._is_idle = False
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._wakeup.set)
+
+    async def run_follow_ups(self) -> NoReturn:
+        """Send the queued requests every `FOLLOW_UP_DELAY_S`, until cancelled."""
+        self._loop = asyncio.get_running_loop()
+        while True:
+            self._wakeup.clear()
+            self._is_idle = True
+            if not self._planner.follow_ups:
+                await self._wakeup.wait()
+            self._is_idle = False
+            await asyncio.sleep(FOLLOW_UP_DELAY_S)
+            await self.send_follow_ups()
+
+    async def send_follow_ups(self) -> None:
+        """Send the queued requests now. They are hints, so a failed one is not repeated."""
+        requests = self._planner.take_follow_ups()
+        if requests and self._bulk.enabled:
+            requests.sort(key=lambda request: request[0].name)  # a node then wakes up once
+            send = partial(lookup_all, self._bulk, requests, time.monotonic() + _SEND_S, QUIET_S)
+            try:
+                results = await self._bulk.executor.run_lookup(_ALL_NODES, send)
+            except UnavailableError:  # the interpreter is exiting
+                return
+            requests = [
+                one for one, result in zip(requests, results, strict=True) if result is None
+            ]
+        if requests:
+            await self.broadcast(requests, time.monotonic() + _SEND_S, _SEND_S)
 
     async def _query(self, plan: LookupPlan, budget: LookupBudget, *, resumed: bool) -> None:
         """Send requests and process responses until no pending one can extend the prefix."""
@@ -130,18 +182,19 @@ class LookupRunner:
                 task.cancel()
 
     async def broadcast(
-        self, requests: LookupRequests, deadline: float
+        self, requests: LookupRequests, deadline: float, wait_s_min: float = 0.0
     ) -> dict[str, LookupResponse]:
-        """Send `RETAIN` or `ANNOUNCE` requests; return the responses that arrive in time."""
-        now, tasks = time.monotonic(), {}
+        """Send requests that report no blocks; return the responses that arrive in time."""
+        now = time.monotonic()
+        tasks: dict[asyncio.Task[LookupResponse | KvorumError], str] = {}
         async with asyncio.TaskGroup() as group:
             for member, query in requests:
-                wait_s = self._planner.broadcast_wait_s(member.name, query)
-                tasks[member.name] = group.create_task(self._call(member, query, now + wait_s))
-            _, pending = await asyncio.wait(tasks.values(), timeout=max(deadline - now, 0))
+                wait_s = max(self._planner.broadcast_wait_s(member.name, query), wait_s_min)
+                tasks[group.create_task(self._call(member, query, now + wait_s))] = member.name
+            _, pending = await asyncio.wait(tasks, timeout=max(deadline - now, 0))
             for task in pending:
                 task.cancel()
-        results = {node: task.result() for node, task in tasks.items() if task not in pending}
+        results = {node: task.result() for task, node in tasks.items() if task not in pending}
         return {node: one for node, one in results.items() if isinstance(one, LookupResponse)}
 
     async def _call(
@@ -155,7 +208,7 @@ class LookupRunner:
                 timeout_s = deadline - time.monotonic()
                 message = query.message()
                 response = _from_grpc(
-                    member, await self._rpc.unary(member, method, message, timeout_s)
+                    member, query, await self._rpc.unary(member, method, message, timeout_s)
                 )
         except KvorumError as error:
             return error
@@ -181,26 +234,32 @@ class LookupRunner:
             return None
         if not query.quiet:
             self._health.of(member.name).breaker.record_success()
-        return response.to_response(member)
+        return response
 
 
-def _from_grpc(member: Member, response: cache_pb2.LookupResponse) -> LookupResponse:
+def _from_grpc(
+    member: Member, query: LookupQuery, response: cache_pb2.LookupResponse
+) -> LookupResponse:
     lease = None
     if response.HasField("lease"):
         granted = response.lease
         lease = NodeLease(
             member.name, granted.expires_unix_ms, granted.duration_ms, granted.incarnation
         )
-    blocks = [_block_info(block, member.shard) for block in response.blocks]
+    states = b"".join([_pack_state(block, member.shard) for block in response.blocks])
+    zones = None
+    if query.meta.strong:
+        pairs = zip(query.keys, response.blocks, strict=False)
+        zones = {key: tuple(block.zones) for key, block in pairs}
     staleness_s = response.answerer.staleness_ms / 1000
+    transport = Transport.GRPC.value
     return LookupResponse(
-        blocks, lease, Transport.GRPC.value, staleness_s, present=response.present_blocks
+        states, response.present_blocks, lease, transport, None, staleness_s, zones
     )
 
 
-def _block_info(block: cache_pb2.BlockState, shard: int) -> BlockInfo | None:
-    if block.shard != shard and block.miss:
-        return None
-    if block.miss:
-        return BlockInfo(parse_miss_reason(block.miss))
-    return BlockInfo(None, block.group, block.size_bytes, block.parts, tuple(block.zones))
+def _pack_state(block: cache_pb2.BlockState, shard: int) -> bytes:
+    if not block.miss:
+        return STATE.pack(0, 0, block.parts, block.size_bytes, block.group)
+    reason = parse_miss_reason(block.miss) if block.shard == shard else MissReason.STALE_EPOCH
+    return STATE.pack(reason, 0, 0, 0, 0)

@@ -11,20 +11,22 @@ because no node has done that work yet.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 from asyncio import CancelledError
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
+from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge, make_hit
-from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
+from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge
+from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease, new_hit
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker, NodeHealth
@@ -82,6 +84,13 @@ _UNREACHABLE_RETRY_S: Final = 0.1
 """Delay between attempts to reach a silent node."""
 _RECONNECT_STALLS: Final = 2
 """Stall periods after which a node without alternatives gets a new request."""
+FOLLOW_UPS_MAX: Final = 256
+"""Lookups whose refreshes wait to be sent; beyond that, the oldest one's are dropped."""
+_RELEASE_S_MIN: Final = 1.0
+"""A lease with less time left is not released: a late release could end another client's."""
+_PEEK: Final = LookupMode.PEEK
+_NAME: Final = attrgetter("name")
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 LookupRequests: TypeAlias = list[tuple[Member, LookupQuery]]
 
@@ -97,8 +106,9 @@ class RequestBudget:
 
     def earn(self) -> None:
         """Credit one first request."""
-        with self._lock:
-            self._tokens = min(self._tokens_max, self._tokens + self._share)
+        if self._tokens < self._tokens_max:
+            with self._lock:
+                self._tokens = min(self._tokens_max, self._tokens + self._share)
 
     @property
     def available(self) -> bool:
@@ -183,6 +193,9 @@ class RequestPlanner:
     """Replica order, waits and budgets. Counts the hedges and failovers that it decides.
 
     `jitter` is a function such as `random.uniform`.
+
+    Attributes:
+        follow_ups: finished lookups whose `follow_up` requests have not been sent.
     """
 
     def __init__(
@@ -200,6 +213,7 @@ class RequestPlanner:
         hedges = settings.hedge_budget, settings.hedge_burst
         self.lookup_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
         self.fetch_budgets = RequestBudgets(RequestBudget(*hedges), self.retries)
+        self.follow_ups = deque["LookupPlan"](maxlen=FOLLOW_UPS_MAX)
         self._changed_until: dict[int, float] = {}
 
     # Replica order
@@ -253,17 +267,35 @@ class RequestPlanner:
         cache_of: Callable[[int], Member | None] | None = None,
     ) -> tuple[list[Span], dict[str, Member]]:
         """Return the segments of a lookup with their ranked nodes, and those nodes by name."""
-        spans, members = [], dict[str, Member]()
-        for segment in meta.segments(chain)[: limits.LOOKUP_BLOCKS_MAX // chain.blocks_per_segment]:
-            nodes, replicas = segment.replicas, meta.replicas_of(segment.slot)
-            if not meta.strong and not any(self.health.allows(one.name) for one in replicas):
-                nodes += meta.fallback_nodes(segment.slot)
-            cache = cache_of(segment.slot) if cache_of else None
-            nodes = (cache, *nodes) if cache else nodes
-            members.update({member.name: member for member in nodes})
-            ranked = tuple(self.rank(nodes, tried))
-            spans.append(Span(segment.begin, segment.end, ranked, cache.name if cache else None))
+        keys, size = chain.keys, chain.blocks_per_segment
+        count = min(len(keys), limits.LOOKUP_BLOCKS_MAX // size * size)
+        spans: list[Span] = []
+        members: dict[str, Member] = {}
+        is_ranked = bool(tried)  # without failures, the nearest node is the best
+        for begin in range(0, count, size):
+            slot = slot_of(keys[begin])
+            nodes = meta.readers_of(slot)
+            if cache := cache_of(slot) if cache_of else None:
+                nodes = (cache, *nodes)
+            for member in nodes:
+                if member.name not in members:
+                    members[member.name] = member
+                    is_ranked = is_ranked or not self.health.of(member.name).breaker.healthy
+            if is_ranked:
+                fallback_nodes = self._fallback_nodes(meta, slot)
+                members.update({member.name: member for member in fallback_nodes})
+                names = tuple(self.rank(nodes + fallback_nodes, tried))
+            else:
+                names = tuple(dict.fromkeys(map(_NAME, nodes)))
+            values = begin, min(begin + size, count), names, cache.name if cache else None
+            spans.append(_NEW(Span, values))
         return spans, members
+
+    def _fallback_nodes(self, meta: ClusterMetadata, slot: int) -> tuple[Member, ...]:
+        """Return the nodes that took a slot's stores, if all its replicas are down."""
+        if meta.strong or any(self.health.allows(one.name) for one in meta.replicas_of(slot)):
+            return ()
+        return meta.fallback_nodes(slot)
 
     def fetch_candidates(
         self, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], tried: Collection[str]
@@ -323,15 +355,24 @@ class RequestPlanner:
         """Return the requests that precede a store: they give each replica its blocks' order.
 
         They are needed if a block can arrive before its parent, which it must then not evict.
+        The refreshes of earlier lookups come first, so that the store does not evict their blocks.
         """
+        requests = self.take_follow_ups() if self.follow_ups else []
         is_serial = len(chain.keys) <= meta.segment_blocks and not is_striped
         if meta.strong or chain.independent or is_serial:
-            return []
+            return requests
         query = LookupQuery.of(meta, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
         spans, members = self.lookup_spans(meta, chain)
-        return self.deliverable(
-            [(one, query.for_node(one.name, spans)) for one in members.values()]
-        )
+        queries = query.by_replica(spans)
+        return requests + self.deliverable([(members[node], queries[node]) for node in queries])
+
+    def take_follow_ups(self) -> LookupRequests:
+        """Return the quiet requests that finished lookups left for later. Thread-safe."""
+        requests: LookupRequests = []
+        with contextlib.suppress(IndexError):  # another thread took the rest
+            for _ in range(len(self.follow_ups)):
+                requests += self.follow_ups.popleft().follow_up()
+        return requests
 
     def deliverable(self, requests: LookupRequests) -> LookupRequests:
         """Return the requests whose node is neither down nor suspect."""
@@ -411,7 +452,7 @@ class RequestPlanner:
         return min(slow_s, budget.wait_s / 2, budget.left_s(now))
 
     def broadcast_wait_s(self, node: str, query: LookupQuery) -> float:
-        """Return the time limit of a `RETAIN` or `ANNOUNCE` request."""
+        """Return the time limit of a request that reports no blocks."""
         wait_s = QUIET_S if query.quiet else self.settings.stall_s
         return wait_s + 2 * self.health.of(node).round_trip_s
 
@@ -459,13 +500,17 @@ class RequestPlanner:
 class LookupPlan:
     """Decides which nodes one lookup queries, and merges their responses.
 
-    Methods that return nodes expect `sent` or `add` to follow for each. Nodes in `tried` just
-    failed or were late, so other replicas go first. `cache_of` returns the edge node or mirror to
-    query first for a slot.
+    Methods that return nodes expect `request`, and then `sent` or `add`, to follow for each. Nodes
+    in `tried` just failed or were late, so other replicas go first. `cache_of` returns the edge
+    node or mirror to query first for a slot.
+
+    The first round of a long prompt sends each segment to one node, which leases what it has. A
+    later request covers all segments that the node could still contribute. If the first round's
+    leases do not cover the prefix, `lease_requests` follow. The rest is left for `follow_up`.
 
     Attributes:
-        sent_at: when each node was sent its request.
-        pending: nodes whose request is in flight on the event loop.
+        sent_at: when each node was sent its last request.
+        pending: nodes whose request is in flight on the event loop; at most one each.
         edge_wait_s: time after which an edge node counts as slow.
     """
 
@@ -480,31 +525,49 @@ class LookupPlan:
         self.query = query
         self.spans, self.members = planner.lookup_spans(query.meta, chain, tried, cache_of)
         self._edges = query.meta.edges
-        self._caches = {span.cache for span in self.spans if span.cache}
+        self._caches = {span.cache for span in self.spans if span.cache} if cache_of else set()
         self.edge_wait_s = _EDGE_WAIT_S_MAX
         self._deferred: dict[str, LookupResponse] = {}
-        self.merge = (IndependentMerge if chain.independent else PrefixMerge)(self.spans)
+        merge = IndependentMerge if chain.independent else PrefixMerge
+        self.merge = merge(self.spans, chain.keys, query.meta.block_shape)
         self.sent_at: dict[str, float] = {}
         self.pending: list[str] = []
         self._planner = planner
         self._health = planner.health
-        self._leases: list[tuple[float, NodeLease]] = []
+        self._first_round: dict[str, list[int]] = {}  # span positions, until they are requested
+        self._requested: dict[str, list[int]] = {}  # those of each node's last request
+        self._failed: set[str] = set()
+        self._leases: dict[str, tuple[float, NodeLease]] = {}
+        self._lease_ends: dict[tuple[str, int], int] = {}  # by node and span position
+        self._refreshed: Collection[str] = ()
+        self._releases: LookupRequests = []
         self._transports: dict[str, None] = {}
         self._staleness_s = 0.0
+        self._zones: dict[str, Mapping[bytes, tuple[str, ...]]] = {}
         self._exhausted = False  # no further replica may be tried
         self._counts: dict[str, int] = {}  # responses by node when a due hedge had no budget
 
     def request(self, node: str) -> tuple[Member, LookupQuery]:
         """Return a node and its part of the lookup."""
-        query = self.query.for_node(node, self.spans)
-        is_alone = self.sent_at.keys() <= {node}
-        return self.members[node], query if is_alone else query._replace(is_partial=True)
+        query = self.query
+        positions = self._first_round.pop(node, None)
+        if positions is None:
+            positions = self.merge.open_spans(node)
+            if query.mode is _PEEK:
+                query = query._replace(lease_ms=0)
+        if not self.sent_at.keys() <= {node}:
+            query = query._replace(is_partial=True)
+        self._requested[node] = positions
+        return self.members[node], query.for_spans(map(self.spans.__getitem__, positions))
 
     def next_round(self) -> list[str] | None:
         """Return the next nodes for the caller's thread; [] when done, None if one is unhealthy."""
-        nodes = self.merge.untried(self.sent_at) if self.sent_at else self.merge.first_choices()
-        if not all(self._health.of(node).breaker.healthy for node in nodes):
-            return None
+        if self.merge.complete:
+            return []
+        nodes = self._untried() if self.sent_at else self.first_choices()
+        for node in nodes:
+            if not self._health.of(node).breaker.healthy:
+                return None
         if self.sent_at:
             self._planner.stats.failovers += len(nodes)
         elif nodes:
@@ -514,8 +577,32 @@ class LookupPlan:
         return sorted(nodes, key=lambda node: (node not in edges, self.members[node].zone != zone))
 
     def first_choices(self) -> list[str]:
-        """Return the best reachable node of each segment, unless it was already queried."""
-        return [node for node in self.merge.first_choices() if node not in self.sent_at]
+        """Return the best reachable node of each segment that has no response yet."""
+        choices = self.merge.first_choices()
+        if self.query.mode is _PEEK:
+            self._first_round = choices
+            if not self.sent_at:
+                self._add_last_replicas(choices)
+        return list(choices)
+
+    def _add_last_replicas(self, choices: dict[str, list[int]]) -> None:
+        """Send the last segment to all its replicas, if the round leaves the zone anyway.
+
+        Most prompts have their first miss there, which would cost a second round.
+        """
+        last, zone = len(self.spans) - 1, self.query.meta.zone
+        if self.spans[last].cache or all(self.members[node].zone == zone for node in choices):
+            return
+        for node in self.spans[last].replicas:
+            if last not in choices.get(node, ()) and self._health.of(node).breaker.healthy:
+                choices.setdefault(node, []).append(last)
+
+    def _queried(self) -> set[str]:
+        """Return the nodes that cannot be sent a request for the first missing block now."""
+        return {*self.merge.responders(), *self.pending, *self._failed}
+
+    def _untried(self) -> list[str]:
+        return self.merge.untried(self._queried())
 
     def exclude_down_nodes(self) -> None:
         """Fail the nodes whose breaker is open."""
@@ -527,15 +614,15 @@ class LookupPlan:
         """Return the other replicas of the first missing block once one has missed or failed."""
         if not self.merge.needs_failover():
             return []
-        nodes = self.merge.untried(self.sent_at)
+        nodes = self._untried()
         if self._exhausted:  # the first request after a cache is no retry, and needs no budget
-            nodes = nodes[:1] if self.merge.lacks_first_choice(self.sent_at) else []
+            nodes = nodes[:1] if self.merge.lacks_first_choice(self._queried()) else []
         self._planner.stats.failovers += len(nodes)
         return nodes
 
     def early_hedge(self, node: str) -> list[str]:
         """Return a replica to hedge with at once if the last request to `node` failed."""
-        nodes = self.merge.untried(self.sent_at)[:1]
+        nodes = self._untried()[:1]
         is_degraded = nodes and self._health.of(node).breaker.degraded
         return nodes if is_degraded and self._try_hedge((node,)) else []
 
@@ -545,7 +632,7 @@ class LookupPlan:
             return max(map(self._slow_at, self._awaited_caches()))
         if self._awaits_only_edge():
             return max(map(self._slow_at, awaited))
-        if self._exhausted or not self.merge.untried(self.sent_at):
+        if self._exhausted or not self._untried():
             return math.inf
         last = max(awaited, key=lambda node: self.sent_at[node])
         if self._counts:
@@ -564,7 +651,7 @@ class LookupPlan:
         planner = self._planner
         if self._awaits_only_edge():
             planner.stats.failovers += 1
-            return self.merge.untried(self.sent_at)[:1]
+            return self._untried()[:1]
         counts = {node: self._health.of(node).lookups.count for node in self.pending}
         if self._counts:
             if counts.items().isdisjoint(self._counts.items()) and not planner.retries.spend():
@@ -575,17 +662,13 @@ class LookupPlan:
             self._counts = counts
             return []
         self._counts = {}
-        return self.merge.untried(self.sent_at)[:1]
+        return self._untried()[:1]
 
     def _awaits_only_edge(self) -> bool:
         """Whether the core has not been queried yet, which earlier segments must not prevent."""
         awaited = self.merge.awaited(self.pending)
         is_edge = bool(awaited) and all(node in self._edges for node in awaited)
-        return (
-            is_edge
-            and bool(self.merge.untried(self.sent_at))
-            and self.merge.lacks_first_choice(self.sent_at)
-        )
+        return is_edge and bool(self._untried()) and self.merge.lacks_first_choice(self._queried())
 
     def _try_hedge(self, slow: Collection[str]) -> bool:
         """Falling back from edges is free: it is the load that the core would have without them."""
@@ -607,6 +690,7 @@ class LookupPlan:
         """
         if isinstance(response, KvorumError):
             self.pending.remove(node)
+            self._failed.add(node)
             self.merge.fail(node, miss_reason_of(response))
             self._exhausted |= not (node in self._edges or self._planner.retries.allows(response))
         elif node in self._edges:
@@ -635,11 +719,21 @@ class LookupPlan:
     def add(self, node: str, sent_at: float, response: LookupResponse) -> None:
         """Merge the response to `request`."""
         self.sent_at[node] = sent_at
-        self.merge.add_partial(node, response.blocks)
+        self.merge.add(node, self._requested[node], response.states)
         self._transports[response.transport] = None
-        self._staleness_s = max(self._staleness_s, response.staleness_s)
-        if response.lease is not None:
-            self._leases.append((sent_at, response.lease))
+        if response.zones is not None:
+            self._zones[node] = response.zones
+            self._staleness_s = max(self._staleness_s, response.staleness_s)
+        if response.lease is None:
+            return
+        self._leases.setdefault(node, (sent_at, response.lease))
+        leased = response.present if self.query.mode is _PEEK else 0
+        for at in self._requested[node]:
+            if leased <= 0:
+                break
+            begin, end, _, _ = self.spans[at]
+            self._lease_ends[node, at] = min(begin + leased, end)
+            leased -= end - begin
 
     def finish(self, budget: LookupBudget, tried: Collection[str], now: float) -> None:
         """Fail the nodes that had no time to respond, and record the slow ones in their health."""
@@ -647,63 +741,112 @@ class LookupPlan:
         for node in self.pending:
             if now >= self._slow_at(node):
                 self._health.record_timeout(node)
-        unsent = self.merge.untried(self.sent_at) if budget.left_s(now) <= 0 else ()
+        unsent = self._untried() if budget.left_s(now) <= 0 else ()
         for node in {*self.pending, *(set(tried) - self.sent_at.keys()), *unsent}:
             self.merge.fail(node, MissReason.TIMEOUT)
 
-    def retain_requests(self) -> LookupRequests:
-        """Return the second round: lease the prefix where it was found, refresh other replicas."""
-        if self.query.mode is not LookupMode.PEEK:
+    def lease_requests(self, now: float) -> LookupRequests:
+        """End the search; return a further round if the prefix is not leased where it was found."""
+        if self.query.mode is not _PEEK or not self.query.lease_ms:
             return []
-        keys, holders = self.query.keys[: len(self.merge.found)], self._holders()
-        leased = self.query._replace(keys=keys, mode=LookupMode.RETAIN)
-        quiet, requests = leased._replace(lease_ms=0, quiet=True), []
-        spans = [self._retained(span) for span in self.spans] if self._caches else self.spans
-        for node, member in self.members.items():
-            query = (leased if node in holders and leased.lease_ms else quiet).for_node(node, spans)
-            if query.keys:
-                requests.append((member, query))
-        return self._planner.deliverable(sorted(requests, key=lambda one: one[1].quiet))
+        if not self.merge.complete:
+            self._releases += self._leases_beyond_prefix(now)
+        if self._is_prefix_leased():
+            return []
+        self._leases.clear()
+        self._lease_ends.clear()
+        holders = self.merge.holders()
+        return [request for request in self._retain(self.query) if request[0].name in holders]
 
-    def _retained(self, span: Span) -> Span:
-        """Leave a segment to its cache if only that reported it, which spares the replicas."""
-        holders = {found.nodes for found in self.merge.found[span.begin : span.end]}
-        if holders == {(span.cache,)}:
-            return Span(span.begin, span.end, span.replicas[:1])
-        return span
+    def _is_prefix_leased(self) -> bool:
+        for at, _, end, nodes in self.merge.runs:
+            for node in nodes:
+                if self._lease_ends.get((node, at), 0) >= end:
+                    break
+            else:
+                return False
+        return True
+
+    def _leases_beyond_prefix(self, now: float) -> LookupRequests:
+        """Return the requests that release blocks which a gap at another node made useless."""
+        count, keys = len(self.merge.blocks), self.query.keys
+        useless: defaultdict[str, list[bytes]] = defaultdict(list)
+        for (node, at), end in self._lease_ends.items():
+            sent_at, lease = self._leases[node]
+            if end > count and sent_at + lease.duration_ms / 1000 - now >= _RELEASE_S_MIN:
+                useless[node] += keys[max(self.spans[at].begin, count) : end]
+        return [
+            (
+                self.members[node],
+                LookupQuery(self.query.meta, tuple(own), 0, mode=LookupMode.RELEASE, quiet=True),
+            )
+            for node, own in useless.items()
+        ]
 
     def add_leases(self, sent_at: float, responses: Mapping[str, LookupResponse]) -> None:
-        """Record the leases of the second round, if together they cover the whole prefix."""
-        holders = self._holders()
+        """Record the responses to `lease_requests`; their leases count if they cover the prefix."""
+        self._refreshed = responses.keys()
+        held = Counter[str]()
+        for _, begin, end, nodes in self.merge.runs:
+            held.update(dict.fromkeys(nodes, end - begin))
         leases = {
-            node: response.lease
+            node: (sent_at, response.lease)
             for node, response in responses.items()
-            if response.lease is not None and response.present >= holders[node]
+            if response.lease is not None and response.present >= held[node]
         }
-        if not any(map(leases.keys().isdisjoint, {found.nodes for found in self.merge.found})):
-            self._leases += [(sent_at, lease) for lease in leases.values()]
+        if not any(leases.keys().isdisjoint(run.nodes) for run in self.merge.runs):
+            self._leases = leases
+
+    @property
+    def has_follow_up(self) -> bool:
+        """Whether `follow_up` may return any request."""
+        return self.query.mode is _PEEK and bool(self.merge.blocks or self._releases)
+
+    def follow_up(self) -> LookupRequests:
+        """Return the quiet requests that refresh the prefix on its replicas, and the releases."""
+        requests = self._retain(self.query._replace(lease_ms=0, quiet=True))
+        unrefreshed = [request for request in requests if request[0].name not in self._refreshed]
+        return unrefreshed + self._planner.deliverable(self._releases)
+
+    def _retain(self, query: LookupQuery) -> LookupRequests:
+        """Return a `RETAIN` of the prefix for each of its replicas."""
+        spans = self.spans
+        if self._caches:
+            # A segment that only its cache reported is left to that, which spares the replicas.
+            at_core = {run.at for run in self.merge.runs if run.nodes != (spans[run.at].cache,)}
+            spans = [
+                span._replace(replicas=(span.cache,)) if span.cache and at not in at_core else span
+                for at, span in enumerate(spans)
+            ]
+        prefix = query._replace(keys=query.keys[: len(self.merge.blocks)], mode=LookupMode.RETAIN)
+        queries = prefix.by_replica(spans)
+        return self._planner.deliverable([(self.members[node], queries[node]) for node in queries])
 
     def hit(self, chain: Chain, located: ShmLocations | None = None) -> Hit:
         """Return the result."""
         meta, merge = self.query.meta, self.merge
-        if isinstance(merge, IndependentMerge):
-            return merge.hit(meta, chain, tuple(self._transports))
-        hit = make_hit(meta, chain, merge, self._leases, tuple(self._transports), located)
-        if not meta.strong:
+        blocks, holders = merge.found(), merge.holders()
+        leases = [one for node, one in self._leases.items() if node in holders]
+        ends = [sent_at + lease.duration_ms / 1000 for sent_at, lease in leases]
+        hit = new_hit(
+            len(blocks) * chain.block_tokens,
+            blocks,
+            merge.reason(),
+            min(ends, default=None),
+            meta.namespace,
+            meta.fingerprint_digest,
+            tuple([lease for _, lease in leases]),
+            tuple(self._transports),
+            located if located is not None and len(located) == len(blocks) else None,
+        )
+        if not meta.strong or chain.independent:
             return hit
         return replace(
             hit,
             consistency=self.query.consistency.value,
             staleness_s=self._staleness_s,
-            zones=tuple(found.info.zones for found in merge.found[: len(hit.blocks)]),
+            zones=tuple([self._zones[block.nodes[0]][block.key] for block in blocks]),
         )
-
-    def _holders(self) -> Counter[str]:
-        """Return the number of blocks of the prefix that each node reported."""
-        blocks = Counter[str]()
-        for nodes, count in Counter([found.nodes for found in self.merge.found]).items():
-            blocks.update(dict.fromkeys(nodes, count))
-        return blocks
 
     def _slow_at(self, node: str) -> float:
         keys = max(len(self.query.keys) - self.query.meta.segment_blocks, 0)

@@ -1,23 +1,21 @@
-"""Merges lookup responses into the longest prefix and builds the `Hit`. Does no I/O.
+"""Merges lookup responses into the longest prefix. Does no I/O.
 
 A block counts if any replica reports it. Only the replicas of the first missing block are worth
-querying or waiting for.
+querying or waiting for. States stay packed until `locate_blocks` turns a run of them into blocks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.client.buffers.shm import ShmLocations
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.results import Hit, LocatedBlock, NodeLease, full_hit
-from kvorum.client.transport.bulk.lookup import RawLookupResponse
-from kvorum.client.transport.lookup_messages import BlockInfo, Span
-from kvorum.core.keys import Chain, slot_of
+from kvorum.client.errors import parse_miss_reason
+from kvorum.client.results import LocatedBlock
+from kvorum.client.transport.lookup_messages import Span
+from kvorum.core.block_states import STATE, STATE_BYTES
+from kvorum.core.keys import slot_of
 from kvorum.core.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.native import accelerated
 
 REASON_PRIORITY: Final = (
     MissReason.DENIED,
@@ -34,72 +32,101 @@ REASON_PRIORITY: Final = (
 )
 """When replicas disagree on the miss reason, the earliest of these wins."""
 
-
-_NOT_REPORTED: Final = BlockInfo(None)
-_NEW: Final = tuple.__new__  # skips the NamedTuple constructor, which dominates long lookups
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
-class PrefixBlock(NamedTuple):
-    """A block of the prefix and the nodes that hold its part group, nearest first."""
+@accelerated(LocatedBlock)
+def locate_blocks(
+    keys: tuple[bytes, ...],
+    states: bytes,
+    first: int,
+    slot: int,
+    nodes: tuple[str, ...],
+    shape: tuple[int, int, int],
+) -> tuple[LocatedBlock, ...]:
+    """Return the blocks from index `first` on, up to one that is missing or not of `shape`.
 
-    info: BlockInfo
+    `shape` is `ClusterMetadata.block_shape`.
+    """
+    wanted_parts, size_min, size_max = shape
+    blocks = []
+    for index, (miss, _, parts, size, group) in enumerate(STATE.iter_unpack(states), first):
+        if miss or parts != wanted_parts or not group or not size_min <= size <= size_max:
+            break
+        blocks.append(LocatedBlock(index, keys[index], slot, group, size, parts, nodes))
+    return tuple(blocks)
+
+
+class Run(NamedTuple):
+    """Blocks `begin` to `end` of the span at position `at`, and the nodes that reported them."""
+
+    at: int
+    begin: int
+    end: int
     nodes: tuple[str, ...]
 
 
 class PrefixMerge:
-    """Accumulates responses in `found`. `spans` cover the prompt in order, without gaps.
+    """Accumulates responses in `blocks` and `runs`. `spans` cover `keys` in order, without gaps.
 
     While `expected` has nodes, responses are only kept. They are merged with the last of those, so
     that a block's nodes are in the order of its span instead of that of the responses.
+
+    Attributes:
+        complete: whether every block was found.
     """
 
-    def __init__(self, spans: Sequence[Span]) -> None:
-        self.found: list[PrefixBlock] = []
+    def __init__(
+        self, spans: Sequence[Span], keys: tuple[bytes, ...], shape: tuple[int, int, int]
+    ) -> None:
+        self.blocks: list[LocatedBlock] = []
+        self.runs: list[Run] = []
         self.expected: set[str] = set()
+        self.complete = not spans
         self._spans = spans
-        self._count = spans[-1].end if spans else 0
+        self._keys = keys
+        self._shape = shape
         self._at = 0  # span of the first missing block
-        self._responses: dict[str, Sequence[BlockInfo | None]] = {}
+        self._states: list[dict[str, bytes]] = [{} for _ in spans]  # by span and node
         self._failures: dict[str, MissReason] = {}
 
-    @property
-    def complete(self) -> bool:
-        """Whether every block was found."""
-        return len(self.found) == self._count
-
-    def add(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
-        """Add a response with one entry per block; None where the node is not a replica."""
-        self._responses[node] = blocks
+    def add(self, node: str, positions: Iterable[int], states: bytes) -> None:
+        """Add a response with the states of the spans at these positions."""
+        offset = 0
+        for at in positions:
+            begin, end, _, _ = self._spans[at]
+            stop = offset + (end - begin) * STATE_BYTES
+            self._states[at][node] = states[offset:stop]
+            offset = stop
         self.expected.discard(node)
         if not self.expected:
             self._advance()
-
-    def add_partial(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
-        """Add a response that covers only the spans that the node is a replica of."""
-        spread: list[BlockInfo | None] = []
-        at = 0
-        for span in self._spans:
-            size = span.end - span.begin
-            if node not in span.replicas:
-                spread += [None] * size
-                continue
-            spread += blocks[at : at + size]
-            at += size
-            if at > len(blocks):
-                break
-        self.add(node, spread)
 
     def fail(self, node: str, reason: MissReason) -> None:
         """Record that a node failed."""
         self._failures[node] = reason
 
-    def first_choices(self) -> list[str]:
-        """Return the first replica of each span that has not failed, without duplicates."""
-        nearest: dict[str, None] = {}
-        for span in self._spans:
-            alive = (node for node in span.replicas if node not in self._failures)
-            nearest.update(dict.fromkeys(islice(alive, 1)))
-        return list(nearest)
+    def first_choices(self) -> dict[str, list[int]]:
+        """Return the spans without a response, by their first replica that has not failed."""
+        choices: dict[str, list[int]] = {}
+        for at, span in enumerate(self._spans):
+            for node in () if self._states[at] else span.replicas:
+                if node not in self._failures:
+                    choices.setdefault(node, []).append(at)
+                    break
+        return choices
+
+    def open_spans(self, node: str) -> list[int]:
+        """Return the positions of the spans for which a node's response could still be useful."""
+        return [
+            at
+            for at in range(self._at, len(self._spans))
+            if node in self._spans[at].replicas and node not in self._states[at]
+        ]
+
+    def responders(self) -> Collection[str]:
+        """Return the nodes that have reported on the first missing block."""
+        return () if self.complete else self._states[self._at]
 
     def untried(self, queried: Collection[str]) -> list[str]:
         """Return the replicas of the first missing block that were not queried yet."""
@@ -120,187 +147,113 @@ class PrefixMerge:
         """Return whether a replica of the first missing block has responded or failed."""
         if self.complete:
             return False
-        known = self._responses.keys() | self._failures.keys()
-        return not known.isdisjoint(self._wanted())
+        return not {*self.responders(), *self._failures}.isdisjoint(self._wanted())
 
     def awaited(self, pending: Collection[str]) -> list[str]:
         """Return the pending nodes that may hold the first missing block."""
         if self.complete:
             return []
-        return [node for node in self._wanted() if node in pending]
+        responders = self.responders()
+        return [node for node in self._wanted() if node in pending and node not in responders]
 
     def _wanted(self) -> Sequence[str]:
         """Return the nodes whose response may improve an incomplete result."""
         return self._spans[self._at].replicas
 
+    def found(self) -> tuple[LocatedBlock, ...]:
+        """Return the blocks of the hit."""
+        return tuple(self.blocks)
+
+    def holders(self) -> set[str]:
+        """Return the nodes that reported a block of the hit."""
+        return {node for run in self.runs for node in run.nodes}
+
     def reason(self) -> MissReason | None:
         """Return why the first missing block is missing; None if every block was found."""
         if self.complete:
             return None
-        index, span = self._first_missing(), self._spans[self._at]
-        replicas = [node for node in span.replicas if node != span.cache]
-        reasons = {self._failures[node] for node in replicas if node in self._failures}
-        for node, blocks in self._responses.items():
-            info = blocks[index] if index < len(blocks) else _NOT_REPORTED
-            if info is not None and info.miss is not None and node != span.cache:
-                reasons.add(info.miss)
-            elif info is None and node in replicas:  # the node has a newer map
-                reasons.add(MissReason.STALE_EPOCH)
-        return next(
-            (reason for reason in REASON_PRIORITY if reason in reasons), MissReason.NODE_DOWN
-        )
-
-    def _first_missing(self) -> int:
-        return len(self.found)
+        span = self._spans[self._at]
+        offset = max(len(self.blocks) - span.begin, 0) * STATE_BYTES
+        reasons = {self._failures.get(node) for node in span.replicas if node != span.cache}
+        for node, states in self._states[self._at].items():
+            if node != span.cache and offset < len(states):
+                # A block that is present was rejected for its shape.
+                reasons.add(parse_miss_reason(states[offset]) or MissReason.FINGERPRINT)
+        return next(filter(reasons.__contains__, REASON_PRIORITY), MissReason.NODE_DOWN)
 
     def _advance(self) -> None:
-        while not self.complete:
-            span = self._spans[self._at]
-            self._extend(span)
-            if len(self.found) < span.end:
-                return
-            self._at += 1
+        while not self.complete and self._states[self._at] and self._extend():
+            if len(self.blocks) < self._spans[self._at].end:
+                continue
+            if self._at + 1 < len(self._spans):
+                self._at += 1
+            else:
+                self.complete = True
 
-    def _extend(self, span: Span) -> None:
-        """Append the blocks of a span up to the first that no node holds."""
-        order = [node for node in span.replicas if node in self._responses]
-        responses = [(node, self._responses[node]) for node in order]
-        rest = [blocks[len(self.found) : span.end] for _, blocks in responses]
-        if rest and rest.count(rest[0]) == len(rest):  # the replicas agree
-            holders = tuple(order)
-            for info in rest[0]:
-                if info is None or info.miss is not None:
-                    return
-                self.found.append(tuple.__new__(PrefixBlock, (info, holders)))
-        for index in range(len(self.found), span.end):
-            best: BlockInfo | None = None
-            nodes: list[str] = []
-            for node, blocks in responses:
-                info = blocks[index] if index < len(blocks) else None
-                if info is None or info.miss is not None:
-                    continue
-                best = best or info
-                if info == best:
-                    nodes.append(node)
-            if best is None:
-                return
-            self.found.append(PrefixBlock(best, tuple(nodes)))
+    def _extend(self) -> bool:
+        """Append a run from the nearest node that has the first missing block, if there is one."""
+        begin, _, replicas, _ = self._spans[self._at]
+        reported, first = self._states[self._at], len(self.blocks)
+        offset, slot = (first - begin) * STATE_BYTES, slot_of(self._keys[begin])
+        for node in filter(reported.__contains__, replicas):
+            states = reported[node][offset:]
+            nodes: tuple[str, ...] = (node,)
+            run = locate_blocks(self._keys, states, first, slot, nodes, self._shape)
+            if not run:
+                continue
+            if len(reported) > 1:
+                states = states[: len(run) * STATE_BYTES]
+                nodes = self._agreeing(states, offset)
+                run = locate_blocks(self._keys, states, first, slot, nodes, self._shape)
+            self.blocks += run
+            self.runs.append(_NEW(Run, (self._at, first, len(self.blocks), nodes)))
+            return True
+        return False
+
+    def _agreeing(self, states: bytes, offset: int) -> tuple[str, ...]:
+        """Return the nodes that reported these states at an offset of the current span."""
+        reported = self._states[self._at]
+        responders = filter(reported.__contains__, self._spans[self._at].replicas)
+        return tuple([node for node in responders if reported[node].startswith(states, offset)])
 
 
 class IndependentMerge(PrefixMerge):
     """Accumulates responses for independent blocks, one per span: a miss ends nothing."""
 
-    def __init__(self, spans: Sequence[Span]) -> None:
-        super().__init__(spans)
+    def __init__(
+        self, spans: Sequence[Span], keys: tuple[bytes, ...], shape: tuple[int, int, int]
+    ) -> None:
+        super().__init__(spans, keys, shape)
         self._missing = list(range(len(spans)))
-        self._present: dict[int, PrefixBlock] = {}
+        self._present: dict[int, LocatedBlock] = {}
+        self._responders: set[str] = set()
 
-    @property
-    def complete(self) -> bool:
-        """Whether every block was found."""
-        return not self._missing
-
-    def add(self, node: str, blocks: Sequence[BlockInfo | None]) -> None:
-        """Add a response with one entry per block; None where the node is not a replica."""
-        self._responses[node] = blocks
-        for index, info in enumerate(blocks):
-            if info is not None and info.miss is None:
-                self._present.setdefault(index, PrefixBlock(info, (node,)))
-        self._missing = [index for index in self._missing if index not in self._present]
+    def add(self, node: str, positions: Iterable[int], states: bytes) -> None:
+        """Add a response with the states of the spans at these positions."""
+        self._responders.add(node)
+        keys, nodes = self._keys, (node,)
+        for number, at in enumerate(positions):
+            if at in self._present:
+                continue
+            state = states[number * STATE_BYTES : (number + 1) * STATE_BYTES]
+            self._states[at][node] = state
+            for block in locate_blocks(keys, state, at, slot_of(keys[at]), nodes, self._shape):
+                self._present[at] = block
+        self._missing = [at for at in self._missing if at not in self._present]
         self._at = self._missing[0] if self._missing else 0
+        self.complete = not self._missing
+
+    def open_spans(self, node: str) -> list[int]:
+        """Return all spans of a node, which then also refreshes those that others reported."""
+        return [at for at, span in enumerate(self._spans) if node in span.replicas]
+
+    def responders(self) -> Collection[str]:
+        """Return the nodes that have responded, each for all its spans."""
+        return self._responders
 
     def _wanted(self) -> Sequence[str]:
         return list({node: None for at in self._missing for node in self._spans[at].replicas})
 
-    def _first_missing(self) -> int:
-        return self._at
-
-    def hit(self, meta: ClusterMetadata, chain: Chain, transports: tuple[str, ...]) -> Hit:
+    def found(self) -> tuple[LocatedBlock, ...]:
         """Return the blocks that were found, whose indices may have gaps."""
-        keys = chain.keys
-        blocks = tuple(
-            LocatedBlock(at, keys[at], slot_of(keys[at]), group, size_bytes, parts, nodes)
-            for at, ((_, group, size_bytes, parts, _), nodes) in sorted(self._present.items())
-        )
-        tokens, digest = len(blocks) * chain.block_tokens, meta.fingerprint_digest
-        return Hit(tokens, blocks, self.reason(), None, meta.namespace, digest, (), transports)
-
-
-def make_hit(
-    meta: ClusterMetadata,
-    chain: Chain,
-    merge: PrefixMerge,
-    leases: Sequence[tuple[float, NodeLease]],
-    transports: tuple[str, ...],
-    located: ShmLocations | None = None,
-) -> Hit:
-    """Build the hit from merged responses. Each lease comes with the time of its request."""
-    usable = _usable(meta, merge.found)
-    reason = merge.reason() if usable == len(merge.found) else MissReason.FINGERPRINT
-    slots = chain.slots()
-    keys = chain.keys
-    blocks = tuple(
-        [
-            _NEW(LocatedBlock, (index, keys[index], slots[index], group, size_bytes, parts, nodes))
-            for index, ((_, group, size_bytes, parts, _), nodes) in enumerate(merge.found[:usable])
-        ]
-    )
-    holders = {node for nodes in {block.nodes for block in blocks} for node in nodes}
-    kept = [(sent_at, lease) for sent_at, lease in leases if lease.node in holders]
-    return Hit(
-        len(blocks) * chain.block_tokens,
-        blocks,
-        reason,
-        min([sent_at + lease.duration_ms / 1000 for sent_at, lease in kept], default=None),
-        meta.namespace,
-        meta.fingerprint_digest,
-        tuple([lease for _, lease in kept]),
-        transports,
-        located=located if located is not None and len(located) == len(blocks) else None,
-    )
-
-
-def single_node_hit(
-    meta: ClusterMetadata, chain: Chain, member: Member, response: RawLookupResponse, sent_at: float
-) -> Hit | None:
-    """Fast path: build the hit of a one-segment prompt; None unless `member` has every block."""
-    sizes, parts = meta.block_sizes, meta.fingerprint.parts
-    nodes, keys = (member.name,), chain.keys
-    slot, index, blocks = slot_of(keys[0]), 0, []
-    found, incarnation, transport, shared = response
-    _, lease_ms, expires, states, places = found
-    for miss, _, count, size_bytes, group in states:
-        if miss or count != parts or not group or size_bytes not in sizes:
-            return None
-        values = (index, keys[index], slot, group, size_bytes, count, nodes)
-        blocks.append(_NEW(LocatedBlock, values))
-        index += 1  # cheaper than `enumerate` for a lookup of one block
-    leases: tuple[NodeLease, ...] = ()
-    until = None
-    if lease_ms:
-        leases = (NodeLease(member.name, expires, lease_ms, incarnation),)
-        until = sent_at + lease_ms / 1000
-    return full_hit(
-        index * chain.block_tokens,
-        tuple(blocks),
-        until,
-        meta.namespace,
-        meta.fingerprint_digest,
-        leases,
-        (transport,),
-        ShmLocations(shared, places, index) if places and shared is not None else None,
-    )
-
-
-def _usable(meta: ClusterMetadata, found: Collection[PrefixBlock]) -> int:
-    """Return how many leading blocks match the fingerprint's part count and sizes."""
-    sizes, parts = meta.block_sizes, meta.fingerprint.parts
-    for index, (info, _) in enumerate(found):
-        if not fits(info, sizes, parts):
-            return index
-    return len(found)
-
-
-def fits(info: BlockInfo, sizes: range, parts: int) -> bool:
-    """Return whether a present block has a valid size, part count and group."""
-    return info.size_bytes in sizes and info.parts == parts and bool(info.group)
+        return tuple(sorted(self._present.values()))

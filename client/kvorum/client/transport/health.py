@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
-from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -24,7 +22,6 @@ from kvorum.core.pacing.circuit_breaker import BreakerState, CircuitBreaker
 from kvorum.v1 import common_pb2
 
 _SAMPLES: Final = 128
-_SAMPLES_MIN: Final = 8
 _UPDATE_EVERY: Final = 8
 _LOG: Final = logging.getLogger(__name__)
 
@@ -35,40 +32,30 @@ _STATE_NAMES: Final = {BreakerState.SUSPECT: "doubted", BreakerState.PROBING: "h
 
 
 class LatencyTracker:
-    """Derives the hedge delay from a quantile of the last 128 response times."""
+    """Derives the hedge delay from a quantile of the last 128 response times.
+
+    Threads share it without a lock, because a lost update only delays the next estimate.
+
+    Attributes:
+        hedge_delay_s: the quantile, clamped to the hedge limits; `initial_s` until enough samples.
+        count: responses recorded so far.
+    """
 
     def __init__(self, settings: ClientSettings, initial_s: float) -> None:
         self._settings = settings
-        self._samples: deque[float] = deque()
-        self._ordered: list[float] = []
-        self._added = 0
-        self._delay_s = initial_s
-        self._lock = threading.Lock()  # shared by the event loop and caller threads
+        self._samples = deque[float](maxlen=_SAMPLES)
+        self.hedge_delay_s = initial_s
+        self.count = 0
 
     def add(self, seconds: float) -> None:
         """Record one response time."""
-        with self._lock:
-            samples, ordered = self._samples, self._ordered
-            if len(samples) >= _SAMPLES:
-                del ordered[bisect_left(ordered, samples.popleft())]
-            samples.append(seconds)
-            insort(ordered, seconds)
-            self._added += 1
-            if self._added % _UPDATE_EVERY or len(samples) < _SAMPLES_MIN:
-                return
-            rank = min(int(len(ordered) * self._settings.hedge_quantile), len(ordered) - 1)
-            low, high = self._settings.hedge_min_s, self._settings.hedge_max_s
-            self._delay_s = min(max(ordered[rank], low), high)
-
-    @property
-    def hedge_delay_s(self) -> float:
-        """The latency quantile, clamped to the hedge limits; `initial_s` until enough samples."""
-        return self._delay_s
-
-    @property
-    def count(self) -> int:
-        """Number of responses recorded so far."""
-        return self._added
+        self._samples.append(seconds)
+        self.count += 1
+        if self.count % _UPDATE_EVERY:
+            return
+        ordered, settings = sorted(self._samples), self._settings
+        rank = min(int(len(ordered) * settings.hedge_quantile), len(ordered) - 1)
+        self.hedge_delay_s = min(max(ordered[rank], settings.hedge_min_s), settings.hedge_max_s)
 
 
 @dataclass(slots=True)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple, Self
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, Self
 
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.metadata import ClusterMetadata
@@ -14,8 +14,11 @@ from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.keys import Chain
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2
+
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
+_USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
+_PEEK: Final = LookupMode.PEEK
 
 
 class LookupQuery(NamedTuple):
@@ -49,26 +52,42 @@ class LookupQuery(NamedTuple):
     ) -> Self:
         """Return the lookup of a prompt, up to `LOOKUP_BLOCKS_MAX` blocks."""
         keys, size, lease_ms = chain.keys, meta.segment_blocks, round(lease_s * 1000)
-        if len(keys) <= size or chain.independent:
-            return cls(meta, keys, lease_ms, consistency)
-        mode = LookupMode.USE if meta.strong else LookupMode.PEEK
-        keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
-        return cls(meta, keys, lease_ms, consistency, mode)
+        mode = _USE
+        if len(keys) > size and not chain.independent:
+            mode = _USE if meta.strong else _PEEK
+            keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
+        return _NEW(cls, (meta, keys, lease_ms, consistency, mode, (), False, False))
 
-    def for_node(self, node: str, spans: Sequence[Span]) -> Self:
-        """Return the request for one node: only the segments that it is a replica of."""
+    def for_spans(self, spans: Iterable[Span]) -> Self:
+        """Return the request for some segments only."""
+        meta, all_keys, lease_ms, consistency, mode, _, quiet, is_partial = self
         keys: list[bytes] = []
         successors: list[bytes] = []
-        for span in spans:
-            if node in span.replicas:
-                keys += self.keys[span.begin : span.end]
-                successors += self.keys[span.end : span.end + 1]
-        return self._replace(
-            keys=tuple(keys),
-            is_partial=len(keys) < len(self.keys),
-            lease_ms=0 if self.mode is LookupMode.PEEK else self.lease_ms,
-            successors=tuple(successors) if self.mode > LookupMode.PEEK else (),
+        for begin, end, _, _ in spans:
+            keys += all_keys[begin:end]
+            if mode > _PEEK:
+                successors += all_keys[end : end + 1]
+        is_partial = is_partial or len(keys) < len(all_keys)
+        values = (
+            meta,
+            tuple(keys),
+            lease_ms,
+            consistency,
+            mode,
+            tuple(successors),
+            quiet,
+            is_partial,
         )
+        return _NEW(type(self), values)
+
+    def by_replica(self, spans: Iterable[Span]) -> dict[str, Self]:
+        """Return the request for each node: the segments of `keys` that it is a replica of."""
+        by_node: defaultdict[str, list[Span]] = defaultdict(list)
+        for span in spans:
+            if span.begin < len(self.keys):
+                for node in span.replicas:
+                    by_node[node].append(span)
+        return {node: self.for_spans(own) for node, own in by_node.items()}
 
     def message(self) -> cache_pb2.LookupRequest:
         """Return the gRPC message."""
@@ -85,35 +104,26 @@ class LookupQuery(NamedTuple):
         )
 
 
-class BlockInfo(NamedTuple):
-    """One node's report on one block; `miss` is None if it holds the block."""
-
-    miss: MissReason | None
-    group: int = 0
-    size_bytes: int = 0
-    parts: int = 0
-    zones: tuple[str, ...] = ()
-
-
 class LookupResponse(NamedTuple):
     """One node's response to a lookup.
 
     Attributes:
-        blocks: one entry per key; None where the node neither owns nor has the block.
+        states: one per key, packed as in `kvorum.core.block_states`; none for modes after `PEEK`.
+        present: the blocks before the first miss; after `RETAIN`, all that were retained.
         located: set if the node shares its memory and holds all blocks.
-        present: after `RETAIN`, the number of blocks retained.
+        zones: on the strong tier, the zones that hold each block, by key.
     """
 
-    blocks: Sequence[BlockInfo | None]
+    states: bytes
+    present: int
     lease: NodeLease | None
     transport: str
-    staleness_s: float = 0.0
     located: ShmLocations | None = None
-    present: int = 0
+    staleness_s: float = 0.0
+    zones: Mapping[bytes, tuple[str, ...]] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Span:
+class Span(NamedTuple):
     """Consecutive blocks with the same replicas, nearest first.
 
     `cache` names the first of them if it is an edge node or a mirror, whose misses and failures say

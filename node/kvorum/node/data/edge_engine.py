@@ -8,6 +8,7 @@ from typing import Final, TypeVar, cast
 
 import numpy as np
 
+from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
@@ -51,7 +52,7 @@ class EdgeEngine(Engine):
         if now_ms >= self.lease_until_ms and isinstance(event, Lookup | BeginReadBatch):
             raise UnavailableError("the edge has no lease", field="node", hint="read from the core")
         reply, effects = super().handle(event, now_ms)
-        if isinstance(reply, LookupReply) and reply.present < len(reply.blocks):
+        if isinstance(reply, LookupReply) and reply.present < len(reply.states) // STATE_BYTES:
             self._missed_lookups += 1
             effects += self._fills(cast("Lookup", event), reply)
         return reply, effects

@@ -5,6 +5,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
@@ -28,6 +31,9 @@ from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import Counters
 from kvorum.node.engine.tiers.read_buffers import ReadBuffers, UnreadBlocks
 
+VECTORIZE_MIN: Final = 12
+"""From this many rows on, NumPy is faster than a loop."""
+
 
 class AccessBuffer:
     """Defers one event's eviction-policy updates until its response is sent.
@@ -37,7 +43,17 @@ class AccessBuffer:
     the update runs first and at the original event's time, so the outcome is the same.
     """
 
-    __slots__ = ("_lookup", "_new", "_read", "_retention", "_reuse", "_store", "_used", "pending")
+    __slots__ = (
+        "_is_end",
+        "_lookup",
+        "_new",
+        "_read",
+        "_retention",
+        "_reuse",
+        "_store",
+        "_used",
+        "pending",
+    )
 
     def __init__(self, retention: Retention, store: BlockStore, reuse: ReuseSampler) -> None:
         self._reuse = reuse
@@ -46,6 +62,7 @@ class AccessBuffer:
         self._store = store
         self._new: int | None = None
         self._used: Sequence[int] = ()
+        self._is_end = True
         self._read: Sequence[int] = ()
         self.pending = False
 
@@ -54,9 +71,10 @@ class AccessBuffer:
         self._lookup = namespace, keys, hits, misses
         self.pending = True
 
-    def use(self, rows: Sequence[int]) -> None:
+    def use(self, rows: Sequence[int], *, is_end: bool = True) -> None:
         """Defer a lookup's access to `rows`."""
         self._used = rows
+        self._is_end = is_end
         self.pending = True
 
     def read(self, rows: Sequence[int]) -> None:
@@ -81,9 +99,12 @@ class AccessBuffer:
         retention = self._retention
         if new is not None:
             self._store.track(new)
-        # Deepest first, because an access to a row covers its ancestors.
-        for row in reversed(used):
-            retention.use(row, is_end=True)
+        if len(used) >= VECTORIZE_MIN:
+            retention.use_many(np.array(used), is_end=self._is_end)
+        else:
+            # Deepest first, because an access to a row covers its ancestors.
+            for row in reversed(used):
+                retention.use(row, is_end=self._is_end)
         for row in reversed(read):
             retention.read(row)
 

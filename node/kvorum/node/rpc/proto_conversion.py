@@ -11,6 +11,7 @@ from dataclasses import asdict
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.block_states import STATE
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.errors import (
     FingerprintError,
@@ -32,7 +33,6 @@ from kvorum.core.validation import (
 )
 from kvorum.node.engine.events import (
     BlockInfo,
-    BlockView,
     Miss,
     NamespaceRecord,
     Outcome,
@@ -281,15 +281,14 @@ def miss_value(miss: Miss | None) -> common_pb2.MissReason.ValueType:
     return MissValue(0 if miss is None else miss.value)
 
 
-def block_state(view: BlockView, shard: int) -> cache_pb2.BlockState:
-    """Convert a lookup result to protobuf."""
-    return cache_pb2.BlockState(
-        miss=miss_value(view.miss),
-        shard=shard,
-        size_bytes=view.size_bytes,
-        parts=view.parts,
-        group=view.group,
-    )
+def add_block_states(
+    response: cache_pb2.LookupResponse, states: bytes, shards: Sequence[int]
+) -> None:
+    """Convert the packed states of a lookup to protobuf."""
+    add = response.blocks.add
+    for state, shard in zip(STATE.iter_unpack(states), shards, strict=True):
+        miss, _, parts, size_bytes, group = state
+        add(miss=miss, shard=shard, size_bytes=size_bytes, parts=parts, group=group)
 
 
 def block_stat(info: BlockInfo) -> cache_pb2.BlockStat:

@@ -13,9 +13,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
 
+from kvorum.core.block_states import MISS_REASONS
 from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.tuning import Tuning
@@ -54,6 +56,7 @@ from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings, TieringSettings
 
 ReplyT = TypeVar("ReplyT")
+_RESTORABLE: Final = frozenset({Miss.NEVER_STORED, Miss.EVICTED})
 _MISSED_MAX: Final = 16
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
@@ -75,12 +78,8 @@ class ReadThroughDriver(Driver):
         reply = super().apply(event)
         if type(event) is Lookup and self.on_missed is not None:
             assert isinstance(reply, LookupReply)  # noqa: S101  # for the type checker
-            missed = [
-                key
-                for key, block in zip(event.keys, reply.blocks, strict=False)  # may be empty
-                if block.miss in (Miss.NEVER_STORED, Miss.EVICTED)
-            ]
-            if missed:
+            is_restorable = map(_RESTORABLE.__contains__, reply.states[MISS_REASONS])
+            if missed := list(compress(event.keys, is_restorable)):
                 self.on_missed(event.namespace, missed[:_MISSED_MAX])
         return reply
 

@@ -42,20 +42,22 @@ from kvorum.v1.bulk.header import (
     pack_plain,
     parse_header,
 )
-from kvorum.v1.bulk.reads import (
+from kvorum.v1.bulk.lookups import (
     BlockState,
-    GetItem,
     LookupResult,
+    pack_found,
+    pack_lookup,
+    parse_found,
+    parse_lookup,
+)
+from kvorum.v1.bulk.reads import (
+    GetItem,
     Part,
     Parts,
     ReadArgs,
-    pack_found,
-    pack_lookup,
     pack_parts,
     pack_read,
     pack_verdicts,
-    parse_found,
-    parse_lookup,
     parse_parts,
     parse_read,
     parse_verdicts,

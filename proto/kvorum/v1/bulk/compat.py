@@ -24,7 +24,8 @@ from kvorum.v1.bulk.header import (
     check_body,
     parse_header,
 )
-from kvorum.v1.bulk.reads import LookupResult, Part, Parts, parse_found, parse_parts
+from kvorum.v1.bulk.lookups import LookupResult, parse_found
+from kvorum.v1.bulk.reads import Part, Parts, parse_parts
 from kvorum.v1.bulk.writes import REFUSED, PutResult, parse_results
 
 T = TypeVar("T")

@@ -70,6 +70,7 @@ class Flag(enum.IntFlag):
         STRIPES: in the AUTH response: the node has room for connections that only speed up a
             transfer.
         STRONG_PUTS: in the AUTH response: the node accepts PUT for a strong namespace.
+        UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
     """
 
     REPLY = 1
@@ -84,6 +85,7 @@ class Flag(enum.IntFlag):
     CALLS = 1024
     STRIPES = 2048
     STRONG_PUTS = 4096
+    UNLEASE = 32768
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -99,6 +101,7 @@ QUIET: Final = int(Flag.QUIET)
 CALLS: Final = int(Flag.CALLS)
 STRIPES: Final = int(Flag.STRIPES)
 STRONG_PUTS: Final = int(Flag.STRONG_PUTS)
+UNLEASE: Final = int(Flag.UNLEASE)
 
 
 class Header(NamedTuple):

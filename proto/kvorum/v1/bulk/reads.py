@@ -1,4 +1,4 @@
-"""Bodies of LOOKUP, GET, VIEW and REPORT frames and of their responses."""
+"""Bodies of GET, VIEW and REPORT frames and of their responses."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from kvorum.core.validation import check_number, check_range
 from kvorum.native import accelerated
 from kvorum.v1.bulk.frame_sizes import equal_size, pack_sizes, parse_shapes, repeated
 from kvorum.v1.bulk.header import (
-    DESCRIBE,
-    LOCATE,
-    MODE,
     Header,
     Octets,
     check_length,
@@ -23,41 +20,10 @@ from kvorum.v1.bulk.header import (
 
 LEASE_MS_MAX: Final = round(limits.LEASE_S_MAX * 1000)
 
-_LOOKUP: Final = struct.Struct("<II")
-_FOUND: Final = struct.Struct("<IIQ")
-_STATE: Final = struct.Struct("<BxHIQQ")
 _READ: Final = struct.Struct("<QII")
 _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sI4xQHHH2x")
 _PARTS: Final = struct.Struct("<IIIIQ")
 _PART: Final = struct.Struct("<BBHIQQ")
-
-
-class BlockState(NamedTuple):
-    """Whether and how a block is present; numbers equal `kvorum.v1.BlockState`."""
-
-    miss: int
-    shard: int
-    parts: int
-    size_bytes: int
-    group: int
-
-
-class LookupResult(NamedTuple):
-    """A LOOKUP response.
-
-    Attributes:
-        present: length of the gap-free prefix, in blocks.
-        lease_ms: lease duration for all present blocks, from the response on; 0 for none.
-        lease_expires_unix_ms: the lease's end, by the node's clock.
-        states: every block's state if the request had DESCRIBE, otherwise empty.
-        places: input for `parse_places` if the request had LOCATE and locations are available.
-    """
-
-    present: int
-    lease_ms: int
-    lease_expires_unix_ms: int
-    states: list[BlockState]
-    places: bytes = b""
 
 
 class GetItem(NamedTuple):
@@ -128,54 +94,6 @@ class Parts(NamedTuple):
     lease_ms: int
     lease_expires_unix_ms: int
     parts: list[Part]
-
-
-def pack_lookup(keys: Sequence[bytes], lease_ms: int = 0) -> bytes:
-    """Return the body of LOOKUP; `count` of the header is the number of keys."""
-    return b"".join((_LOOKUP.pack(lease_ms, 0), *keys))
-
-
-@accelerated()
-def parse_lookup(header: Header, body: Octets) -> tuple[tuple[bytes, ...], int]:
-    """Return keys and `lease_ms` of a LOOKUP; keys beyond `header.count` are successors.
-
-    Raises:
-        InvalidArgumentError: no keys, another length, or a lease that is too long.
-        TooLargeError: too many keys.
-    """
-    count, size = header.count, limits.KEY_BYTES
-    check_number(count, limits.LOOKUP_BLOCKS_MAX, "keys")
-    if header.flags & MODE:
-        count = min(max(count, (len(body) - _LOOKUP.size) // size), 2 * count)
-    check_length(body, _LOOKUP.size + count * size)
-    lease_ms: int = _LOOKUP.unpack_from(body)[0]
-    check_range(lease_ms, 0, LEASE_MS_MAX, "lease_ms")
-    data = bytes(body)
-    return tuple([data[at : at + size] for at in range(_LOOKUP.size, len(data), size)]), lease_ms
-
-
-@accelerated()
-def pack_found(found: LookupResult) -> bytes:
-    """Pack a LOOKUP response; with states, the frame needs DESCRIBE and `count`."""
-    head = _FOUND.pack(found.present, found.lease_ms, found.lease_expires_unix_ms)
-    return b"".join([head, *[_STATE.pack(*state) for state in found.states]])
-
-
-@accelerated(LookupResult, BlockState)
-def parse_found(header: Header, body: Octets) -> LookupResult:
-    """Parse a LOOKUP response.
-
-    Raises:
-        InvalidArgumentError: wrong length, or more blocks present than described.
-    """
-    count = header.count if header.flags & DESCRIBE else 0
-    end = _FOUND.size + count * _STATE.size
-    places = bytes(body[end:]) if count and header.flags & LOCATE else b""
-    check_length(body, end + len(places))
-    present, lease_ms, expires = _FOUND.unpack_from(body)
-    states = [BlockState(*state) for state in _STATE.iter_unpack(body[_FOUND.size : end])]
-    check_range(present, 0, count or limits.LOOKUP_BLOCKS_MAX, "present_blocks")
-    return LookupResult(present, lease_ms, expires, states, places)
 
 
 @accelerated()

@@ -113,7 +113,7 @@ async def test_key_cache_survives_topology_and_hot_slot_updates(
         await refresher._on_topology(topology_response(4))
         meta = await refresher.refresh(10.0)
         assert meta.map.epoch == 4
-        assert meta.chain(np.arange(1024, dtype=np.uint32)) is known
+        assert meta.chain(np.arange(1024, dtype=np.uint32)).keys[0] is known.keys[0]
 
 
 async def test_stale_epoch_miss_triggers_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -107,7 +107,9 @@ def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
             node.blocks.update(dict.fromkeys(keys.keys, Stored(bytes(100), (100,), 1)))
             if node.member != home:
                 node.life = loaded_cluster.Life.STOPPED
-        expected = next(one.begin for one in meta.segments(keys) if home not in one.replicas)
+        expected = next(
+            at for at, slot in enumerate(keys.slots()) if home not in meta.replicas_of(slot)
+        )
         hit = await client.lookup(tokens)
         assert (len(hit.blocks), hit.reason) == (expected, MissReason.TIMEOUT)
 

@@ -12,9 +12,9 @@ from kvorum.client.ops.planner import (
     LookupPlan,
     LookupRequests,
 )
-from kvorum.client.ops.prefix import single_node_hit
-from kvorum.client.results import Hit
-from kvorum.client.transport.bulk.lookup import RawLookupResponse, lookup, lookup_all
+from kvorum.client.ops.prefix import locate_blocks
+from kvorum.client.results import Hit, new_hit
+from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
@@ -34,39 +34,51 @@ class BlockingLookups:
 
     def lookup(self, call: LookupCall) -> Hit | None:
         """Find the longest prefix; None to continue on the event loop."""
-        meta = self._driver.meta
+        driver, planner = self._driver, self._planner
+        meta = driver.meta
         if meta is None or not self._bulk.enabled:
             return None
-        filters = self._driver.filters
-        if filters.enabled and filters.is_absent(meta, call.tokens, call.extras):
+        if driver.filters.enabled and driver.filters.is_absent(meta, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
         chain = call.chain = meta.chain(call.tokens, call.extras)
-        budget = call.budget = self._planner.lookup_budget(
-            meta, chain, call.budget_s, time.monotonic()
-        )
-        query = LookupQuery.of(meta, chain, call.lease_s)
         sent_at = time.monotonic()
-        caches = self._planner.caches(meta, sent_at)
-        if len(chain.keys) > meta.segment_blocks or chain.independent:
-            plan = LookupPlan(self._planner, query, chain, (), caches)
+        budget = call.budget = planner.lookup_budget(meta, chain, call.budget_s, sent_at)
+        query = LookupQuery.of(meta, chain, call.lease_s)
+        caches, keys = planner.caches(meta, sent_at), chain.keys
+        if len(keys) > meta.segment_blocks or chain.independent:
+            plan = LookupPlan(planner, query, chain, (), caches)
             return self._lookup_rounds(call, budget, plan, chain)
-        replicas = meta.readers_of(slot := slot_of(chain.keys[0]))
+        slot = slot_of(keys[0])
+        replicas = meta.readers_of(slot)
         if cache := caches(slot) if caches else None:
             replicas = (cache, *replicas)
         response = self._lookup_segment(call, budget, query, replicas, sent_at)
         if response is None:
             return None
-        hit = single_node_hit(meta, chain, replicas[0], response, sent_at)
-        if hit is not None:
-            return hit
-        plan = call.plan = LookupPlan(self._planner, query, chain, (), lambda _: cache)
-        plan.add(replicas[0].name, sent_at, response.to_response(replicas[0]))
+        states, _, lease, transport, located, _, _ = response
+        node = replicas[0].name
+        blocks = locate_blocks(keys, states, 0, slot, (node,), meta.block_shape)
+        if len(blocks) == len(keys):
+            return new_hit(
+                len(keys) * chain.block_tokens,
+                blocks,
+                None,
+                None if lease is None else sent_at + lease.duration_ms / 1000,
+                meta.namespace,
+                meta.fingerprint_digest,
+                () if lease is None else (lease,),
+                (transport,),
+                located,
+            )
+        plan = call.plan = LookupPlan(planner, query, chain, (), lambda _: cache)
+        plan.request(node)
+        plan.add(node, sent_at, response)
         return self._lookup_rounds(call, budget, plan, chain)
 
     def _lookup_rounds(
         self, call: LookupCall, budget: LookupBudget, plan: LookupPlan, chain: Chain
     ) -> Hit | None:
-        """Query replicas until none can extend the prefix, then retain it."""
+        """Query replicas until none can extend the prefix, and make sure that it is leased."""
         located = None
         while nodes := plan.next_round():
             sent_at = time.monotonic()
@@ -79,12 +91,13 @@ class BlockingLookups:
                 return None
         if nodes is None:
             return None
-        if requests := plan.retain_requests():
-            sent_at = time.monotonic()
+        sent_at = time.monotonic()
+        if requests := plan.lease_requests(sent_at):
             responses = self._exchange(call, budget, requests)
             if len(responses) < len(requests):
                 return None
             plan.add_leases(sent_at, responses)
+        self._driver.defer_follow_up(plan)
         return plan.hit(chain, located if len(plan.sent_at) == 1 else None)
 
     def _exchange(
@@ -97,15 +110,14 @@ class BlockingLookups:
             return {}
         results = lookup_all(self._bulk, requests, budget.deadline, wait_s)
         elapsed_s, responses = time.monotonic() - started, {}
-        for member, _ in requests:
-            result = results.get(member.name)
-            if isinstance(result, RawLookupResponse):
-                responses[member.name] = result.to_response(member)
+        for (member, _), result in zip(requests, results, strict=True):
+            if isinstance(result, LookupResponse):
+                responses[member.name] = result
             elif result is not None:
                 call.record_error(member.name, result)
         if len(responses) < len(requests):
             budget.wait_s -= min(elapsed_s, wait_s)
-        elif not requests[0][1].quiet:
+        else:
             for node in nodes:
                 node.observe(elapsed_s)
         return responses
@@ -117,7 +129,7 @@ class BlockingLookups:
         query: LookupQuery,
         replicas: Sequence[Member],
         sent_at: float,
-    ) -> RawLookupResponse | None:
+    ) -> LookupResponse | None:
         """Query the nearest replica of one segment; None if the event loop has to continue."""
         member, planner = replicas[0], self._planner
         node = self._health.of(member.name)
@@ -127,9 +139,9 @@ class BlockingLookups:
         if member.name in query.meta.edges:
             wait_s = budget.edge_wait_s(sent_at)
             deadline = sent_at + wait_s
-        earn = planner.lookup_budgets.earn
+        planner.lookup_budgets.earn()
         try:
-            response = lookup(self._bulk, member, query, deadline, wait_s, earn)
+            response = lookup(self._bulk, member, query, deadline, wait_s)
         except KvorumError as error:
             call.record_error(member.name, error)
             if isinstance(error, DeadlineError):

@@ -8,7 +8,7 @@ instead.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
@@ -176,30 +176,31 @@ class SetQuota(Event[None]):
     quota_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # freezing it would take as long as finding a block
 class LookupReply:
     """Length of the present prefix, and the state of each block.
 
-    `lease_until_ms` is None if no lease was requested or no block is present. `spans` is filled for
-    `locate` if every block has exactly one resident part; a span is valid while its generation
-    counter is unchanged.
+    `states` are packed as in `kvorum.core.block_states`; `blocks` repeats them for `describe`.
+    `lease_until_ms` is None if no block was leased. `spans` is filled for `locate` if every block
+    has exactly one resident part; a span is valid while its generation counter is unchanged.
     """
 
     present: int
     blocks: tuple[BlockView, ...]
     lease_until_ms: int | None
     spans: tuple[PartSpan, ...] = ()
+    states: bytes = field(default=b"", compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # likewise
 class Lookup(Event[LookupReply]):
-    """Look up a prompt's blocks; `owned[i]` is whether this shard owns the slot of block i.
+    """Look up a prompt's blocks; `owned[i]` is whether this shard owns the segment of block i.
 
     Unowned blocks report STALE_EPOCH and count as neither hit nor miss, unless they are mirrored
-    here. Blocks after the first miss of a segment miss for the same reason. Present blocks count as
-    accessed and are leased for `lease_ms`. Without `describe` the reply may omit `blocks`.
-    `keys` may omit whole segments. `mode` changes the side effects; `RETAIN` and `ANNOUNCE` take
-    `successors`, the first key after each segment, and describe no block.
+    here. Blocks after the first miss of a segment miss too. Present blocks count as accessed and
+    are leased for `lease_ms`. `keys` may omit whole segments. `mode` changes the side effects, and
+    those after `PEEK` report no state. `RETAIN` and `ANNOUNCE` take `successors`, the first key
+    after each segment. `shard` is copied into the states.
     """
 
     namespace: NamespaceId
@@ -211,6 +212,7 @@ class Lookup(Event[LookupReply]):
     locate: bool = False
     mode: LookupMode = LookupMode.USE
     successors: tuple[bytes, ...] = ()
+    shard: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ LEASE_MS_END: Final = _END >> 1
 """Exclusive upper bound of a lease duration."""
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _HITS_MAX: Final = 255
+_LESSEES_MAX: Final = 255
 _SLACK: Final = 64
 _PIN_INDEX_BYTES: Final = 256
 """Index memory of a pinned block's mark in `PinTable`."""
@@ -53,7 +54,8 @@ _PIN_INDEX_BYTES: Final = 256
 class Leases:
     """Lease expiry per row, as a 4-byte offset from a shared base time.
 
-    The base is moved, in one vectorised step, when offsets would overflow (every few weeks).
+    The base is moved, in one vectorised step, when offsets would overflow (every few weeks). Leases
+    have no owner, so they are counted: a lease ends early only if all who took it release it.
     """
 
     def __init__(self, rows: BlockTable, clock: Clock) -> None:
@@ -65,6 +67,8 @@ class Leases:
     def extend(self, row: int, until_ms: int) -> None:
         """Extend a row's lease to at least `until_ms`; raises as `extend_many` does."""
         ends, until = self._ends, self._offset(until_ms)
+        lessees = self._rows.lessees
+        lessees[row] = 1 if self.is_over(row) else min(lessees[row] + 1, _LESSEES_MAX)
         ends[row] = max(ends[row], until)
 
     def extend_many(self, rows: NDArray[np.int64], until_ms: int) -> None:
@@ -74,8 +78,22 @@ class Leases:
             InvalidArgumentError: the lease is too long.
         """
         until = self._offset(until_ms)
-        ends = self._rows.all_leased
+        ends, lessees = self._rows.all_leased, self._rows.all_lessees
+        earlier = np.minimum(lessees[rows], _LESSEES_MAX - 1)
+        earlier[self.are_over(rows)] = 0
+        lessees[rows] = earlier + 1
         ends[rows] = np.maximum(ends[rows], until)
+
+    def release(self, row: int) -> bool:
+        """Undo one `extend`; return whether that ended the lease."""
+        lessees = self._rows.lessees
+        if self.is_over(row) or lessees[row] == _LESSEES_MAX:  # the true count is unknown
+            return False
+        lessees[row] -= 1
+        if lessees[row]:
+            return False
+        self._ends[row] = 0
+        return True
 
     def is_over(self, row: int) -> bool:
         """Whether a row has no lease now."""
@@ -346,7 +364,7 @@ class Retention:
         return count
 
     def unpark(self, row: int) -> None:
-        """Re-evaluate a block that may be set aside for its lease, because it has a copy now."""
+        """Re-evaluate a block that may be set aside for a lease that no longer keeps it."""
         if self._rows.flags[row] & PARKED:
             self._parked.discard(row)
             self._rows.flags[row] &= ~PARKED

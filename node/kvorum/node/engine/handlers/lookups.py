@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import repeat
-from typing import Final
+from itertools import compress, repeat
+from typing import Final, cast
 
 import numpy as np
 
 from kvorum.core import limits
+from kvorum.core.block_states import STATE, count_present, pack_missing, pack_present
 from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
@@ -31,14 +31,11 @@ from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import COLD, LIVE, REACHABLE, BlockTable
-from kvorum.node.engine.state import State
+from kvorum.node.engine.state import VECTORIZE_MIN, State
 
-_ABSENT: Final = {reason: BlockView(reason) for reason in Miss}
-_NOT_OWNED: Final = _ABSENT[Miss.STALE_EPOCH]
-_NEW_VIEW: Final = partial(tuple.__new__, BlockView)
-# From this many rows on, NumPy is faster than a loop.
-_VECTORIZE_MIN: Final = 12
-_PEEK: Final = LookupMode.PEEK
+_MISSES: Final = {int(reason): reason for reason in Miss}
+_NOT_OWNED: Final = bytes([Miss.STALE_EPOCH])
+_PEEK: Final = LookupMode.PEEK  # an enum member lookup costs 0.3 µs
 FILTERS_MAX: Final = 64
 """Namespaces with a filter at one time; the least recently requested is discarded."""
 FILTER_IDLE_MS: Final = 60_000
@@ -70,41 +67,28 @@ class LookupHandler:
         self._effects = state.effects
 
     def lookup(self, event: Lookup) -> LookupReply:
-        """Look up a prompt's blocks, segment by segment."""
-        namespace = self._namespaces.get(event.namespace)
-        check_keys(event.keys, limits.LOOKUP_BLOCKS_MAX)
-        if len(event.owned) != len(event.keys):
+        """Look up a prompt's blocks. Only builtins and NumPy loop over many blocks."""
+        namespace, keys = self._namespaces.get(event.namespace), event.keys
+        check_keys(keys, limits.LOOKUP_BLOCKS_MAX)
+        if len(event.owned) != len(keys):
             raise InvalidArgumentError(
-                f"expected one owned flag per key, got {len(event.owned)} for {len(event.keys)} "
-                "keys",
+                f"expected one owned flag per key, got {len(event.owned)} for {len(keys)} keys",
                 field="owned",
             )
         if event.mode > _PEEK:
-            return self._record_path(namespace, event)
+            return self._follow_up(namespace, event)
+        if namespace.has_ttl:
+            self._drop_expired(namespace, keys)
+        rows = list(map(namespace.rows.get, keys))
         if namespace.digest != event.fingerprint_digest:
-            views = self._fingerprint_misses(event)
-            self._count(namespace, 0, views, event)
-            return LookupReply(0, tuple(views), None)
-        found: list[int | None] = list(map(namespace.rows.get, event.keys))
-        if namespace.has_ttl or None in found or not all(event.owned):
-            return self._walk(namespace, event, found)
-        rows = [row for row in found if row is not None]
-        count = len(rows)
-        used = [] if event.mode == _PEEK else rows
-        if count < _VECTORIZE_MIN:
-            self._access_buffer.use(used)
+            reply = self._reject_fingerprint(namespace, event)
+        elif None in rows or False in event.owned:
+            reply = self._report_segments(namespace, event, rows)
         else:
-            self._use(used, is_end=True)
-        self._access_buffer.sample(namespace, event.keys, count, 0)
-        self._counters.lookup_hits += count
-        namespace.lookup_hits += count
-        views = self._views(namespace, rows) if event.describe else []
-        until_ms = self._lease(namespace, used, event.lease_ms) if event.lease_ms else None
-        spans = self._spans(namespace, rows) if event.locate else ()
-        if spans:
-            self._count_reads(rows)
-            self._retention.locate(rows)
-        return LookupReply(count, tuple(views), until_ms, spans)
+            reply = self._report_all(namespace, event, cast("list[int]", rows))
+        if event.describe:
+            reply.blocks = _views(reply.states)
+        return reply
 
     def lookup_one(
         self, name: NamespaceId, fingerprint_digest: bytes, key: bytes, lease_ms: int
@@ -153,65 +137,110 @@ class LookupHandler:
                 misses.append(Miss.FINGERPRINT)
             else:
                 misses.append(self._history.reason(namespace, key))
-        self._use(found, is_end=True)
+        self._access_buffer.use(found)
         self._access_buffer.sample(namespace, event.keys, 0, 0)
         return tuple(misses), self._lease(namespace, found, event.lease_ms)
 
-    def _record_path(self, namespace: Namespace, event: Lookup) -> LookupReply:
-        """Handle `ANNOUNCE` and `RETAIN`; the reply counts all blocks that were retained."""
+    def _report_all(self, namespace: Namespace, event: Lookup, rows: list[int]) -> LookupReply:
+        """Reply to a lookup whose blocks are all owned and present."""
+        count = len(rows)
+        self._count(namespace, event.keys, count, b"")
+        if event.mode != _PEEK:
+            self._access_buffer.use(rows)
+        until_ms = self._lease_found(namespace, event, rows, count) if event.lease_ms else None
+        # A client could read a located block after its TTL.
+        spans = self._spans(namespace, rows) if event.locate and not namespace.has_ttl else ()
+        if spans:
+            self._count_reads(rows)
+            self._retention.locate(rows)
+        return LookupReply(count, (), until_ms, spans, self._states(namespace, event.shard, rows))
+
+    def _report_segments(
+        self, namespace: Namespace, event: Lookup, rows: list[int | None]
+    ) -> LookupReply:
+        """Reply to any other lookup: each segment is present up to its first miss."""
+        keys, size, shard = event.keys, namespace.blocks_per_segment, event.shard
+        served = self._served(namespace, event) if self._hot_misses.mirrored else event.owned
+        found: list[int] = []
+        pieces: list[bytes] = []
+        missed: list[bytes] = []
+        is_end = True
+        for begin in range(0, len(keys), size):
+            segment = rows[begin : begin + size]
+            count = segment.index(None) if None in segment else len(segment)
+            if not served[begin]:
+                count = 0
+            if count:
+                leading = cast("list[int]", segment[:count])
+                found += leading
+                pieces.append(self._states(namespace, shard, leading))
+            is_end = count == len(segment) or not served[begin]
+            if count == len(segment):
+                continue
+            reasons = _NOT_OWNED * (len(segment) - count)  # only the owner knows why
+            if event.owned[begin]:
+                reasons = self._reasons(namespace, keys[begin + count : begin + size])
+                missed.append(reasons)
+            pieces.append(pack_missing(shard, reasons))
+        self._count(namespace, keys, len(found), b"".join(missed))
+        if event.mode != _PEEK:
+            self._access_buffer.use(found, is_end=is_end)
+        if self._hot_misses.slots or self._hot_misses.mirrored:
+            self._hot_misses.record_lookup(namespace, keys, served, rows)
+        states = b"".join(pieces)
+        present = count_present(states)
+        until_ms = self._lease_found(namespace, event, found, present)
+        return LookupReply(present, (), until_ms, (), states)
+
+    def _reject_fingerprint(self, namespace: Namespace, event: Lookup) -> LookupReply:
+        reasons = bytes([Miss.FINGERPRINT if owned else Miss.STALE_EPOCH for owned in event.owned])
+        self._count(namespace, event.keys, 0, reasons.replace(_NOT_OWNED, b""))
+        return LookupReply(0, (), None, (), pack_missing(event.shard, reasons))
+
+    def _follow_up(self, namespace: Namespace, event: Lookup) -> LookupReply:
+        """Handle the modes that report no state; the reply counts all blocks that were retained."""
         check_keys(event.successors, len(event.keys))
         if namespace.digest != event.fingerprint_digest:
             return LookupReply(0, (), None)
         keys, size = event.keys, namespace.blocks_per_segment
+        if event.mode == LookupMode.RELEASE:
+            for row in _present_rows(namespace, keys):
+                if self._retention.leases.release(row):
+                    self._retention.unpark(row)
+            return LookupReply(0, (), None)
         segments = [keys[begin : begin + size] for begin in range(0, len(keys), size)]
         path = PromptPath(namespace, segments, event.successors)
         if event.mode == LookupMode.ANNOUNCE:
             self._retention.links.announce(path)
             return LookupReply(0, (), None)
         if namespace.has_ttl:
-            for key in keys:
-                self._store.find(namespace, key)  # drops it if it has expired
+            self._drop_expired(namespace, keys)
         self._retention.links.connect(path)
         self._access_buffer.sample(namespace, keys, 0, 0)
-        rows = [row for row in map(namespace.rows.get, keys) if row is not None]
+        rows = _present_rows(namespace, keys)
         if rows:
             self._retention.use_many(np.array(rows), is_end=False)
         return LookupReply(len(rows), (), self._lease(namespace, rows, event.lease_ms))
 
-    def _walk(self, namespace: Namespace, event: Lookup, rows: Sequence[int | None]) -> LookupReply:
-        found: list[int] = []
-        views: list[BlockView] = []
-        broken: BlockView | None = None
-        served = self._served(namespace, event) if self._hot_misses.mirrored else event.owned
-        for index, known in enumerate(rows):
-            if namespace.first_in_segment(index):
-                broken = None
-            if not served[index]:
-                views.append(_NOT_OWNED)
-                continue
-            row = known
-            if row is not None and namespace.has_ttl:
-                row = self._store.find(namespace, event.keys[index])
-            if row is None:
-                view = _NOT_OWNED  # only the owner knows why a block is missing
-                if event.owned[index]:
-                    view = _ABSENT[self._history.reason(namespace, event.keys[index])]
-                broken = broken or view
-            elif broken is not None:
-                view = broken
-            else:
-                view = self._store.view(namespace, row)
-                found.append(row)
-            views.append(view)
-        used = [] if event.mode == _PEEK else found
-        self._use(used, is_end=broken is None)
-        self._count(namespace, len(found), views, event)
-        if self._hot_misses.slots or self._hot_misses.mirrored:
-            self._hot_misses.record_lookup(namespace, event.keys, served, rows)
-        present = 0
-        while present < len(views) and views[present].miss is None:
-            present += 1
-        return LookupReply(present, tuple(views), self._lease(namespace, used, event.lease_ms))
+    def _drop_expired(self, namespace: Namespace, keys: Sequence[bytes]) -> None:
+        if (
+            0
+            < self._first_expiry_ms(namespace, _present_rows(namespace, keys))
+            <= self._clock.now_ms
+        ):
+            for key in keys:
+                self._store.find(namespace, key)  # drops it if it has expired
+
+    def _first_expiry_ms(self, namespace: Namespace, rows: list[int]) -> int:
+        """Return when the first of these blocks expires; 0 for never."""
+        if not rows:
+            return 0
+        if namespace.adaptive:
+            ends = [self._store.expires_ms(namespace, row) for row in rows]
+            return min(filter(None, ends), default=0)
+        stored_ms = min(map(self._rows.stored_ms.__getitem__, rows))
+        used_ms = min(map(self._rows.used_ms.__getitem__, rows))
+        return namespace.expires_ms(stored_ms, used_ms)
 
     def _served(self, namespace: Namespace, event: Lookup) -> list[bool]:
         """Return for each block whether its slot is owned or mirrored."""
@@ -221,26 +250,33 @@ class LookupHandler:
                 served[first : first + size] = [True] * min(size, len(served) - first)
         return served
 
-    def _views(self, namespace: Namespace, rows: list[int]) -> list[BlockView]:
-        if namespace.parts > 1:
-            return [self._store.view(namespace, row) for row in rows]
-        raw = namespace.raw_bytes
-        if len(rows) < _VECTORIZE_MIN:
-            lengths, run, group = self._parts.runs.length, self._rows.run, self._rows.group
-            return [_NEW_VIEW((None, raw or lengths[run[row]], 1, group[row])) for row in rows]
-        many = np.array(rows)
-        lengths = self._parts.runs.all_length[self._rows.all_run[many]].tolist()
-        groups = self._rows.all_group[many].tolist()
-        return list(
-            map(_NEW_VIEW, zip(repeat(None), repeat(raw) if raw else lengths, repeat(1), groups))
-        )
+    def _states(self, namespace: Namespace, shard: int, rows: list[int]) -> bytes:
+        """Return the states of present blocks."""
+        table = self._rows
+        sizes: Iterable[int]
+        if namespace.raw_bytes:
+            sizes = repeat(namespace.raw_bytes)
+        elif namespace.parts == 1:
+            sizes = map(self._parts.runs.length.__getitem__, map(table.run.__getitem__, rows))
+        else:
+            sizes = map(self._parts.size_bytes, map(table.run.__getitem__, rows))
+        return pack_present(shard, namespace.parts, sizes, map(table.group.__getitem__, rows))
+
+    def _reasons(self, namespace: Namespace, keys: Sequence[bytes]) -> bytes:
+        """Return why a segment's blocks miss, given their keys from its first absent block on."""
+        reasons = self._history.reasons(namespace, keys)
+        if namespace.rows.keys().isdisjoint(keys):
+            return reasons
+        # A present block is unreachable, for the reason of the first one.
+        pairs = zip(keys, reasons, strict=True)
+        return bytes([reasons[0] if key in namespace.rows else reason for key, reason in pairs])
 
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
         """Return the locations of single-part blocks, or () if any is cold."""
         table, parts = self._rows, self._parts
         if namespace.parts > 1:
             return ()
-        if len(rows) >= _VECTORIZE_MIN:
+        if len(rows) >= VECTORIZE_MIN:
             many = np.array(rows)
             if (table.all_flags[many] & COLD).any():
                 return ()
@@ -254,61 +290,69 @@ class LookupHandler:
 
     def _count_reads(self, rows: list[int]) -> None:
         """Count a read of each row: clients read located blocks without another request."""
-        if len(rows) >= _VECTORIZE_MIN:
+        if len(rows) >= VECTORIZE_MIN:
             self._slot_reads.add_many(self._rows.all_slot[np.array(rows)])
             return
         for row in rows:
             self._slot_reads.add(self._rows.slot[row])
 
-    @staticmethod
-    def _fingerprint_misses(event: Lookup) -> list[BlockView]:
-        other = _ABSENT[Miss.FINGERPRINT]
-        return [other if owned else _NOT_OWNED for owned in event.owned]
-
-    def _count(
-        self, namespace: Namespace, hits: int, views: Sequence[BlockView], event: Lookup
-    ) -> None:
-        missed = [
-            view.miss
-            for view, mine in zip(views, event.owned, strict=True)
-            if mine and view.miss is not None
-        ]
-        misses = len(missed)
-        self._access_buffer.sample(namespace, event.keys, hits, misses)
+    def _count(self, namespace: Namespace, keys: Sequence[bytes], hits: int, missed: bytes) -> None:
+        """Count a lookup; `missed` has the reason of each miss in this shard's slots."""
+        self._access_buffer.sample(namespace, keys, hits, len(missed))
         self._counters.lookup_hits += hits
         namespace.lookup_hits += hits
-        if not misses:
+        if not missed:
             return
-        self._counters.lookup_misses += misses
-        namespace.lookup_misses += misses
-        for miss in missed:
-            self._counters.misses[miss] += 1
+        self._counters.lookup_misses += len(missed)
+        namespace.lookup_misses += len(missed)
+        for reason in set(missed):
+            self._counters.misses[_MISSES[reason]] += missed.count(reason)
 
-    def _use(self, rows: list[int], *, is_end: bool) -> None:
-        if len(rows) >= _VECTORIZE_MIN:
-            self._retention.use_many(np.array(rows), is_end=is_end)
-            return
-        for row in reversed(rows):
-            self._retention.use(row, is_end=is_end)
+    def _lease_found(
+        self, namespace: Namespace, event: Lookup, found: list[int], present: int
+    ) -> int | None:
+        """Lease what a lookup found, of which the first `present` rows precede any miss."""
+        if event.mode != _PEEK:
+            return self._lease(namespace, found, event.lease_ms)
+        rows = found[:present]
+        # The `RETAIN` that the client then sends extends an idle TTL, and so gets a longer lease.
+        until_ms = self._clock.now_ms + event.lease_ms
+        if namespace.has_ttl and 0 < self._first_expiry_ms(namespace, rows) < until_ms:
+            return None
+        return self._lease(namespace, rows, event.lease_ms)
 
     def _lease(self, namespace: Namespace, rows: list[int], lease_ms: int) -> int | None:
         """Lease blocks; return the earliest expiry."""
         if not lease_ms or not rows:
             return None
         until_ms = self._clock.now_ms + lease_ms
-        if len(rows) >= _VECTORIZE_MIN:
+        if len(rows) >= VECTORIZE_MIN:
             self._retention.lease_many(np.array(rows), until_ms)
         else:
             self._retention.lease(rows, until_ms)
         if self._store.copies.cold_blocks:
-            flags, key = self._rows.flags, self._rows.key
-            if cold := tuple([key[row] for row in rows if flags[row] & COLD]):
+            is_cold = map(COLD.__and__, map(self._rows.flags.__getitem__, rows))
+            if cold := tuple(map(self._rows.key.__getitem__, compress(rows, is_cold))):
                 self._effects.append(ReadAhead(namespace.record.id, cold))
-        # A lease does not extend a block's TTL.
-        if namespace.has_ttl:
-            ends = (self._store.expires_ms(namespace, row) for row in rows)
-            until_ms = min([until_ms, *(end for end in ends if end)])
-        return until_ms
+        if not namespace.has_ttl:
+            return until_ms
+        # A lease does not extend a block's TTL, but the access that was deferred may.
+        self._access_buffer.flush()
+        return min(until_ms, self._first_expiry_ms(namespace, rows) or until_ms)
+
+
+def _present_rows(namespace: Namespace, keys: Sequence[bytes]) -> list[int]:
+    rows = list(map(namespace.rows.get, keys))
+    if None in rows:
+        return [row for row in rows if row is not None]
+    return cast("list[int]", rows)
+
+
+def _views(states: bytes) -> tuple[BlockView, ...]:
+    return tuple(
+        BlockView(_MISSES.get(miss), size_bytes, parts, group)
+        for miss, _, parts, size_bytes, group in STATE.iter_unpack(states)
+    )
 
 
 @dataclass(slots=True)

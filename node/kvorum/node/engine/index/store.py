@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -169,6 +170,14 @@ class MissHistory:
             return _REASONS[known & _REASON_MASK]
         retired = self.retired.get(namespace.name_tag)
         return Miss.INVALIDATED if retired and key in retired.rows else Miss.NEVER_STORED
+
+    def reasons(self, namespace: Namespace, keys: Sequence[bytes]) -> bytes:
+        """Return the `reason` of each key, one byte each."""
+        if namespace.name_tag in self.retired:
+            return bytes([self.reason(namespace, key) for key in keys])
+        names = map(namespace.name_tag.__add__, keys)
+        known = map(self._reasons.get, names, repeat(int(Miss.NEVER_STORED)))
+        return bytes(map(_REASON_MASK.__and__, known))
 
 
 @dataclass(slots=True)

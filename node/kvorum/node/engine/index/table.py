@@ -147,6 +147,7 @@ class BlockTable(ColumnTable):
         used_ms: time of that event.
         hits: lookups and repeated stores of the block, up to 255.
         leased: lease expiry; see `Leases`.
+        lessees: leases that were taken and not released since the block had none, up to 255.
         pins: pinned blocks among itself and its descendants.
         holds: writes in progress that extend or replace it, and segments linked to it.
         readers: open reads of the current payload.
@@ -170,6 +171,7 @@ class BlockTable(ColumnTable):
         "used_ms": "q",
         "hits": "B",
         "leased": "I",
+        "lessees": "B",
         "pins": "I",
         "holds": "I",
         "readers": "I",
@@ -195,6 +197,7 @@ class BlockTable(ColumnTable):
     used_ms: array[int]
     hits: array[int]
     leased: array[int]
+    lessees: array[int]
     pins: array[int]
     holds: array[int]
     readers: array[int]
@@ -215,6 +218,7 @@ class BlockTable(ColumnTable):
     all_used_ms: NDArray[np.int64]
     all_hits: NDArray[np.uint8]
     all_leased: NDArray[np.uint32]
+    all_lessees: NDArray[np.uint8]
     all_pins: NDArray[np.uint32]
     all_holds: NDArray[np.uint32]
     all_readers: NDArray[np.uint32]

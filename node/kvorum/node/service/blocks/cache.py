@@ -35,7 +35,7 @@ from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.rpc import proto_conversion
 from kvorum.node.rpc.context import ReadContext, ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.rpc.proto_conversion import block_stat, block_state, miss_value, put_result
+from kvorum.node.rpc.proto_conversion import block_stat, miss_value, put_result
 from kvorum.node.service.blocks.get_stream import GetStream
 from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
@@ -94,12 +94,19 @@ class CacheReads:
         context: Context,  # noqa: ARG002  # for the strong tier
     ) -> cache_pb2.LookupResponse:
         shards = self._shards(keys, record)
-        owned = tuple(shard == self._shard for shard in shards)
+        owned = tuple(map(self._shard.__eq__, shards))
         digest = request.namespace.fingerprint_digest
         mode, successors = LookupMode(request.mode), tuple(request.successor_keys)
         reply = await self._driver.apply(
             Lookup(
-                record.id, digest, keys, owned, request.lease_ms, mode=mode, successors=successors
+                record.id,
+                digest,
+                keys,
+                owned,
+                request.lease_ms,
+                describe=False,
+                mode=mode,
+                successors=successors,
             )
         )
         response = cache_pb2.LookupResponse(
@@ -108,7 +115,7 @@ class CacheReads:
             lease=self._lease(reply.lease_until_ms),
         )
         if request.describe:
-            response.blocks.extend(map(block_state, reply.blocks, shards))
+            proto_conversion.add_block_states(response, reply.states, shards)
         return response
 
     async def Get(self, request: cache_pb2.GetRequest, context: Context) -> None:

@@ -20,6 +20,7 @@ from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.lookup import receive_lookup
 from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.store_messages import PutBatch
+from kvorum.core.block_states import STATE
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,
@@ -58,7 +59,12 @@ def lookup_blocks(conn: Connection, lease_ms: int, wait_s: float) -> bulk.Lookup
     """Look up two blocks and wait up to `wait_s` for the response."""
     wait = timeouts()
     send_lookup(conn, KEYS, lease_ms)
-    return receive_lookup(conn, len(KEYS), wait, wait_s)
+    response = receive_lookup(conn, len(KEYS), wait, wait_s)
+    if response is None:
+        return None
+    states = [bulk.BlockState(*state) for state in STATE.iter_unpack(response.states)]
+    lease = response.lease
+    return bulk.LookupResult(response.present, lease.duration_ms, lease.expires_unix_ms, states)
 
 
 def test_lookup_returns_the_nodes_result() -> None:

@@ -122,11 +122,45 @@ def test_peek_changes_nothing_and_retain_touches_only_the_given_blocks():
     node = Node(12)
     node.announce_and_store()
     node.now_ms += 1_000
-    assert node.lookup(LookupMode.PEEK, lease_ms=500).present == 12
+    assert node.lookup(LookupMode.PEEK).present == 12
     assert node.lookup(LookupMode.RETAIN, segments=[0], lease_ms=500).present == 4
     touched = [(info.idle_ms < 1_000, info.lease_ms > 0) for info in node.stat()]
     assert touched == [(True, True)] * 4 + [(False, False)] * 8
     assert node.engine.status().lookup_hits == 12
+
+
+def test_peek_leases_the_blocks_before_its_first_miss_without_refreshing_them():
+    node = Node(12)
+    node.announce_and_store((0, 4))
+    node.now_ms += 1_000
+    assert node.lookup(LookupMode.PEEK, lease_ms=500).present == 4
+    found = [info for info in node.stat() if not info.miss]
+    assert [info.lease_ms > 0 for info in found] == [True] * 4 + [False] * 4
+    assert all(info.idle_ms > 1_000 for info in found)
+
+
+@pytest.mark.parametrize("segments", [(0, 2), LOCAL], ids=["few blocks", "many blocks"])
+def test_a_lease_ends_when_all_who_took_it_have_released_it(segments):
+    node = Node(4 * len(segments))
+    node.announce_and_store(segments)
+    node.lookup(LookupMode.PEEK, segments=segments, lease_ms=1)  # expires without a release
+    node.now_ms += 1
+    for _ in range(2):
+        node.lookup(LookupMode.PEEK, segments=segments, lease_ms=60_000)
+    for _ in range(2):
+        assert isinstance(node.store("A", [0])[0], ArenaFullError)
+        node.lookup(LookupMode.RELEASE, segments=segments)
+    assert isinstance(node.store("A", [0])[0], events.WriteSpan)
+    check_invariants(node.engine)
+
+
+def test_a_lease_with_too_many_holders_to_count_is_never_released():
+    node = Node(8)
+    node.store(segments=[0])
+    for mode, times in ((LookupMode.PEEK, 300), (LookupMode.RELEASE, 299)):
+        for _ in range(times):
+            node.lookup(mode, segments=[0], lease_ms=60_000)
+    assert all(info.lease_ms for info in node.stat()[:4])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,75 @@
+/* Turns a prompt into block keys. Each function equals the one of its name in `kvorum.core.tokens`
+ * or `kvorum.core.keys` for the input that it accepts, and declines the rest.
+ */
+#include "native.h"
+
+#include <openssl/evp.h>
+
+#define KEY_BYTES 64
+#define PROMPT_TOKENS_MAX (1 << 20)
+
+PyObject *pack_token_ids(PyObject *const *context, PyObject *const *args) {
+    if (!PyList_CheckExact(args[0]) && !PyTuple_CheckExact(args[0]))
+        return NULL;
+    Py_ssize_t count = PySequence_Fast_GET_SIZE(args[0]);
+    if (!count || count > PROMPT_TOKENS_MAX)
+        return NULL;
+    PyObject *packed = PyBytes_FromStringAndSize(NULL, count * (Py_ssize_t)sizeof(uint32_t));
+    if (!packed)
+        return NULL;
+    PyObject **tokens = PySequence_Fast_ITEMS(args[0]);
+    char *out = PyBytes_AS_STRING(packed);
+    for (Py_ssize_t at = 0; at < count; at++) {
+        int overflow;
+        long long id = -1;
+        if (PyLong_CheckExact(tokens[at]))
+            id = PyLong_AsLongLongAndOverflow(tokens[at], &overflow); /* -1 on overflow */
+        if (id < 0 || id > UINT32_MAX) {
+            Py_DECREF(packed);
+            return NULL;
+        }
+        uint32_t word = (uint32_t)id;
+        memcpy(out + at * (Py_ssize_t)sizeof word, &word, sizeof word);
+    }
+    return packed;
+}
+
+/* Returns the key of one block. `hash` was set up for SHA3-512, and `suffix` may be NULL. */
+static PyObject *block_key(EVP_MD_CTX *hash, PyObject *parent, const char *ids, size_t size,
+                           PyObject *suffix) {
+    unsigned char key[EVP_MAX_MD_SIZE];
+    bool ok = EVP_DigestInit_ex(hash, NULL, NULL) &&
+              EVP_DigestUpdate(hash, PyBytes_AS_STRING(parent), (size_t)PyBytes_GET_SIZE(parent)) &&
+              EVP_DigestUpdate(hash, ids, size);
+    if (ok && suffix)
+        ok = PyBytes_CheckExact(suffix) &&
+             EVP_DigestUpdate(hash, PyBytes_AS_STRING(suffix), (size_t)PyBytes_GET_SIZE(suffix));
+    if (!ok || !EVP_DigestFinal_ex(hash, key, NULL))
+        return NULL;
+    return PyBytes_FromStringAndSize((const char *)key, KEY_BYTES);
+}
+
+/* Keeps the GIL, because the callers pass one segment at a time. */
+PyObject *hash_blocks(PyObject *const *context, PyObject *const *args) {
+    PyObject *parent = args[0], *ids = args[1], *suffixes = args[3];
+    if (!PyBytes_CheckExact(parent) || !PyBytes_CheckExact(ids) || !PyLong_CheckExact(args[2]) ||
+        !PyTuple_CheckExact(suffixes))
+        return NULL;
+    Py_ssize_t step = PyLong_AsSsize_t(args[2]);
+    if (step <= 0)
+        return NULL;
+    Py_ssize_t count = PyBytes_GET_SIZE(ids) / step;
+    EVP_MD_CTX *hash = EVP_MD_CTX_new();
+    bool is_ready = hash && EVP_DigestInit_ex(hash, EVP_sha3_512(), NULL);
+    PyObject *keys = is_ready ? PyTuple_New(count) : NULL;
+    for (Py_ssize_t at = 0; keys && at < count; at++) {
+        PyObject *suffix = at < PyTuple_GET_SIZE(suffixes) ? PyTuple_GET_ITEM(suffixes, at) : NULL;
+        parent = block_key(hash, parent, PyBytes_AS_STRING(ids) + at * step, (size_t)step, suffix);
+        if (parent)
+            PyTuple_SET_ITEM(keys, at, parent);
+        else
+            Py_CLEAR(keys);
+    }
+    EVP_MD_CTX_free(hash);
+    return keys;
+}
