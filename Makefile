@@ -73,7 +73,7 @@ sim: $(VENV)/dev.stamp ## Simulate consensus groups, 2,100 seeds; narrow with AR
 chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an hour, as root; ARGS="--duration-s 60"
 	@$(BIN)/python -m tests.chaos $(ARGS)
 
-fuzz: $(VENV)/dev.stamp ## Compare the C module with Python under ASan and UBSan, 10 million frames; ARGS="--frames 100000"
+fuzz: $(VENV)/dev.stamp ## Fuzz the C module under ASan and UBSan, 10 million frames and 2,000 connections; ARGS="--frames 100000"
 	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/native tests/unit/v1 tests/unit/node/bulk
 	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
 

@@ -14,6 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -57,12 +58,14 @@ _TICK_S: Final = 0.02
 SPREAD_BYTES_MIN: Final = 64 << 20
 """Smaller fetches read a segment from one replica."""
 
+_SIZE_BYTES: Final = attrgetter("size_bytes")
+
 
 class BlockSink(NamedTuple):
     """The destination of a read, with its `claim` and `done` callbacks; see `GetRequest`."""
 
     destination: Destination
-    claim: Callable[[int], bool]
+    claim: Callable[[int], bool] | None
     done: Callable[[int, MissReason | bool], None]
 
 
@@ -117,7 +120,7 @@ class GetContext(NamedTuple):
                 incarnation = lease.incarnation
         items = get_items(blocks, part, layers or (0, 0))
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        largest = max([block.size_bytes for block in blocks]) // meta.fingerprint.parts or 1
+        largest = max(map(_SIZE_BYTES, blocks)) // meta.fingerprint.parts or 1
         return GetRequest(
             items, positions, frame_sizes, handle, incarnation, destination, claim, done, largest
         )
@@ -316,7 +319,7 @@ class FetchAttempt:
         assembler = self._assembler = GetAssembler(
             [ExpectedItem(position, block.group, sizes) for position, block in blocks.items()],
             self._sink.destination,
-            claim=self._sink.claim,
+            claim=self._sink.claim or (lambda _: True),
             done=with_decoding(self._sink.destination, self._done),
         )
         return self._context.grpc_request(list(blocks.values()), self.member.name), assembler

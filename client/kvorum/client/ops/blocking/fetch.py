@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from operator import attrgetter
+from typing import Final
 
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.metadata import ClusterMetadata
@@ -23,6 +25,8 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
+
+_NODES: Final = attrgetter("nodes")
 
 
 class BlockingFetches:
@@ -119,11 +123,8 @@ class BlockingFetches:
 
     def _holder(self, meta: ClusterMetadata, hit: Hit) -> Member | None:
         """Return the nearest node that reported all blocks of a hit, if it is healthy."""
-        nodes = hit.blocks[0].nodes if hit.blocks else ()
-        for block in hit.blocks:
-            if block.nodes is not nodes and block.nodes != nodes:
-                return None
-        member = self._planner.healthy_holder(meta, nodes)
+        holders = set(map(_NODES, hit.blocks))
+        member = self._planner.healthy_holder(meta, holders.pop()) if len(holders) == 1 else None
         if meta.local and member is not None and member.zone != meta.zone and meta.copies_on_read:
             return None
         return member
@@ -147,7 +148,7 @@ class _SyncFetch:
         call = self._call
         timeouts = Timeouts(call.deadline, self._stall_s)
         done = with_decoding(call.destination, self._outcomes.__setitem__)
-        sink = BlockSink(call.destination, _always, done)
+        sink = BlockSink(call.destination, None, done)
         blocks = call.hit.blocks
         request = self.get_context.bulk_request(conn, timeouts, range(len(blocks)), blocks, sink)
         self.bulk_get = BulkGet(conn, request, timeouts, wait_s, pool)
@@ -179,7 +180,3 @@ class _SyncFetch:
         by_transport = {} if bulk_get is None else bulk_get.bytes_by_transport
         by_zone, tried = {member.zone: size}, frozenset((member.name,))
         return FetchOutcome(kept, reason, by_zone, [], received, by_transport, tried)
-
-
-def _always(_: int) -> bool:
-    return True

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from functools import partial
+from itertools import chain, repeat, starmap
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
@@ -42,7 +44,7 @@ from kvorum.v1.bulk import (
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)
 _VIEW: Final = int(Opcode.VIEW)
-_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
+_NEW_ITEM: Final = partial(tuple.__new__, GetItem)  # skips the NamedTuple constructor
 _GROUP: Final = itemgetter(2)  # of a `GetItem`; the others are of a `Part`
 _RANGE: Final = itemgetter(3, 4)
 _SIZE: Final = itemgetter(4)
@@ -136,11 +138,9 @@ def view_responses(
 
 def get_items(blocks: Sequence[LocatedBlock], part: int, frames: tuple[int, int]) -> list[GetItem]:
     """Return request items for the same part of each block; `frames` is (0, 0) for all layers."""
-    begin, end = frames
-    return [
-        _NEW(GetItem, (key, part, group, slot, begin, end))
-        for _, key, slot, group, _, _, _ in blocks
-    ]
+    _, keys, slots, groups, *_ = zip(*blocks, strict=True)
+    rows = zip(keys, repeat(part), groups, slots, repeat(frames[0]), repeat(frames[1]))
+    return list(map(_NEW_ITEM, rows))
 
 
 class GetRequest(NamedTuple):
@@ -150,7 +150,7 @@ class GetRequest(NamedTuple):
         positions: destination position of each item.
         frame_sizes: expected size of each frame; None accepts any.
         lease_incarnation: incarnation that granted the hit's lease; 0 without a lease.
-        claim: returns whether this request may write to a position.
+        claim: returns whether this request may write to a position; None if it has no rival.
         done: receives each position's outcome: True, a miss reason, or False if another request
             holds the claim.
     """
@@ -161,7 +161,7 @@ class GetRequest(NamedTuple):
     handle: int
     lease_incarnation: int
     destination: Destination
-    claim: Callable[[int], bool]
+    claim: Callable[[int], bool] | None
     done: Callable[[int, MissReason | bool], None]
     item_bytes_max: int = 1
 
@@ -283,20 +283,16 @@ class BulkGet:
     def _get_striped(self, pool: ConnectionPool, sizes: Sequence[int]) -> None:
         """Read windows in parallel, and then GET the items that a failed stripe left."""
         request, timeouts, lock = self._request, self._timeouts, threading.Lock()
-        left = dict(zip(request.positions, request.items, strict=True))
         namespace = next(key for key, at in self._conn.handles.items() if at == request.handle)
-
-        def done(position: int, outcome: MissReason | bool) -> None:
-            with lock:
-                del left[position]
-                request.done(position, outcome)
+        finished: set[int] = set()
 
         def move(conn: Connection, window: slice) -> bool:
+            outcomes: dict[int, MissReason | bool] = {}
             part = request._replace(
                 items=request.items[window],
                 positions=request.positions[window],
                 handle=conn.handle(*namespace, timeouts),
-                done=done,
+                done=outcomes.__setitem__,
             )
             wait_s = timeouts.stall_s if window.start else self._first_wait_s
             stripe = BulkGet(conn, part, timeouts, wait_s)
@@ -305,6 +301,8 @@ class BulkGet:
                 stripe._get()
             finally:
                 with lock:
+                    finished.update(outcomes)
+                    deque(starmap(request.done, outcomes.items()), 0)  # without a Python loop
                     self.payload_bytes += stripe.payload_bytes
                     self.corrupt += stripe.corrupt
                     self.corrupt_items += stripe.corrupt_items
@@ -312,7 +310,9 @@ class BulkGet:
 
         self._striped = StripedTransfer(pool, self._conn, pool.read_width, sizes, timeouts)
         self._striped.run(move)
-        if left:
+        if len(finished) < len(request.items):
+            pairs = zip(request.positions, request.items, strict=True)
+            left = {position: item for position, item in pairs if position not in finished}
             self._request = request._replace(items=list(left.values()), positions=list(left))
             self._first_wait_s = timeouts.stall_s
             self._get()
@@ -420,7 +420,7 @@ class BulkGet:
             return None
         places = range(positions[0], positions[0] + len(parts))
         is_consecutive = positions == places or list(positions) == list(places)
-        if not is_consecutive or not all(map(request.claim, positions)):
+        if not is_consecutive or (request.claim and not all(map(request.claim, positions))):
             return None
         try:
             targets = request.destination.place(places.start, places.stop, sizes[0])
@@ -443,7 +443,7 @@ class BulkGet:
                 raise ChecksumError(
                     f"expected frames {sizes}, got {frame_sizes}", field="frame_sizes"
                 )
-            if not request.claim(position):
+            if request.claim and not request.claim(position):
                 self._done(index, outcome=False)
                 return False
             request.destination.begin(position, size, codec, frame_sizes)

@@ -85,7 +85,7 @@ class ReadHandler:
             return self._begin_mixed(namespace, event)
         many = np.array(rows)
         stored: list[int] = self._rows.all_group[many].tolist()
-        is_wrong = any(groups) and any(map(_group_differs, groups, stored))
+        is_wrong = groups != tuple(stored) and any(map(_group_differs, groups, stored))
         if is_wrong or (self._rows.all_flags[many] & COLD).any():
             return self._begin_mixed(namespace, event)
         runs = self._rows.all_run[many]
