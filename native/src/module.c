@@ -13,7 +13,8 @@ PyMODINIT_FUNC PyInit__native(void) {
     if (!instructions)
         return PyErr_Format(PyExc_ImportError, "this CPU has no CRC-32C instruction");
     PyObject *module = PyModule_Create(&definition);
-    if (module && (PyModule_AddType(module, &AcceleratedType) < 0 ||
+    if (module && (PyModule_AddFunctions(module, column_functions) < 0 ||
+                   PyModule_AddType(module, &AcceleratedType) < 0 ||
                    PyModule_AddType(module, &FrameSumsType) < 0 ||
                    PyModule_AddType(module, &StreamType) < 0 ||
                    PyModule_AddType(module, &TlsContextType) < 0 ||

@@ -84,6 +84,9 @@ extern PyTypeObject ChannelType, ReactorType;
 /* keys.c: functions like those of frames.c */
 FrameFunction hash_blocks, pack_token_ids;
 
+/* columns.c */
+extern PyMethodDef column_functions[];
+
 /* planes.c */
 extern PyMethodDef plane_functions[];
 

@@ -115,11 +115,13 @@ class Engine:
     @property
     def unwritten_blocks(self) -> int:
         """Number of blocks without a cold copy."""
+        self.catch_up()
         return self._state.store.blocks - len(self._state.store.copies)
 
     @property
     def unwritten_share(self) -> float:
         """The share of the arena that has no cold copy, if all blocks had the same size."""
+        self.catch_up()
         store, capacity_bytes = self._state.store, self.settings.capacity_bytes
         resident = store.blocks - store.copies.cold_blocks
         used_share = 1 - self.free_bytes / capacity_bytes

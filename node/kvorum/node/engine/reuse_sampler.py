@@ -13,10 +13,9 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
+from operator import itemgetter
 from typing import Final
-
-import numpy as np
-from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.reuse import ReuseSample, bucket_of
@@ -33,6 +32,7 @@ FRESH_MS: Final = 10_000
 """A block that is older on arrival comes from a repair or a migration, not from a client."""
 _DECAY_STEP_MS: Final = 5_000
 _HASH: Final = slice(56, 60)
+_HASH_OF: Final = itemgetter(_HASH)
 _HASH_END: Final = 1 << 32
 _TOKENS_MIN: Final = 0.01
 
@@ -88,12 +88,19 @@ class ReuseSampler:
         self._push(entry, is_use=is_fresh)
 
     def add_many(
-        self, keys: Sequence[bytes], slots: Sequence[int], sizes_bytes: NDArray[np.float64]
+        self,
+        keys: Sequence[bytes],
+        slots: Sequence[int],
+        sizes_bytes: Sequence[int],
+        ages_ms: Sequence[int],
     ) -> None:
-        """Vectorised `add` of blocks that a client just stored."""
-        hashes = np.frombuffer(b"".join(keys), ">u4")[_HASH.start // 4 :: limits.KEY_BYTES // 4]
-        for at in np.flatnonzero(hashes < sizes_bytes * (_HASH_END / self._unit_bytes)).tolist():
-            self.add(keys[at], slots[at], int(sizes_bytes[at]), is_fresh=True)
+        """`add` for many blocks, each of which was stored `ages_ms` ago."""
+        # Most blocks are not sampled, which a comparison of bytes shows.
+        limit = min(max(sizes_bytes) * _HASH_END // self._unit_bytes, _HASH_END - 1).to_bytes(4)
+        is_low = map(limit.__ge__, map(_HASH_OF, keys))
+        blocks = zip(keys, slots, sizes_bytes, ages_ms, strict=True)
+        for key, slot, size_bytes, age_ms in compress(blocks, is_low):
+            self.add(key, slot, size_bytes, is_fresh=age_ms < FRESH_MS)
 
     def forget(self, key: bytes) -> None:
         """Remove a block that more memory would not have kept, such as a deleted one."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,11 +20,11 @@ from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.parts import PartTable
 from kvorum.node.engine.index.pins import PinTable
-from kvorum.node.engine.index.store import BlockStore, MissHistory
+from kvorum.node.engine.index.store import BatchInserter, BlockStore, MissHistory
 from kvorum.node.engine.index.table import BlockTable
 from kvorum.node.engine.index.tombstones import Tombstones
 from kvorum.node.engine.memory.allocator import Allocator
-from kvorum.node.engine.memory.reservations import Reservations, RunReuse
+from kvorum.node.engine.memory.reservations import Reservations
 from kvorum.node.engine.memory.staging import StagingArea
 from kvorum.node.engine.reuse_sampler import ReuseSampler
 from kvorum.node.engine.settings import EngineSettings
@@ -36,31 +36,29 @@ VECTORIZE_MIN: Final = 12
 
 
 class AccessBuffer:
-    """Defers one event's eviction-policy updates until its response is sent.
+    """Defers one event's updates of the index and eviction policy until its response is sent.
 
-    The update takes 10 of a small lookup's 18 µs and a third of a small write, and no response
+    The update takes 10 of a small lookup's 18 µs and half of a small write, and no response
     depends on it. The driver flushes after responding; otherwise the next event does. Either way
     the update runs first and at the original event's time, so the outcome is the same.
     """
 
     __slots__ = (
+        "_insert",
         "_is_end",
         "_lookup",
-        "_new",
         "_read",
         "_retention",
         "_reuse",
-        "_store",
         "_used",
         "pending",
     )
 
-    def __init__(self, retention: Retention, store: BlockStore, reuse: ReuseSampler) -> None:
+    def __init__(self, retention: Retention, reuse: ReuseSampler) -> None:
         self._reuse = reuse
         self._lookup: tuple[Namespace, Sequence[bytes], int, int] | None = None
         self._retention = retention
-        self._store = store
-        self._new: int | None = None
+        self._insert: Callable[[], None] | None = None
         self._used: Sequence[int] = ()
         self._is_end = True
         self._read: Sequence[int] = ()
@@ -82,9 +80,9 @@ class AccessBuffer:
         self._read = rows
         self.pending = True
 
-    def track(self, row: int) -> None:
-        """Defer `BlockStore.track` for the only block that the event added."""
-        self._new = row
+    def insert(self, insert: Callable[[], None]) -> None:
+        """Defer the insertion of committed blocks, which cannot fail."""
+        self._insert = insert
         self.pending = True
 
     def flush(self) -> None:
@@ -95,10 +93,10 @@ class AccessBuffer:
             self._reuse.look_up(*lookup)
         used, self._used = self._used, ()
         read, self._read = self._read, ()
-        new, self._new = self._new, None
+        if (insert := self._insert) is not None:
+            self._insert = None
+            insert()
         retention = self._retention
-        if new is not None:
-            self._store.track(new)
         if len(used) >= VECTORIZE_MIN:
             retention.use_many(np.array(used), is_end=self._is_end)
         else:
@@ -128,6 +126,7 @@ class State:
     retention: Retention = field(init=False)
     pins: PinTable = field(init=False)
     store: BlockStore = field(init=False)
+    inserter: BatchInserter = field(init=False)
     corruption: CorruptionHandler = field(init=False)
     access_buffer: AccessBuffer = field(init=False)
     sweeper: Sweeper = field(init=False)
@@ -167,11 +166,11 @@ class State:
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
-        self.access_buffer = AccessBuffer(self.retention, self.store, self.reuse)
+        self.access_buffer = AccessBuffer(self.retention, self.reuse)
         self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
-        run_reuse = RunReuse(context, self.retention, self.history, self.store)
+        self.inserter = BatchInserter(context, self.retention, self.history, self.store)
         self.reservations = Reservations(
-            settings, context, self.retention, self.store, self.sweeper, run_reuse
+            settings, context, self.retention, self.store, self.sweeper
         )
         self.staging = StagingArea(
             context, self.reservations, self.retention, settings.staged_ttl_ms

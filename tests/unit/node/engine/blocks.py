@@ -121,5 +121,6 @@ class Block:
 
 def blocks_of(engine: Engine, name: NamespaceId) -> dict[bytes, Block]:
     """Return the visible blocks of a namespace by key."""
+    engine.catch_up()
     rows = engine._state.namespaces.get(name).rows
     return {key: Block(engine._state, row) for key, row in rows.items()}

@@ -135,7 +135,7 @@ class CommitWriteBatch(Event["list[WriteReply | KvorumError]"]):
     """Commit the items at `positions`, whose bytes are verified. One answer per position.
 
     A position without an open span gets an `InternalError`. The grant ends with its last span.
-    `checksums` replaces the announced checksums of a single-block batch whose writer sent them
+    `checksums` replaces the announced checksums of these items, in order, if the writer sent them
     after the payload; their number must not change.
     """
 

@@ -23,6 +23,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core.columns import fill, scatter
 from kvorum.node.engine.eviction.policy import NO_ROW, USES_MAX, UsageTree
 from kvorum.node.engine.eviction.reuse_model import (
     AGES,
@@ -94,13 +95,11 @@ class Conversations:
             if tip != parent_row and self._is_shared_prefix(number, parent_row):
                 number, tip = rows[0], NO_ROW
             place += 1
-        for row in rows:
-            if row >= len(places):
-                self._grow(row + 1)
-            self._of[row] = number
-            self._forks[row] = 0
-            places[row] = place
-            place += 1
+        if max(rows) >= len(places):
+            self._grow(max(rows) + 1)
+        fill((self._of,), rows, number)
+        fill((self._forks,), rows, 0)
+        scatter(places, rows, range(place, place + len(rows)))
         self._tips[number] = rows[-1]
         return NO_ROW if tip == parent_row else tip
 
@@ -364,15 +363,18 @@ class LearnedPolicy:
         over = self._conversations.store(parent_row, rows)
         if over != NO_ROW:
             self._abandon(over)
-        for at, row in enumerate(rows):
-            key = self._key[row] = keys[at]
-            self._sampler.use(key, now_ms)
+        scatter(self._key, rows, keys)
+        fill((self._abandoned,), rows, 0)
+        self._sampler.use_many(keys, now_ms)
+        if self._ghosts.keys().isdisjoint(keys) and self._old_ghosts.keys().isdisjoint(keys):
+            fill((self._pace,), rows, pace)
+            return
+        for row, key in zip(rows, keys, strict=True):
             if remembered := self._ghosts.pop(key, None) or self._old_ghosts.pop(key, None):
                 used_ms, uses, pace = remembered
                 pace = update_pace(pace, now_ms - used_ms)
                 usage.uses[row] = usage.known[row] = uses + 1 if uses < USES_MAX else uses
             self._pace[row] = pace
-            self._abandoned[row] = False
 
     def link(self, row: int, parent_row: int) -> None:
         """Attach a segment, which joins the conversation before it, or detach it."""

@@ -15,6 +15,8 @@ from array import array
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
+from kvorum.core.columns import fill, scatter
+
 NO_ROW: Final = -1
 """The null row."""
 USES_MAX: Final = 65_535
@@ -73,7 +75,8 @@ class EvictionPolicy(Protocol):
         """Yield the candidates of one namespace, or of all, in eviction order.
 
         Before advancing, the caller evicts the yielded row (`remove`, `drop`, and possibly `insert`
-        of its parent), or shortens a run and stops iterating.
+        of its parent), or shortens a run and stops iterating. It may also `drop` ancestors that
+        were last used together with that row.
         """
 
 
@@ -109,18 +112,16 @@ class UsageTree:
             self.now += 1
         elif self.last_child[parent_row] == NO_ROW:
             uses = self.uses[parent_row]
-        for row in rows:
-            if row >= len(self.parent_row):
-                self._grow(row + 1)
-            self.parent_row[row] = parent_row
-            self.ns_id[row] = ns_id
-            self.used_ms[row] = now_ms
-            self.stamp[row] = self.now
-            self.uses[row] = self.known[row] = uses
-            self.last_child[row] = NO_ROW
-            if parent_row != NO_ROW:
-                self.last_child[parent_row] = row
-            parent_row = row
+        if max(rows) >= len(self.parent_row):
+            self._grow(max(rows) + 1)
+        if parent_row != NO_ROW:
+            self.last_child[parent_row] = rows[0]
+        scatter(self.parent_row, rows, (parent_row, *rows[:-1]))
+        scatter(self.last_child, rows, (*rows[1:], NO_ROW))
+        fill((self.ns_id,), rows, ns_id)
+        fill((self.used_ms,), rows, now_ms)
+        fill((self.stamp,), rows, self.now)
+        fill((self.uses, self.known), rows, uses)
 
     def link(self, row: int, parent_row: int) -> None:
         """Attach the root `row` below `parent_row`; detach it with `NO_ROW`."""

@@ -533,6 +533,17 @@ class Retention:
         else:
             self.policy.drop(row)
 
+    def untrack_chain(self, chain: Sequence[int]) -> None:
+        """`untrack` a candidate and some of its ancestors, given leaf first."""
+        self._remove_candidate(chain[0])
+        flags, drop = self._rows.flags, self.policy.drop
+        for row in chain:
+            if flags[row] & LINKED:
+                self.untrack(row)
+            else:
+                flags[row] &= ~TRACKED
+                drop(row)
+
     def _check_pinned(self, more_bytes: int) -> None:
         if more_bytes > self.pinnable_bytes:
             self._counters.refused_overloaded += 1

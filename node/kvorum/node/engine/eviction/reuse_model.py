@@ -411,6 +411,11 @@ class HazardSampler:
             self._ended_ms[slot] = now_ms
             self._returned[slot] = True
 
+    def use_many(self, keys: Sequence[int], now_ms: int) -> None:
+        """`use` for many rows, most of which have no open observation."""
+        for key in filter(self._slots.__contains__, keys):
+            self.use(key, now_ms)
+
     def cancel(self, key: int) -> None:
         """Discard the open observation of a row: it is no leaf, so its uses are not reported."""
         if key in self._slots:

@@ -7,13 +7,12 @@ itself. All other items go through `WriteHandler`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
-import numpy as np
-
+from kvorum.core.columns import gather, scatter, split
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     AbortWriteBatch,
@@ -24,26 +23,19 @@ from kvorum.node.engine.events import (
     Outcome,
     Replicate,
     WriteBatch,
-    WriteItem,
     WriteReply,
     WriteSpan,
 )
-from kvorum.node.engine.handlers.validation import (
-    Items,
-    are_in_order,
-    are_valid_single_parts,
-    check_item,
-)
+from kvorum.node.engine.handlers.validation import are_valid_single_parts
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
-from kvorum.node.engine.index.parts import groups_of, packed
-from kvorum.node.engine.index.store import BatchInserter, InsertBatch
+from kvorum.node.engine.index.parts import groups_of, packed_all
+from kvorum.node.engine.index.store import InsertBatch
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.state import State
 
-# From this many items on, NumPy is faster than a loop.
-_VECTORIZE_MIN: Final = 8
+_STORED: Final = Outcome.STORED  # enum member lookups are slow
 # Twice as fast as calling the class.
 _NEW_SPAN: Final = partial(tuple.__new__, WriteSpan)
 _NEW_EFFECT: Final = partial(tuple.__new__, Replicate)
@@ -54,16 +46,11 @@ _NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
 class _Batch:
     """The open items of a grant by position: `WriteHandler` part ids, and direct runs."""
 
+    event: BeginWriteBatch
     singles: dict[int, int]
+    runs: dict[int, int]
     namespace: Namespace | None = None
-    writer: str = ""
-    condition: Condition = Condition.IF_ABSENT
-    items: Sequence[WriteItem] = ()
-    runs: dict[int, int] = field(default_factory=dict)
-    held: list[int] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        return bool(self.singles or self.runs)
+    held: Sequence[int] = ()
 
 
 class BatchWriteHandler:
@@ -71,7 +58,6 @@ class BatchWriteHandler:
 
     def __init__(self, state: State, writes: WriteHandler) -> None:
         self._namespaces = state.namespaces
-        self._rows = state.rows
         self._parts = state.parts
         self._retention = state.retention
         self._reservations = state.reservations
@@ -80,7 +66,8 @@ class BatchWriteHandler:
         self._counters = state.counters
         self._effects = state.effects
         self._grant_ids = state.grant_ids
-        self._inserter = BatchInserter(state.context, state.retention, state.history, state.store)
+        self._inserter = state.inserter
+        self._access_buffer = state.access_buffer
         self._writes = writes
         self._batches: dict[int, _Batch] = {}
 
@@ -109,21 +96,23 @@ class BatchWriteHandler:
         return held
 
     def _begin(self, namespace: Namespace | None, event: BeginWriteBatch) -> WriteBatch:
-        items = event.items
         is_group = event.condition is Condition.IF_GROUP
         if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
             return self._begin_general(event)
-        if namespace.record.policy.tier != EVENTUAL:
+        if namespace.parts != 1 or namespace.record.policy.tier != EVENTUAL or not event.items:
+            return self._begin_general(event)
+        *leading, checksums, if_groups, codecs = zip(*event.items, strict=True)
+        keys, parents, _, _, _, _, frames = leading
+        checksums = tuple(packed_all(checksums))
+        if not are_valid_single_parts(namespace, (*leading, checksums, if_groups, codecs)):
             return self._begin_general(event)  # produces the errors
-        if len(items) == 1:
-            return self._begin_one(namespace, event) or self._begin_general(event)
-        if len(items) < _VECTORIZE_MIN:
-            return self._begin_few(namespace, event) or self._begin_general(event)
-        *leading, checksums, if_groups, codecs = zip(*items, strict=True)
-        columns = (*leading, tuple(map(packed, checksums)), if_groups, codecs)
-        if are_valid_single_parts(namespace, columns):
-            return self._begin_direct(namespace, event, columns)
-        return self._begin_general(event)
+        if namespace.rows.keys().isdisjoint(keys):
+            held = self._hold(namespace, keys[-1], parents)
+            staged = self._reservations.stage_many(namespace, frames, checksums, codecs)
+            return self._grant_direct(namespace, event, held, staged)
+        if namespace.has_ttl or event.condition is Condition.OVERWRITE:
+            return self._begin_general(event)
+        return self._begin_rest(namespace, event, keys, parents, (frames, checksums, codecs))
 
     def make_room(self, event: EvictAhead) -> int | None:
         """Evict one step ahead of a large write."""
@@ -145,15 +134,12 @@ class BatchWriteHandler:
     def commit(self, event: CommitWriteBatch) -> list[WriteReply | KvorumError]:
         """Commit verified parts."""
         batch = self._open(event.grant_id)
+        positions = event.positions
         if event.checksums:
-            (run,) = batch.runs.values() or map(self._writes.run_of, batch.singles.values())
-            self._parts.set_checksums(run, event.checksums)
-        replies = self._commit_direct(batch, event.positions)
+            self._set_checksums(batch, positions, event.checksums)
+        replies = self._commit_direct(batch, positions)
         if replies is None:
-            is_alone = len(event.positions) == 1
-            replies = [
-                self._commit_one(batch, position, is_alone=is_alone) for position in event.positions
-            ]
+            replies = [self._commit_one(batch, position) for position in positions]
         self._close(event.grant_id)
         return replies
 
@@ -192,188 +178,123 @@ class BatchWriteHandler:
                 )
             else:
                 answers.append(answer)
-        return WriteBatch(self._grant(_Batch(singles)), answers)
+        return WriteBatch(self._grant(_Batch(event, singles, {})), answers)
 
-    def _begin_one(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
-        """`_begin_few` specialised for one item, twice as fast."""
-        item = event.items[0]
-        rows = namespace.rows
-        if item[0] in rows or namespace.parts != 1:
-            return None
-        try:
-            check_item(namespace, item)
-        except KvorumError:
-            return None  # the general path reports the error
-        key, parent, index, _, _, _, sizes, checksums, _, codec = item
-        held = self._retention.prefix_of(namespace, key, parent) if index else []
-        for row in held:
-            self._retention.hold(row)
-        try:
-            run = self._reservations.stage(namespace, sizes, packed(checksums), codec)
-        except KvorumError as error:
-            for row in held:
-                self._retention.release(row)
-            return WriteBatch(0, [error])
-        grant_id = next(self._grant_ids)
-        self._batches[grant_id] = _Batch(
-            {}, namespace, event.writer, event.condition, event.items, {0: run}, held
-        )
-        table = self._parts.runs
-        return WriteBatch(
-            grant_id, [_NEW_SPAN((table.start[run] * GRANULE_BYTES, table.length[run]))]
-        )
-
-    def _begin_few(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch | None:
-        """Grant direct items in a loop; None if any block is present or any item invalid."""
-        items = event.items
-        keys = [item.key for item in items]
-        is_new = len(set(keys)) == len(keys) and namespace.rows.keys().isdisjoint(keys)
-        if not is_new or namespace.parts != 1:
-            return None
-        try:
-            for item in items:
-                check_item(namespace, item)
-        except KvorumError:
-            return None  # the general path reports the error
-        held = self._hold(namespace, keys[-1], [one.parent for one in items])
-        answers: list[WriteSpan | WriteReply | KvorumError] = []
-        runs: dict[int, int] = {}
-        table, stage = self._parts.runs, self._reservations.stage
-        for position, item in enumerate(items):
-            checksums = packed(item.frame_crc32c)
-            try:
-                run = stage(namespace, item.frame_sizes, checksums, item.codec)
-            except KvorumError as error:
-                answers.append(error)
-                continue
-            runs[position] = run
-            answers.append(WriteSpan(table.start[run] * GRANULE_BYTES, table.length[run]))
-        batch = _Batch({}, namespace, event.writer, event.condition, items, runs, held)
-        if not runs:
-            self._release(batch)
-        return WriteBatch(self._grant(batch), answers)
-
-    def _begin_direct(
-        self, namespace: Namespace, event: BeginWriteBatch, columns: Items
+    def _begin_rest(
+        self,
+        namespace: Namespace,
+        event: BeginWriteBatch,
+        keys: Sequence[bytes],
+        parents: Sequence[bytes],
+        shapes: Sequence[Sequence[Any]],
     ) -> WriteBatch:
-        keys, parents, *_, frame_sizes, checksums, _, codecs = columns
-        rows = list(map(namespace.rows.get, keys))
-        here = [position for position, row in enumerate(rows) if row is not None]
-        if here and (namespace.has_ttl or event.condition is Condition.OVERWRITE):
-            return self._begin_general(event)
-        answers: list[WriteSpan | WriteReply | KvorumError | None] = [None] * len(keys)
-        for position in here:
-            answers[position] = self._writes.already_stored(namespace, rows[position] or 0)
-        wanted = [position for position, row in enumerate(rows) if row is None]
-        if not wanted:
-            return WriteBatch(0, [one for one in answers if one is not None])
+        """Grant the blocks that are absent; `shapes` has the columns that `stage_many` takes."""
+        answers: list[Any] = [
+            None if row is None else self._writes.already_stored(namespace, row)
+            for row in map(namespace.rows.get, keys)
+        ]
+        absent = [position for position, answer in enumerate(answers) if answer is None]
+        if not absent:
+            return WriteBatch(0, answers)
         held = self._hold(namespace, keys[-1], parents)
-        fields: Sequence[Sequence[Any]] = (frame_sizes, checksums, codecs)
-        if here:
-            fields = [[column[position] for position in wanted] for column in fields]
-        staged = self._reservations.stage_many(namespace, *fields)
-        runs = {
-            position: run
-            for position, run in zip(wanted, staged, strict=True)
-            if isinstance(run, int)
-        }
-        if len(runs) < len(wanted):
-            for position, refusal in zip(wanted, staged, strict=True):
-                if not isinstance(refusal, int):
-                    answers[position] = refusal
-        for position, span in zip(runs, self._spans(list(runs.values())), strict=True):
-            answers[position] = span
-        batch = _Batch({}, namespace, event.writer, event.condition, event.items, runs, held)
-        if not runs:
-            self._release(batch)
-        return WriteBatch(self._grant(batch), [one for one in answers if one is not None])
+        columns = [[column[position] for position in absent] for column in shapes]
+        staged = self._reservations.stage_many(namespace, *columns)
+        for position, answer in zip(absent, staged, strict=True):
+            answers[position] = answer
+        return self._grant_direct(namespace, event, held, answers)
+
+    def _grant_direct(
+        self, namespace: Namespace, event: BeginWriteBatch, held: list[int], answers: list[Any]
+    ) -> WriteBatch:
+        """Grant the runs among `answers`, replacing each with its span."""
+        runs = dict(enumerate(answers))
+        if set(map(type, answers)) != {int}:
+            runs = {position: run for position, run in runs.items() if isinstance(run, int)}
+        table, granted = self._parts.runs, list(runs.values())
+        offsets = map(GRANULE_BYTES.__mul__, gather(table.start, granted))
+        spans = zip(offsets, gather(table.length, granted), strict=True)
+        scatter(answers, list(runs), map(_NEW_SPAN, spans))
+        return WriteBatch(self._grant(_Batch(event, {}, runs, namespace, held)), answers)
 
     def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
         """Hold the batch's ancestors so that it does not evict them."""
-        held = {row for row in map(namespace.rows.get, parents) if row is not None}
-        held.update(self._retention.links.ancestors(namespace, last_key))
+        rows = namespace.rows
+        present = map(rows.__getitem__, filter(rows.__contains__, parents))
+        held = list({*present, *self._retention.links.ancestors(namespace, last_key)})
         for row in held:
             self._retention.hold(row)
-        return list(held)
-
-    def _spans(self, runs: list[int]) -> list[WriteSpan]:
-        many = np.array(runs, np.int64)
-        offsets = self._parts.runs.all_start[many].astype(np.int64) * GRANULE_BYTES
-        lengths = self._parts.runs.all_length[many].tolist()
-        return list(map(_NEW_SPAN, zip(offsets.tolist(), lengths, strict=True)))
+        return held
 
     # Commit and abort
+
+    def _set_checksums(self, batch: _Batch, positions: Sequence[int], checksums: bytes) -> None:
+        """Replace the checksums of open items; see `CommitWriteBatch`."""
+        if batch.runs:
+            runs = list(map(batch.runs.__getitem__, positions))
+        else:
+            runs = [self._writes.run_of(batch.singles[position]) for position in positions]
+        sizes = list(map(len, self._parts.checksums_of(runs)))
+        self._parts.set_checksums_many(runs, split(checksums, sizes))
 
     def _commit_direct(
         self, batch: _Batch, positions: Sequence[int]
     ) -> list[WriteReply | KvorumError] | None:
-        """Vectorised commit of direct items that are still absent; None if it does not apply."""
-        namespace = batch.namespace
-        if namespace is None or namespace.deleted or len(positions) < _VECTORIZE_MIN:
+        """Commit direct items that are still absent, column by column; None if some are not."""
+        namespace, event, count = batch.namespace, batch.event, len(positions)
+        if namespace is None or namespace.deleted or not count:
             return None
-        if len(set(positions)) < len(positions) or not batch.runs.keys() >= set(positions):
+        if len(batch.runs.keys() & positions) < count:
             return None
-        columns = tuple(zip(*map(batch.items.__getitem__, positions), strict=True))
-        keys, parents, indexes, slots, _, _, frames, checksums, *_ = columns
-        if not namespace.rows.keys().isdisjoint(keys) or not are_in_order(keys, parents):
-            return None
-        if namespace.orphans and not namespace.orphans.keys().isdisjoint(keys):
+        items = map(event.items.__getitem__, positions)
+        keys, parents, indexes, slots, _, _, frames, _, _, _ = zip(*items, strict=True)
+        if not self._inserter.accepts(namespace, keys, parents):
             return None
         runs = list(map(batch.runs.pop, positions))
-        groups = groups_of(keys, batch.writer, frames, map(packed, checksums))
-        first_clock = self._clock.tick_many(len(keys))
-        overwrite = namespace.is_overwrite(batch.condition, is_present=False)
-        cost = self._reservations.unstage_many(namespace, runs)
+        groups = groups_of(keys, event.writer, frames, self._parts.checksums_of(runs))
+        first_clock = self._clock.tick_many(count)
+        clocks, stored_ms = range(first_clock, first_clock + count), (self._clock.now_ms,) * count
+        overwrite = namespace.is_overwrite(event.condition, is_present=False)
         insert = InsertBatch(
-            keys, parents, indexes, slots, groups, runs, cost, first_clock, overwrite
+            keys, parents, indexes, slots, groups, clocks, stored_ms, runs, overwrite
         )
-        self._inserter.add(namespace, insert)
-        self._counters.stored_blocks += len(keys)
-        if self._staging:
-            for key in keys:
-                self._staging.end_if_absent_groups(namespace, key)
-        self._replicate(namespace, insert)
-        replicas = namespace.record.policy.replicas
-        fields = zip(repeat(Outcome.STORED), groups, repeat(replicas))
-        return list(map(_NEW_REPLY, fields))
+        # The ancestors stay held until their children are linked.
+        held, batch.held = ((), batch.held) if batch.runs else (batch.held, ())
+        self._access_buffer.insert(partial(self._insert, namespace, insert, held))
 
-    def _replicate(self, namespace: Namespace, insert: InsertBatch) -> None:
-        record, count = namespace.record, len(insert.keys)
-        lengths = self._parts.runs.all_length[np.array(insert.runs)].tolist()
-        clocks = range(insert.first_clock, insert.first_clock + count)
+        name, replicas = namespace.record.id, namespace.record.policy.replicas
+        lengths = gather(self._parts.runs.length, runs)
         self._effects += map(
             _NEW_EFFECT,
-            zip(
-                (record.id,) * count,
-                insert.keys,
-                insert.slots,
-                (record.policy.replicas,) * count,
-                clocks,
-                lengths,
-                (insert.overwrite,) * count,
-                strict=True,
-            ),
+            zip(repeat(name), keys, slots, repeat(replicas), clocks, lengths, repeat(overwrite)),
         )
+        return list(map(_NEW_REPLY, zip(repeat(_STORED), groups, repeat(replicas))))
 
-    def _commit_one(
-        self, batch: _Batch, position: int, *, is_alone: bool
-    ) -> WriteReply | KvorumError:
+    def _insert(self, namespace: Namespace, insert: InsertBatch, held: Sequence[int]) -> None:
+        self._reservations.unstage_many(namespace, insert.runs)
+        self._inserter.add(namespace, insert)
+        self._counters.stored_blocks += len(insert.keys)
+        if self._staging:
+            for key in insert.keys:
+                self._staging.end_if_absent_groups(namespace, key)
+        for row in held:
+            self._retention.release(row)
+
+    def _commit_one(self, batch: _Batch, position: int) -> WriteReply | KvorumError:
         part_id = batch.singles.pop(position, None)
         if part_id is not None:
             return self._writes.commit(part_id)
         run = batch.runs.pop(position, NO_ROW)
         if run == NO_ROW or batch.namespace is None:
             return InternalError(f"batch position {position} is not open")
-        namespace, item = batch.namespace, batch.items[position]
+        namespace, event = batch.namespace, batch.event
         if namespace.deleted:
             self._reservations.release(namespace, (run,))
             return NamespaceNotFoundError(
                 "namespace was deleted during the write", field="namespace.name"
             )
         try:
-            return self._writes.commit_direct(
-                namespace, item, batch.writer, batch.condition, run, is_alone=is_alone
-            )
+            item = event.items[position]
+            return self._writes.commit_direct(namespace, item, event.writer, event.condition, run)
         except KvorumError as error:
             self._reservations.release(namespace, (run,))
             return error
@@ -391,7 +312,8 @@ class BatchWriteHandler:
         self._reservations.release(batch.namespace, (run,))
 
     def _grant(self, batch: _Batch) -> int:
-        if not batch:
+        if not batch.singles and not batch.runs:
+            self._release(batch)
             return 0
         grant_id = next(self._grant_ids)
         self._batches[grant_id] = batch
@@ -405,7 +327,7 @@ class BatchWriteHandler:
 
     def _close(self, grant_id: int) -> None:
         batch = self._batches[grant_id]
-        if not batch:
+        if not batch.singles and not batch.runs:
             del self._batches[grant_id]
             self._release(batch)
 

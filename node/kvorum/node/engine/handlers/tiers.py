@@ -321,7 +321,8 @@ class ColdRestoreHandler:
         self, namespace: Namespace, wanted: ColdRows, frames: Sequence[tuple[int, ...]]
     ) -> None:
         table, now_ms = self._rows, self._clock.now_ms
-        rows = table.open_many(namespace.number, wanted.indexes, wanted.slots)
+        chosen = table.open_many(namespace.number, wanted.indexes, wanted.slots)
+        rows = np.array(chosen, np.int64)
         table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
         table.all_used_ms[rows] = now_ms
         table.all_stored_ms[rows] = np.minimum(np.array(wanted.stored_ms, np.int64), now_ms)
@@ -333,9 +334,8 @@ class ColdRestoreHandler:
             frames,
             [one[0] for one in wanted.frame_crc32c],
             [one[0] for one in wanted.codecs],
-            rows,
+            chosen,
         )
-        chosen: list[int] = rows.tolist()
         self._store.blocks += len(chosen)
         namespace.sums.add_many(wanted.keys, wanted.slots, wanted.groups)
         self._copies.add_cold(chosen, wanted.handles)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
+from functools import partial
+from itertools import starmap
 from typing import Any, Final, TypeAlias
 
 from kvorum.core import limits
@@ -47,40 +49,26 @@ def check_item(namespace: Namespace, item: WriteItem) -> None:
 def are_valid_single_parts(namespace: Namespace, items: Items) -> bool:
     """Vectorised `check_item`: return whether all items are valid, distinct and single-part."""
     keys, parents, indexes, slots, numbers, parts, frames, checksums, _, codecs = items
-    wrong_keys = len(set(keys)) < len(keys) or {*map(len, keys), *map(len, parents)} != _KEY_LENGTH
+    wrong_keys = len(set(keys)) < len(keys) or {*map(len, keys + parents)} != _KEY_LENGTH
     if wrong_keys or any(map(operator.eq, keys, parents)):
         return False
-    if set(parts) != {1} or any(numbers) or namespace.parts != 1:
+    if parts.count(1) < len(parts) or any(numbers) or namespace.parts != 1:
         return False
-    if not _are_within(indexes, _INDEX_MAX) or not _are_within(slots, limits.SLOTS):
-        return False
-    if not _are_within(codecs, CODECS_END):
+    if min(indexes + slots) < 0 or max(indexes) >= _INDEX_MAX or max(slots) >= limits.SLOTS:
         return False
     per_segment = namespace.blocks_per_segment
     for key, index, slot in zip(keys, indexes, slots, strict=True):
         if not index % per_segment and slot != slot_of(key):
             return False
     shapes = set(zip(frames, map(len, checksums), codecs, strict=True))
-    return all(_are_frames(namespace, *shape) for shape in shapes)
-
-
-def are_in_order(keys: tuple[bytes, ...], parents: tuple[bytes, ...]) -> bool:
-    """Return whether no block precedes its parent; keys must be distinct."""
-    if keys[:-1] == parents[1:]:  # one chain
-        return parents[0] not in keys
-    places = {key: place for place, key in enumerate(keys)}
-    return all(places.get(parent, -1) < place for place, parent in enumerate(parents))
-
-
-def _are_within(numbers: Sequence[int], end: int) -> bool:
-    return min(numbers) >= 0 and max(numbers) < end
+    return all(starmap(partial(_are_frames, namespace), shapes))
 
 
 def _are_frames(namespace: Namespace, sizes: tuple[int, ...], crc_bytes: int, codec: int) -> bool:
     want = namespace.frame_sizes
     if not 0 < len(sizes) <= limits.PART_FRAMES_MAX or crc_bytes != 4 * len(sizes):
         return False
-    if min(sizes) <= 0 or sum(sizes) > limits.PART_BYTES_MAX:
+    if min(sizes) <= 0 or sum(sizes) > limits.PART_BYTES_MAX or not 0 <= codec < CODECS_END:
         return False
     return _is_allowed(namespace, codec) and (want is None or _is_shape(sizes, want, codec))
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache
 
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -22,7 +19,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.handlers.validation import check_item
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.parts import encode_shape, encode_writer, group_of, packed
+from kvorum.node.engine.index.parts import group_of, packed
 from kvorum.node.engine.index.store import Payload
 from kvorum.node.engine.memory.staging import StagedGroup
 from kvorum.node.engine.state import State
@@ -44,7 +41,6 @@ class WriteHandler:
         self._parts = state.parts
         self._store = state.store
         self._retention = state.retention
-        self._access_buffer = state.access_buffer
         self._reservations = state.reservations
         self._staging = state.staging
         self._clock = state.clock
@@ -211,27 +207,15 @@ class WriteHandler:
         return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
 
     def commit_direct(
-        self,
-        namespace: Namespace,
-        item: WriteItem,
-        writer: str,
-        condition: Condition,
-        run: int,
-        *,
-        is_alone: bool,
+        self, namespace: Namespace, item: WriteItem, writer: str, condition: Condition, run: int
     ) -> WriteReply:
-        """Commit a single-part block that bypassed the staging area.
-
-        If `is_alone`, the event writes nothing else and the policy update is deferred.
+        """Commit a single-part block that bypassed the staging area, but may exist by now.
 
         Raises:
             KvorumError: the write is rejected; the caller must release its run.
         """
         row = self._store.find(namespace, item.key)
-        checksums = self._parts.checksums(run)
-        head = _group_head(writer, item.frame_sizes)
-        digest = hashlib.sha3_256(item.key + head + checksums).digest()
-        number = int.from_bytes(digest[:8], "little") or 1  # inlined `group_of`, 3 times as fast
+        number = self._number(item, writer, [run])
         stored = None
         if row is not None and (
             condition is Condition.IF_ABSENT or self._rows.group[row] == number
@@ -246,7 +230,7 @@ class WriteHandler:
             growth = self._parts.arena_bytes(run) - self._store.arena_bytes(row)
             self._retention.check_growth(row, growth)
         self._reservations.unstage(namespace, (run,))
-        self._place(namespace, item, row, payload, self._access_buffer.track if is_alone else None)
+        self._place(namespace, item, row, payload)
         if self._staging:
             self._staging.end_if_absent_groups(namespace, item.key)
         return WriteReply(Outcome.STORED, number, namespace.record.policy.replicas)
@@ -266,17 +250,12 @@ class WriteHandler:
         )
 
     def _place(
-        self,
-        namespace: Namespace,
-        item: WriteItem,
-        row: int | None,
-        payload: Payload,
-        track: Callable[[int], None] | None = None,
+        self, namespace: Namespace, item: WriteItem, row: int | None, payload: Payload
     ) -> None:
         if row is None:
             self._counters.stored_blocks += 1
             place = (item.parent, item.index, item.slot)
-            row = self._store.add(namespace, item.key, place, payload, track=track)
+            row = self._store.add(namespace, item.key, place, payload)
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)
@@ -298,9 +277,3 @@ class WriteHandler:
                 payload.overwrite,
             )
         )
-
-
-@lru_cache(maxsize=256)
-def _group_head(writer: str, frame_sizes: tuple[int, ...]) -> bytes:
-    """Return the bytes that `group_of` hashes between the key and the checksums."""
-    return encode_writer(writer) + encode_shape(frame_sizes)

@@ -30,6 +30,7 @@ _MASK: Final = (1 << 64) - 1
 # A word of the key that neither slot hashing nor Bloom filters use.
 _START: Final = 32
 _END: Final = _START + 8
+_KEY_WORDS: Final = limits.KEY_BYTES // 8
 EVENTUAL: Final = 1
 _DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
 
@@ -41,11 +42,10 @@ class BucketSums:
     forge a collision, but would only prevent the repair of its own namespace.
     """
 
-    __slots__ = ("_all", "buckets")
+    __slots__ = ("buckets",)
 
     def __init__(self) -> None:
         self.buckets = array("Q", bytes(8 * BUCKETS))
-        self._all = np.frombuffer(self.buckets, np.uint64)
 
     def add(self, key: bytes, slot: int, group: int) -> None:
         """Add a block."""
@@ -59,10 +59,20 @@ class BucketSums:
         sums, bucket = self.buckets, slot % BUCKETS
         sums[bucket] = sums[bucket] - (number ^ number >> 32) & _MASK
 
-    def add_many(self, keys: Sequence[bytes], slots: Sequence[int], groups: Sequence[int]) -> None:
-        """Add many blocks."""
-        numbers = block_hashes(keys, np.array(groups, np.uint64))
-        np.add.at(self._all, np.array(slots) % BUCKETS, numbers)
+    def add_many(
+        self, keys: Sequence[bytes], slots: Sequence[int], groups: Sequence[int], sign: int = 1
+    ) -> None:
+        """Add many blocks, or remove them if `sign` is -1."""
+        sums = self.buckets
+        for word, slot, group in zip(key_words(keys, _START), slots, groups, strict=True):
+            number = (word ^ group) * _FACTOR & _MASK
+            bucket = slot % BUCKETS
+            sums[bucket] = sums[bucket] + sign * (number ^ number >> 32) & _MASK
+
+
+def key_words(keys: Sequence[bytes], offset: int) -> list[int]:
+    """Return the little-endian 64-bit word at `offset` of each key."""
+    return memoryview(b"".join(keys)).cast("Q")[offset // 8 :: _KEY_WORDS].tolist()
 
 
 def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
-from typing import Final
+from functools import lru_cache, partial
+from itertools import repeat
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core.checksum import crc32c
+from kvorum.core.columns import fill, gather, scatter
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED, UNUSED, Allocator
@@ -28,35 +30,48 @@ _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
 _CRC_BYTES: Final = 4
+_CRC: Final = struct.Struct("<I")
+_DIGEST_WORDS: Final = 4
 _NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # twice as fast as `PartSpan(...)`
 
 
-class ShapeTable:
-    """Interns tuples of frame sizes as numbers from 1.
+class Shape(NamedTuple):
+    """What follows from a part's frame sizes."""
 
-    All raw parts of a model share one shape. Encoded parts differ, so the table is bounded and
-    further shapes are stored per part.
+    number: int
+    size_bytes: int
+    granules: int
+    index_bytes: int
+
+
+class ShapeTable(dict[tuple[int, ...], Shape]):
+    """Maps tuples of frame sizes to their shapes, which are numbered from 1.
+
+    All raw parts of a model share one shape. Encoded parts differ, so the table is bounded. Further
+    shapes have the number `NO_SHAPE`, and their frame sizes are stored per part.
+
+    Attributes:
+        sizes: the frame sizes, by number.
+        index_bytes: the index memory of a part, by number.
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.sizes: list[tuple[int, ...]] = [()]
-        self._numbers: dict[tuple[int, ...], int] = {}
+        self.index_bytes = [0]
         self._frames = 0
 
-    def __len__(self) -> int:
-        return len(self._numbers)
-
-    def number(self, frames: tuple[int, ...]) -> int:
-        """Return the number of a shape, or `NO_SHAPE` if the table is full."""
-        known = self._numbers.get(frames)
-        if known is not None:
-            return known
+    def __missing__(self, frames: tuple[int, ...]) -> Shape:
+        size_bytes = sum(frames)
+        granules = -(-size_bytes // GRANULE_BYTES)
         if self._frames + len(frames) > _FRAMES_MAX:
-            return NO_SHAPE
+            return Shape(NO_SHAPE, size_bytes, granules, index_bytes(len(frames), is_shared=False))
+        shape = Shape(len(self.sizes), size_bytes, granules, index_bytes(len(frames)))
+        self[frames] = shape
         self._frames += len(frames)
-        self._numbers[frames] = len(self.sizes)
         self.sizes.append(frames)
-        return len(self.sizes) - 1
+        self.index_bytes.append(shape.index_bytes)
+        return shape
 
 
 def index_bytes(frames: int, *, is_shared: bool = True) -> int:
@@ -84,7 +99,7 @@ class PartTable:
         runs.length[run] = sum(frames)
         runs.codec[run] = codec
         runs.owner[run] = runs.next[run] = NO_ROW
-        self._shape(run, frames, self.shapes.number(frames))
+        self._shape(run, frames, self.shapes[frames].number)
         self.set_checksums(run, checksums)
 
     def set_checksums(self, run: int, checksums: bytes) -> None:
@@ -93,6 +108,17 @@ class PartTable:
             self.runs.crc[run] = int.from_bytes(checksums, "little")
         else:
             self.runs.crcs[run] = bytes(checksums)
+
+    def set_checksums_many(self, runs: Sequence[int], checksums: Sequence[bytes]) -> None:
+        """`set_checksums` for many runs."""
+        sizes = set(map(len, checksums))
+        if _CRC_BYTES not in sizes:
+            self.runs.crcs.update(zip(runs, checksums, strict=True))
+        elif len(sizes) == 1:
+            scatter(self.runs.crc, runs, unpacked(b"".join(checksums)))
+        else:
+            for run, one in zip(runs, checksums, strict=True):
+                self.set_checksums(run, one)
 
     def _shape(self, run: int, frames: tuple[int, ...], number: int) -> None:
         self.runs.shape[run] = number
@@ -108,6 +134,15 @@ class PartTable:
         """Return the checksums of a part's frames, 4 little-endian bytes each."""
         crcs = self.runs.crcs.get(run)
         return self.runs.crc[run].to_bytes(4, "little") if crcs is None else crcs
+
+    def checksums_of(self, runs: Sequence[int]) -> list[bytes]:
+        """Return `checksums` of many runs."""
+        crcs = self.runs.crcs
+        if all(map(crcs.__contains__, runs)):
+            return list(map(crcs.__getitem__, runs))
+        if crcs.keys().isdisjoint(runs):
+            return list(map(_CRC.pack, gather(self.runs.crc, runs)))
+        return list(map(self.checksums, runs))
 
     def is_same(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> bool:
         """Return whether the run has these frame sizes, checksums and codec."""
@@ -159,18 +194,21 @@ class PartTable:
 
     def cost(self, frames: tuple[int, ...]) -> int:
         """Return the index memory that a part of this shape would need."""
-        return index_bytes(len(frames), is_shared=self.shapes.number(frames) != NO_SHAPE)
+        return self.shapes[frames].index_bytes
 
     def cost_of(self, run: int) -> int:
         """Return the index memory of a part."""
-        is_shared = self.runs.shape[run] != NO_SHAPE
-        if is_shared and run not in self.runs.crcs:
-            return _PART_BYTES
-        return index_bytes(self.frames(run), is_shared=is_shared)
+        number = self.runs.shape[run]
+        if number == NO_SHAPE:
+            return index_bytes(self.frames(run), is_shared=False)
+        return self.shapes.index_bytes[number]
 
     def cost_of_many(self, runs: Sequence[int]) -> int:
         """Return the total index memory of parts."""
-        return sum(map(self.cost_of, runs))
+        numbers = gather(self.runs.shape, runs)
+        if NO_SHAPE in numbers:
+            return sum(map(self.cost_of, runs))
+        return sum(gather(self.shapes.index_bytes, numbers))
 
     def describe_many(
         self,
@@ -179,21 +217,17 @@ class PartTable:
         checksums: Sequence[bytes],
         codecs: Sequence[int],
     ) -> None:
-        """Vectorised `describe`."""
-        table, many = self.runs, np.array(runs)
-        sizes = {one: (sum(one), self.shapes.number(one)) for one in set(frames)}
-        table.all_length[many] = [sizes[one][0] for one in frames]
-        table.all_shape[many] = [sizes[one][1] for one in frames]
-        table.all_codec[many] = codecs
-        table.all_newer[many] = table.all_older[many] = NO_ROW  # neither owner nor next part
-        if any(number == NO_SHAPE for _, number in sizes.values()):
-            for run, one in zip(runs, frames, strict=True):
-                self._shape(run, one, sizes[one][1])
-        if all(len(one) == 1 for one in sizes):
-            table.all_crc[many] = np.frombuffer(b"".join(checksums), "<u4")
-            return
-        for run, crcs in zip(runs, checksums, strict=True):
-            self.set_checksums(run, crcs)
+        """`describe` for many runs."""
+        table = self.runs
+        numbers, lengths, _, _ = zip(*map(self.shapes.__getitem__, frames), strict=True)
+        scatter(table.length, runs, lengths)
+        scatter(table.shape, runs, numbers)
+        scatter(table.codec, runs, codecs)
+        fill((table.owner, table.next), runs, NO_ROW)
+        if NO_SHAPE in numbers:
+            for run, sizes, number in zip(runs, frames, numbers, strict=True):
+                self._shape(run, sizes, number)
+        self.set_checksums_many(runs, checksums)
 
     def frames(self, run: int) -> int:
         """Return the number of a part's frames."""
@@ -267,6 +301,25 @@ class PartTable:
         self._inherit(made, first)
         return made
 
+    def offload_many(self, resident: Sequence[int]) -> list[int]:
+        """`offload` for single-part blocks that were not recoded; strips the resident runs."""
+        runs = self.runs
+        away = self._acquire_offloaded(len(resident))
+        for column in (runs.length, runs.crc, runs.codec, runs.shape, runs.owner, runs.next):
+            scatter(column, away, gather(column, resident))
+        for side_table in (runs.packed, runs.crcs):
+            if side_table:
+                for run, one in zip(resident, away, strict=True):
+                    if run in side_table:
+                        side_table[one] = side_table.pop(run)
+        return away
+
+    def _acquire_offloaded(self, count: int) -> list[int]:
+        made = self.runs.acquire_many(count)
+        fill((self.runs.state,), made, OFFLOADED)
+        fill((self.runs.size,), made, 0)
+        return made
+
     def promote(self, away: int, parts: Sequence[int]) -> int:
         """Replace the runs made by `offload` with resident `parts`; return the first."""
         first = self.join(parts, self.runs.owner[away])
@@ -296,13 +349,12 @@ class PartTable:
         frames: Sequence[tuple[int, ...]],
         checksums: Sequence[bytes],
         codecs: Sequence[int],
-        owners: NDArray[np.int64],
-    ) -> NDArray[np.int64]:
-        """Vectorised `new_offloaded` for single-part blocks."""
-        made = self.runs.acquire_many(len(frames))
-        self.runs.all_state[made], self.runs.all_size[made] = OFFLOADED, 0
-        self.describe_many(made.tolist(), frames, checksums, codecs)
-        self.runs.all_newer[made] = owners
+        owners: Sequence[int],
+    ) -> list[int]:
+        """`new_offloaded` for many single-part blocks."""
+        made = self._acquire_offloaded(len(frames))
+        self.describe_many(made, frames, checksums, codecs)
+        scatter(self.runs.owner, made, owners)
         return made
 
     def free(self, first: int) -> None:
@@ -360,13 +412,22 @@ def groups_of(
     checksums: Iterable[bytes],
 ) -> list[int]:
     """Return `group_of` for many blocks of one part by one writer."""
-    fields = encode_writer(writer)
-    heads = {one: fields + encode_shape(one) for one in set(frames)}
-    digests = [
-        hashlib.sha3_256(key + heads[one] + crcs).digest()[:8]
-        for key, one, crcs in zip(keys, frames, checksums, strict=True)
-    ]
-    return [number or 1 for number in np.frombuffer(b"".join(digests), "<u8").tolist()]
+    heads, sha3 = map(_group_head, repeat(writer), frames), hashlib.sha3_256
+    fields = map(b"".join, zip(keys, heads, checksums, strict=True))
+    digests = b"".join([sha3(one).digest() for one in fields])
+    groups = memoryview(digests).cast("Q")[::_DIGEST_WORDS].tolist()
+    return groups if all(groups) else [group or 1 for group in groups]
+
+
+@lru_cache(maxsize=256)
+def _group_head(writer: str, frames: tuple[int, ...]) -> bytes:
+    """Return the bytes that `group_of` hashes between the key and the checksums."""
+    return encode_writer(writer) + encode_shape(frames)
+
+
+def packed_all(checksums: Sequence[Any]) -> Sequence[bytes]:
+    """Return `packed` of each."""
+    return checksums if set(map(type, checksums)) == {bytes} else tuple(map(packed, checksums))
 
 
 def packed(numbers: Sequence[int] | bytes) -> bytes:

@@ -8,19 +8,18 @@ any order, so rejecting orphans would force recomputation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
+from itertools import pairwise, repeat
 from typing import Final, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
-from kvorum.core import limits
+from kvorum.core.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import BlockView, DropCold, Effect, Miss, SegmentEvicted
 from kvorum.node.engine.eviction.retention import Retention
-from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.namespaces import Namespace, key_words
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
@@ -28,6 +27,7 @@ from kvorum.node.engine.index.table import (
     HAS_COPY,
     LINKED,
     LIVE,
+    LOCATED,
     NO_ROW,
     OVERWRITE,
     REACHABLE,
@@ -44,6 +44,9 @@ _REASON_BITS: Final = 8
 _REASON_MASK: Final = (1 << _REASON_BITS) - 1
 _REASONS: Final = {int(reason): reason for reason in Miss}
 _STAMP_MASK: Final = 0xFFFF_FFFF
+_TRACKED_BLOCK: Final = LIVE | TRACKED | REACHABLE
+_IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED
+"""Flags that do not matter to `BlockStore.recycle`."""
 
 
 class ColdCopies:
@@ -136,32 +139,33 @@ class MissHistory:
         self.retired: dict[bytes, Namespace] = {}
         self._blocks_max = blocks_max
         self._reasons: dict[bytes, int] = {}
-        self._queue: deque[tuple[int, bytes]] = deque()
+        self._queue: deque[bytes] = deque()  # the last has the serial number `_serial - 1`
         self._serial = 0
 
     def __len__(self) -> int:
         return len(self._reasons)
 
-    def record(self, namespace: Namespace, key: bytes, reason: Miss) -> None:
-        """Record why a block was dropped."""
-        if not self._blocks_max:
-            return
-        name = namespace.name_tag + key
-        self._serial += 1
-        self._reasons[name] = self._serial << _REASON_BITS | reason
-        self._queue.append((self._serial, name))
-        if len(self._queue) > self._blocks_max:
-            serial, oldest = self._queue.popleft()
-            known = self._reasons.get(oldest)
-            if known is not None and known >> _REASON_BITS == serial:
-                del self._reasons[oldest]
+    def record(self, namespace: Namespace, keys: Sequence[bytes], reason: Miss) -> None:
+        """Record why blocks were dropped."""
+        names = list(map(namespace.name_tag.__add__, keys))
+        first = self._serial << _REASON_BITS | reason
+        self._serial += len(names)
+        entries = range(first, self._serial << _REASON_BITS, 1 << _REASON_BITS)
+        reasons, queue = self._reasons, self._queue
+        reasons.update(zip(names, entries, strict=True))
+        queue.extend(names)
+        while len(queue) > self._blocks_max:
+            serial = self._serial - len(queue)
+            oldest = queue.popleft()
+            if reasons.get(oldest, -1) >> _REASON_BITS == serial:
+                del reasons[oldest]
 
     def forget(self, namespace: Namespace, keys: Iterable[bytes]) -> None:
         """Remove the entries of `keys`."""
-        if self._reasons:
-            tag, reasons = namespace.name_tag, self._reasons
-            for key in keys:
-                reasons.pop(tag + key, None)
+        reasons = self._reasons
+        if reasons:
+            for name in filter(reasons.__contains__, map(namespace.name_tag.__add__, keys)):
+                del reasons[name]
 
     def reason(self, namespace: Namespace, key: bytes) -> Miss:
         """Return the recorded reason, or NEVER_STORED."""
@@ -288,12 +292,10 @@ class BlockStore:
         payload: Payload,
         *,
         handle: int = 0,
-        track: Callable[[int], None] | None = None,
     ) -> int:
         """Insert a block at `place`, a (parent, index, slot) tuple, and return its row.
 
-        With a `handle` the block is cold-only. `track` may defer `BlockStore.track`, but must call
-        it before the next operation.
+        With a `handle` the block is cold-only.
         """
         parent, index, slot = place
         rows = self.rows
@@ -313,19 +315,13 @@ class BlockStore:
             is_fresh = self._clock.now_ms - payload.stored_ms < FRESH_MS
             self._reuse.add(key, slot, self.arena_bytes(row), is_fresh=is_fresh)
         self._link(namespace, row)
-        if namespace.has_ttl:
-            self.track(row)
-            self.schedule_expiry(namespace, row)
-        else:
-            (track or self.track)(row)
-        return row
-
-    def track(self, row: int) -> None:
-        """Register a new block with the eviction policy, or as an orphan."""
-        if self.rows.flags[row] & REACHABLE:
+        if rows.flags[row] & REACHABLE:
             self._mark_reachable(row)
         self._retention.touch(row)
         self._retention.refresh(row)
+        if namespace.has_ttl:
+            self.schedule_expiry(namespace, row)
+        return row
 
     def adopt(self, namespace: Namespace, row: int) -> None:
         """Link the orphans that wait for a new block, and update their reachability."""
@@ -386,6 +382,88 @@ class BlockStore:
             return
         self._counters.chilled_blocks += 1
         self.offload(row)
+
+    def recycle(self, victim: int, size: int, count_max: int) -> list[int]:
+        """Evict up to `count_max` blocks of `size` granules; return their runs, still allocated.
+
+        A full cache mostly replaces blocks with blocks of the same size, so their memory need not
+        be freed and found again. Besides `victim`, this takes the ancestors that were last used
+        together with it, which the policy would return next. It takes nothing if `victim` has
+        another size or needs the special handling of `evict`.
+        """
+        rows, parts = self.rows, self.parts
+        namespace = self._namespaces.numbered(rows.ns_id[victim])
+        chain = [] if namespace.deleted else self._used_together(victim, size, count_max)
+        if not chain:
+            return []
+        runs, parent_row = gather(rows.run, chain), rows.parent_row[chain[-1]]
+        for run in runs:
+            parts.allocator.bump_generation(run)
+        namespace.used_bytes -= len(chain) * size * GRANULE_BYTES
+        self._retention.untrack_chain(chain)
+        if rows.flags[victim] & HAS_COPY:
+            self._offload_chain(chain, runs)
+        else:
+            self._counters.evicted_bytes += len(chain) * size * GRANULE_BYTES
+            self._drop_chain(namespace, chain, runs)
+        if parent_row != NO_ROW:
+            rows.hot[parent_row] -= 1
+            self._retention.refresh(parent_row)
+        return runs
+
+    def _used_together(self, victim: int, size: int, count_max: int) -> list[int]:
+        """Return the blocks that `recycle` may take, from `victim` upwards."""
+        rows, runs = self.rows, self.parts.runs
+        flags, run = rows.flags[victim] & ~_IGNORED, rows.run[victim]
+        is_plain = flags & ~HAS_COPY == _TRACKED_BLOCK and runs.next[run] == NO_ROW
+        if not is_plain or runs.size[run] != size:
+            return []
+        is_dropped = not flags & HAS_COPY
+        if is_dropped and rows.child[victim] != NO_ROW:
+            return []  # its cold descendants are dropped too
+        chain, row = [victim], victim
+        usage = rows.stamp[row], rows.hits[row], rows.leased[row]
+        while len(chain) < count_max and (parent := rows.parent_row[row]) != NO_ROW:
+            if rows.hot[parent] > 1 or rows.holds[parent] or rows.readers[parent]:
+                break
+            if rows.flags[parent] & ~_IGNORED != flags or runs.size[rows.run[parent]] != size:
+                break
+            if (rows.stamp[parent], rows.hits[parent], rows.leased[parent]) != usage:
+                break
+            has_siblings = rows.next[row] != NO_ROW or rows.prev[row] != NO_ROW
+            if rows.pins[parent] or (is_dropped and has_siblings):
+                break
+            chain.append(row := parent)
+        return chain
+
+    def _offload_chain(self, chain: list[int], runs: list[int]) -> None:
+        self._counters.chilled_blocks += len(chain)
+        scatter(self.rows.run, chain, self.parts.offload_many(runs))
+        fill((self.rows.hot,), chain, 0)
+        for row in chain:
+            self.copies.mark_cold(row)
+
+    def _drop_chain(self, namespace: Namespace, chain: list[int], runs: list[int]) -> None:
+        rows = self.rows
+        keys = gather(rows.key, chain)
+        self._counters.evicted_blocks += len(chain)
+        self.blocks -= len(chain)
+        self.index_bytes -= self.parts.cost_of_many(runs)
+        namespace.sums.add_many(keys, gather(rows.slot, chain), gather(rows.group, chain), -1)
+        self._history.record(namespace, keys, Miss.EVICTED)
+        for row, key, run in zip(chain, keys, runs, strict=True):
+            del namespace.rows[key]
+            self.parts.runs.strip(run)
+            if rows.flags[row] & LINKED:
+                self._end_successors(namespace, row, Miss.EVICTED)
+            if namespace.has_ttl:
+                self.expiry.discard(row)
+                self._adaptive_ttl.end(row, 0, is_over=False)
+        if rows.parent_row[chain[-1]] != NO_ROW:
+            rows.unlink(chain[-1])
+        fill((rows.flags, rows.hot), chain, 0)
+        fill((rows.run, rows.parent_row, rows.child), chain, NO_ROW)
+        rows.release_many(chain)
 
     def offload(self, row: int) -> None:
         """Make a block cold-only; open reads keep its arena bytes."""
@@ -496,17 +574,14 @@ class BlockStore:
         self.blocks -= 1
         self._retention.remove(row)
         if rows.flags[row] & LINKED:
-            successors = self._retention.links.pop_successors(row)
-            is_evicted = reason is Miss.EVICTED and rows.slot[row] not in self._mirrored
-            if successors and is_evicted and not namespace.deleted:
-                self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
+            self._end_successors(namespace, row, reason)
         self._unlink(namespace, row)
         self.expiry.discard(row)
         self._adaptive_ttl.end(row, self._clock.now_ms, is_over=reason is Miss.EXPIRED)
         self._counters.drop(reason, self.arena_bytes(row), is_named=not namespace.deleted)
         self.drop_copy(row)
         self._detach(namespace, row)
-        self._history.record(namespace, key, Miss.INVALIDATED if namespace.deleted else reason)
+        self._history.record(namespace, (key,), Miss.INVALIDATED if namespace.deleted else reason)
         if reason is not Miss.EVICTED:
             self._reuse.forget(key)
         self.copies.unmark_cold(row)
@@ -515,6 +590,14 @@ class BlockStore:
         if parent_row != NO_ROW and not is_cold:
             rows.hot[parent_row] -= 1
             self._retention.refresh(parent_row)
+
+    def _end_successors(self, namespace: Namespace, row: int, reason: Miss) -> None:
+        """Forget the segments that continue a dropped block; after an eviction they are pruned."""
+        successors = self._retention.links.pop_successors(row)
+        is_evicted = reason is Miss.EVICTED and self.rows.slot[row] not in self._mirrored
+        if successors and is_evicted and not namespace.deleted:
+            key = self.rows.key[row]
+            self._effects.append(SegmentEvicted(namespace.record.id, key, successors))
 
     def _mark_resident(self, row: int) -> None:
         """Update flags, parent and policy for a block that is no longer cold."""
@@ -630,21 +713,21 @@ class BlockStore:
 
 
 class InsertBatch(NamedTuple):
-    """New, distinct single-part blocks in columnar form."""
+    """New, distinct single-part blocks in columnar form; none precedes its parent."""
 
-    keys: Sequence[bytes]
-    parents: Sequence[bytes]
-    indexes: Sequence[int]
+    keys: tuple[bytes, ...]
+    parents: tuple[bytes, ...]
+    indexes: tuple[int, ...]
     slots: Sequence[int]
     groups: Sequence[int]
+    clocks: Sequence[int]
+    stored_ms: Sequence[int]
     runs: Sequence[int]
-    index_bytes: int
-    first_clock: int
     overwrite: bool
 
 
 class BatchInserter:
-    """Vectorised `BlockStore.add`."""
+    """`BlockStore.add` for many blocks, with a few operations for each column and chain."""
 
     def __init__(
         self, context: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
@@ -652,129 +735,101 @@ class BatchInserter:
         self._rows = context.rows
         self._parts = context.parts
         self._clock = context.clock
-        self._counters = context.counters
         self._retention = retention
         self._history = history
         self._reuse = context.reuse
         self._store = store
 
-    def add(self, namespace: Namespace, insert: InsertBatch) -> None:
-        """Insert and link the blocks. The namespace must have no orphans that wait for them."""
-        rows = self._rows.open_many(namespace.number, insert.indexes, insert.slots)
-        chosen: list[int] = rows.tolist()
-        self._fill(insert, rows)
-        key_of, parent_of, root = self._rows.key, self._rows.parent, namespace.root
-        for row, key, parent in zip(chosen, insert.keys, insert.parents, strict=True):
-            key_of[row] = key
-            # Share the root key object; see `BlockStore.intern_parent`.
-            parent_of[row] = root if parent == root else parent
-        namespace.rows.update(zip(insert.keys, chosen, strict=True))
-        namespace.sums.add_many(insert.keys, insert.slots, insert.groups)
-        self._count_usage(namespace, insert)
-        self._history.forget(namespace, insert.keys)
-        self._link(namespace, insert, rows, chosen)
-        self._retention.links.arrived(namespace, chosen)
-        if namespace.has_ttl:
-            for row in chosen:
-                self._store.schedule_expiry(namespace, row)
+    @staticmethod
+    def accepts(namespace: Namespace, keys: tuple[bytes, ...], parents: tuple[bytes, ...]) -> bool:
+        """Return whether distinct blocks are new, in order, and not awaited by an orphan."""
+        if not namespace.rows.keys().isdisjoint(keys):
+            return False
+        if namespace.orphans and not namespace.orphans.keys().isdisjoint(keys):
+            return False
+        if keys[:-1] == parents[1:]:  # one chain
+            return parents[0] not in keys
+        places = {key: place for place, key in enumerate(keys)}
+        return all(places.get(parent, -1) < place for place, parent in enumerate(parents))
 
-    def _fill(self, insert: InsertBatch, rows: NDArray[np.int64]) -> None:
+    def add(self, namespace: Namespace, insert: InsertBatch) -> list[int]:
+        """Insert and link blocks that it `accepts`; return their rows."""
         table, now_ms = self._rows, self._clock.now_ms
-        table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
-        table.all_used_ms[rows] = table.all_stored_ms[rows] = now_ms
-        table.all_flags[rows] = LIVE | OVERWRITE if insert.overwrite else LIVE
-        table.all_group[rows] = np.array(insert.groups, np.uint64)
-        table.all_clock[rows] = np.arange(
-            insert.first_clock, insert.first_clock + len(rows), dtype=np.uint64
-        )
-        runs = np.array(insert.runs)
-        table.all_run[rows] = runs
-        self._parts.runs.all_newer[runs] = rows  # the `owner` column
-        self._parts.runs.all_older[runs] = NO_ROW  # the `next` column
+        keys, parents, indexes, slots, groups, clocks, stored_ms, runs, overwrite = insert
+        rows = table.open_many(namespace.number, indexes, slots)
+        scatter(table.key, rows, keys)
+        scatter(table.group, rows, groups)
+        scatter(table.clock, rows, clocks)
+        scatter(table.stored_ms, rows, stored_ms)
+        scatter(table.run, rows, runs)
+        scatter(self._parts.runs.owner, runs, rows)
+        fill((table.stamp,), rows, self._clock.stamp & _STAMP_MASK)
+        fill((table.used_ms,), rows, now_ms)
+        namespace.sums.add_many(keys, slots, groups)
+        self._history.forget(namespace, keys)
 
-    def _count_usage(self, namespace: Namespace, insert: InsertBatch) -> None:
-        sizes = self._parts.runs.all_size[np.array(insert.runs)]
-        namespace.used_bytes += int(sizes.sum()) * GRANULE_BYTES
-        self._store.index_bytes += insert.index_bytes
-        self._store.blocks += len(insert.keys)
-        self._reuse.add_many(insert.keys, insert.slots, sizes.astype(np.float64) * GRANULE_BYTES)
+        sizes_bytes = list(map(GRANULE_BYTES.__mul__, gather(self._parts.runs.size, runs)))
+        namespace.used_bytes += sum(sizes_bytes)
+        self._store.index_bytes += self._parts.cost_of_many(runs)
+        self._store.blocks += len(keys)
+        self._reuse.add_many(keys, slots, sizes_bytes, list(map(now_ms.__sub__, stored_ms)))
 
-    def _link(
-        self, namespace: Namespace, insert: InsertBatch, rows: NDArray[np.int64], chosen: list[int]
-    ) -> None:
-        """Split the blocks into chains and link each chain to its parent."""
-        keys, parents, indexes = insert.keys, insert.parents, insert.indexes
-        per_segment = namespace.blocks_per_segment
-        heads = chain_heads(namespace, keys, parents, indexes)
-        starts = [at for at, is_head in enumerate(heads) if is_head]
-        if len(starts) < len(keys):
-            self._chain(rows, np.array(heads), keys, chosen)
-        names = np.frombuffer(b"".join(keys), "<u8")[:: limits.KEY_BYTES // 8].tolist()
-        if len(starts) == len(keys) and not any(index % per_segment for index in indexes):
-            self._track_singles(namespace, rows, chosen, names)
-            return
-        for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
-            begins = not indexes[start] % per_segment
-            if not begins:
-                self._begin(namespace, chosen[start])
-            self._track_chain(namespace, chosen[start:end], names[start:end], begins=begins)
-
-    def _chain(
-        self,
-        rows: NDArray[np.int64],
-        heads: NDArray[np.bool_],
-        keys: Sequence[bytes],
-        chosen: list[int],
-    ) -> None:
-        """Link each block that is not a chain head to the previous block of the batch."""
-        table = self._rows
-        later = ~heads[1:]
-        below, parent_row = rows[1:][later], rows[:-1][later]
-        table.all_parent_row[below] = parent_row
-        table.all_child[parent_row] = below
-        table.all_hot[parent_row] = 1
-        parent_of = table.parent
-        for at in np.flatnonzero(later).tolist():
-            parent_of[chosen[at + 1]] = keys[at]
-
-    def _begin(self, namespace: Namespace, row: int) -> None:
-        """Link a chain's head to its parent, or record it as an orphan."""
-        table = self._rows
-        parent_row = namespace.rows.get(table.parent[row])
-        if parent_row is not None and table.index[parent_row] == table.index[row] - 1:
-            self._store.join(row, parent_row)
-            self._retention.touch(parent_row)
-        else:
-            namespace.orphans.setdefault(table.parent[row], {})[row] = None
-
-    def _track_singles(
-        self, namespace: Namespace, rows: NDArray[np.int64], chosen: list[int], names: list[int]
-    ) -> None:
-        """Register blocks that each start a segment and have no children with the policy."""
-        self._rows.all_flags[rows] |= TRACKED | REACHABLE | CANDIDATE
-        store, insert = self._retention.policy.store, self._retention.policy.insert
-        index = self._rows.index
-        now_ms, number = self._clock.now_ms, namespace.number
-        for row, name in zip(chosen, names, strict=True):
-            store(now_ms, number, NO_ROW, (row,), (name,))
-            insert(row, index[row] + 1)
-
-    def _track_chain(
-        self, namespace: Namespace, chain: list[int], names: list[int], *, begins: bool
-    ) -> None:
-        """Register a reachable chain with the policy; its last block becomes a candidate."""
-        flags, parent_row = self._rows.flags, self._rows.parent_row[chain[0]]
-        if begins or (parent_row != NO_ROW and flags[parent_row] & REACHABLE):
-            known = parent_row if parent_row != NO_ROW and flags[parent_row] & TRACKED else NO_ROW
-            for row in chain:
-                flags[row] |= TRACKED | REACHABLE
-            policy = self._retention.policy
-            policy.store(self._clock.now_ms, namespace.number, known, chain, names)
-            if not self._rows.hot[chain[-1]]:
-                flags[chain[-1]] |= CANDIDATE
-                policy.insert(chain[-1], self._rows.index[chain[-1]] + 1)
-        else:
+        namespace.rows.update(zip(keys, rows, strict=True))
+        flags, names, ends = LIVE | OVERWRITE if overwrite else LIVE, key_words(keys, 0), []
+        fill((table.flags,), rows, flags)
+        for start, end in pairwise([*_chain_starts(namespace, insert), len(keys)]):
+            chain = rows[start:end]
+            self._link_chain(chain, keys[start:end])
+            if self._link_head(namespace, chain[0], parents[start]):
+                fill((table.flags,), chain, flags | TRACKED | REACHABLE)
+                self._track_chain(namespace, chain, names[start:end])
             self._retention.refresh(chain[-1])
+            ends += chain[:: len(chain) - 1 or 1]
+        self._retention.links.arrived(namespace, ends)
+        if namespace.has_ttl:
+            for row in rows:
+                self._store.schedule_expiry(namespace, row)
+        return rows
+
+    def _link_chain(self, chain: list[int], keys: Sequence[bytes]) -> None:
+        """Make each block the only child of the previous one."""
+        if len(chain) > 1:
+            table, parents, children = self._rows, chain[:-1], chain[1:]
+            scatter(table.parent_row, children, parents)
+            scatter(table.parent, children, keys[:-1])
+            scatter(table.child, parents, children)
+            fill((table.hot,), parents, 1)
+
+    def _link_head(self, namespace: Namespace, row: int, parent: bytes) -> bool:
+        """Link a chain's head to its parent, or make it an orphan; return if it is reachable."""
+        table = self._rows
+        index = table.index[row]
+        table.parent[row] = parent = self._store.intern_parent(namespace, parent, index)
+        if not index % namespace.blocks_per_segment:
+            return True
+        parent_row = namespace.rows.get(parent)
+        if parent_row is None or table.index[parent_row] != index - 1:
+            namespace.orphans.setdefault(parent, {})[row] = None
+            return False
+        self._store.join(row, parent_row)
+        self._retention.touch(parent_row)
+        return bool(table.flags[parent_row] & REACHABLE)
+
+    def _track_chain(self, namespace: Namespace, chain: list[int], names: list[int]) -> None:
+        parent_row = self._rows.parent_row[chain[0]]
+        if parent_row != NO_ROW and not self._rows.flags[parent_row] & TRACKED:
+            parent_row = NO_ROW
+        self._retention.policy.store(self._clock.now_ms, namespace.number, parent_row, chain, names)
+
+
+def _chain_starts(namespace: Namespace, insert: InsertBatch) -> list[int]:
+    """Return the positions of the `chain_heads`."""
+    keys, parents, indexes = insert.keys, insert.parents, insert.indexes
+    first, size = indexes[0], namespace.blocks_per_segment
+    if keys[:-1] == parents[1:] and indexes == tuple(range(first, first + len(keys))):
+        return [0, *range(size - first % size, len(keys), size)]
+    heads = chain_heads(namespace, keys, parents, indexes)
+    return [at for at, is_head in enumerate(heads) if is_head]
 
 
 def chain_heads(

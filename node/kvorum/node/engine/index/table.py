@@ -1,6 +1,6 @@
 """Columnar tables that hold millions of blocks without one object per block.
 
-A row is a small integer, and a batch of rows takes one NumPy operation per column. Released rows
+A row is a small integer, and a batch of rows takes one operation per column. Released rows
 are reused, so code that keeps a row number must check that it still means the same block. A block's
 row is not reused while its `holds` count is positive.
 """
@@ -13,6 +13,8 @@ from typing import Any, ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
+
+from kvorum.core.columns import fill, scatter
 
 NO_ROW: Final = -1
 """The null row."""
@@ -47,7 +49,7 @@ COLD: Final = 256
 """The block is not in the arena."""
 HAS_COPY: Final = 512
 """The block has a copy in the cold tier."""
-DISPLACED: Final = 8_192
+DISPLACED: Final = 4_096
 """A full disk evicted the block's copy, so it is written again only after another hit."""
 NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
@@ -93,20 +95,22 @@ class ColumnTable:
         self._next = row + 1
         return row
 
-    def acquire_many(self, count: int) -> NDArray[np.int64]:
+    def acquire_many(self, count: int) -> list[int]:
         """Allocate `count` rows."""
-        rows = np.empty(count, np.int64)
-        again = min(count, len(self._spare))
-        if again:
-            rows[:again] = self._spare[-again:]
-            del self._spare[-again:]
-        fresh = count - again
-        if fresh:
-            if self._next + fresh > self._rows:
-                self._grow(self._next + fresh - self._rows)
-            rows[again:] = np.arange(self._next, self._next + fresh)
-            self._next += fresh
+        kept = max(len(self._spare) - count, 0)
+        rows = self._spare[kept:].tolist()
+        del self._spare[kept:]
+        end = self._next + count - len(rows)
+        if end > self._rows:
+            self._grow(end - self._rows)
+        rows += range(self._next, end)
+        self._next = end
         return rows
+
+    def release_many(self, rows: list[int]) -> None:
+        """Free rows."""
+        fill(self._objects, rows, None)
+        self._spare.fromlist(rows)
 
     def release(self, row: int) -> None:
         """Free a row."""
@@ -240,23 +244,14 @@ class BlockTable(ColumnTable):
         self.run[row] = NO_ROW
         return row
 
-    def open_many(
-        self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]
-    ) -> NDArray[np.int64]:
-        """Vectorised `open`; the caller sets the keys, times, flags and runs."""
+    def open_many(self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]) -> list[int]:
+        """`open` for many rows; the caller sets the keys, times, flags and runs."""
         rows = self.acquire_many(len(indexes))
-        self.all_ns_id[rows], self.all_index[rows], self.all_slot[rows] = ns_id, indexes, slots
-        for links in (self.all_parent_row, self.all_child, self.all_next, self.all_prev):
-            links[rows] = NO_ROW
-        for counts in (
-            self.all_hot,
-            self.all_pins,
-            self.all_holds,
-            self.all_readers,
-            self.all_hits,
-            self.all_leased,
-        ):
-            counts[rows] = 0
+        scatter(self.index, rows, indexes)
+        scatter(self.slot, rows, slots)
+        fill((self.ns_id,), rows, ns_id)
+        fill((self.parent_row, self.child, self.next, self.prev), rows, NO_ROW)
+        fill((self.hot, self.pins, self.holds, self.readers, self.hits, self.leased), rows, 0)
         return rows
 
     def close(self, row: int) -> None:

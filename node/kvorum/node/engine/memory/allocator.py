@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import ClassVar, Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core.columns import fill, scatter
 from kvorum.core.errors import InternalError, InvalidArgumentError
 from kvorum.node.engine.index.table import NO_ROW, ColumnTable
 
@@ -227,12 +228,22 @@ class Allocator:
         """Return whether `allocate` would find a run now."""
         return self._find(-(-size_bytes // GRANULE_BYTES)) != NO_ROW
 
+    def count_fitting(self, size_bytes: int, count_max: int) -> int:
+        """Return about how many runs of one size the holes could hold, up to `count_max`."""
+        size, count = -(-size_bytes // GRANULE_BYTES), 0
+        for hole in self.holes():
+            more = self.runs.size[hole] // size
+            count += more
+            if not more or count >= count_max:
+                break
+        return min(count, count_max)
+
     def allocate_many(self, sizes: Sequence[int]) -> list[int]:
         """Allocate runs of `sizes` granules, contiguously if possible; stop when memory ends."""
         total = sum(sizes)
         run = self._find(total)
         if run == NO_ROW:
-            if len(sizes) == 1:
+            if len(sizes) == 1 or self._find(sizes[0]) == NO_ROW:
                 return []
             half = len(sizes) // 2
             first = self.allocate_many(sizes[:half])
@@ -345,17 +356,12 @@ class Allocator:
         """Split an unlisted run into allocated runs whose `sizes` fill it exactly."""
         runs = self.runs
         above = runs.above[run]
-        rows = np.empty(len(sizes), np.int64)
-        rows[0] = run
-        rows[1:] = runs.acquire_many(len(sizes) - 1)
-        lengths = np.array(sizes, np.int64)
-        runs.all_start[rows] = runs.start[run] + np.cumsum(lengths) - lengths
-        runs.all_size[rows] = lengths
-        runs.all_below[rows[1:]] = rows[:-1]
-        runs.all_above[rows[:-1]] = rows[1:]
-        runs.all_state[rows] = LIVE
-        made: list[int] = rows.tolist()
-        runs.above[made[-1]] = above
+        made = [run, *runs.acquire_many(len(sizes) - 1)]
+        scatter(runs.start, made, accumulate(sizes[:-1], initial=runs.start[run]))
+        scatter(runs.size, made, sizes)
+        scatter(runs.below, made[1:], made[:-1])
+        scatter(runs.above, made, [*made[1:], above])
+        fill((runs.state,), made, LIVE)
         if above != NO_ROW:
             runs.below[above] = made[-1]
         return made

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
-import numpy as np
-
+from kvorum.core.columns import gather
 from kvorum.core.errors import (
     ArenaFullError,
     InternalError,
@@ -23,30 +22,18 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import Miss, SetQuota
+from kvorum.node.engine.events import SetQuota
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.cleanup import Sweeper
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
-from kvorum.node.engine.index.store import BlockStore, MissHistory
-from kvorum.node.engine.index.table import (
-    CANDIDATE,
-    HAS_COPY,
-    LIVE,
-    LOCATED,
-    NO_ROW,
-    ORPHANED,
-    OVERWRITE,
-    REACHABLE,
-    TRACKED,
-    BlockTable,
-)
+from kvorum.node.engine.index.store import BlockStore
+from kvorum.node.engine.index.table import HAS_COPY, NO_ROW, ORPHANED, BlockTable
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.memory.compaction import Compactor
 from kvorum.node.engine.settings import COPY_INDEX_BYTES, EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
 _SKIPPED_MAX: Final = 8
-_PLAIN: Final = LIVE | CANDIDATE | TRACKED | REACHABLE
 _RECLAIM_STEP: Final = 64
 # About one millisecond of evictions, and of copying.
 _STEP_BLOCKS: Final = 64
@@ -150,72 +137,6 @@ def copied_first(
             yield one
 
 
-class RunReuse:
-    """Eviction fast path that hands the victim's run directly to the new part.
-
-    A full cache mostly replaces blocks with blocks of the same size. Skipping free, merge, search
-    and split, with the drop inlined, halves the cost.
-    """
-
-    def __init__(
-        self, context: EngineContext, retention: Retention, history: MissHistory, store: BlockStore
-    ) -> None:
-        self._rows = context.rows
-        self._parts = context.parts
-        self._namespaces = context.namespaces
-        self._counters = context.counters
-        self._adaptive_ttl = context.adaptive_ttl
-        self._retention = retention
-        self._history = history
-        self._store = store
-
-    def take(self, row: int, size: int) -> int:
-        """Evict a block and return its run, still allocated.
-
-        Returns `NO_ROW`, without side effects, unless the block is a leaf with one run of `size`
-        granules and no cold copy.
-        """
-        rows, runs = self._rows, self._parts.runs
-        flags, run = rows.flags[row], rows.run[row]
-        if (
-            flags & ~(OVERWRITE | LOCATED) != _PLAIN
-            or runs.size[run] != size
-            or runs.next[run] != NO_ROW
-        ):
-            return NO_ROW
-        if rows.child[row] != NO_ROW or rows.holds[row]:
-            return NO_ROW
-        namespace, store = self._namespaces.numbered(rows.ns_id[row]), self._store
-        if namespace.deleted:
-            return NO_ROW
-        self._parts.allocator.bump_generation(run)
-        key, parent_row = rows.key[row], rows.parent_row[row]
-        del namespace.rows[key]
-        policy = self._retention.policy
-        policy.remove(row)
-        policy.drop(row)
-        rows.flags[row] = flags & ~_PLAIN
-        if namespace.has_ttl:
-            store.expiry.discard(row)
-            self._adaptive_ttl.end(row, 0, is_over=False)
-        self._counters.evicted_blocks += 1
-        self._counters.evicted_bytes += size * GRANULE_BYTES
-        namespace.used_bytes -= size * GRANULE_BYTES
-        namespace.sums.remove(key, rows.slot[row], rows.group[row])
-        store.blocks -= 1
-        store.index_bytes -= self._parts.cost_of(run)
-        if runs.crcs or runs.packed:
-            runs.strip(run)
-        self._history.record(namespace, key, Miss.EVICTED)
-        if parent_row != NO_ROW:
-            rows.unlink(row)
-            rows.hot[parent_row] -= 1
-        rows.close(row)
-        if parent_row != NO_ROW:
-            self._retention.refresh(parent_row)
-        return run
-
-
 class Reservations:
     """Reserves and releases arena runs for parts being written.
 
@@ -233,7 +154,6 @@ class Reservations:
         retention: Retention,
         store: BlockStore,
         sweeper: Sweeper,
-        run_reuse: RunReuse,
     ) -> None:
         self._settings = settings
         self._parts = context.parts
@@ -243,7 +163,6 @@ class Reservations:
         self._retention = retention
         self._store = store
         self._sweeper = sweeper
-        self._run_reuse = run_reuse
         self._compactor = Compactor(context, retention)
         self._stamp = 0
         self._evicted = 0
@@ -269,7 +188,7 @@ class Reservations:
             QuotaError: the namespace or tenant is at its quota and has nothing evictable.
             ArenaFullError: eviction cannot free enough memory.
         """
-        need = granule_bytes(sum(frame_sizes))
+        need = self._parts.shapes[frame_sizes].granules * GRANULE_BYTES
         while True:
             try:
                 return self.stage_optional(namespace, frame_sizes, checksums, codec)
@@ -287,14 +206,14 @@ class Reservations:
         self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int
     ) -> int:
         """Like `stage`, but evict only candidates, and do not count a lack of room as a refusal."""
-        need = granule_bytes(sum(frame_sizes))
-        index_cost = self._parts.cost(frame_sizes)
+        _, _, granules, index_cost = self._parts.shapes[frame_sizes]
+        need = granules * GRANULE_BYTES
         run = self._spare_run(namespace, need, index_cost)
         if run is None:
             self._check_staged(need)
             self._evict_for_quota(namespace, need)
             self._evict_for_index(index_cost)
-            run = self._evict_for_run(need)
+            (run,) = self._evict_for_runs(need, 1)
         self._parts.describe(run, frame_sizes, checksums, codec)
         self.staged_bytes += need
         self.index_bytes += index_cost
@@ -309,10 +228,7 @@ class Reservations:
         codecs: Sequence[int],
     ) -> list[int | KvorumError]:
         """Reserve runs for many parts; return a run or an error for each."""
-        shapes = {one: -(-sum(one) // GRANULE_BYTES) for one in set(frames)}
-        costs = {one: self._parts.cost(one) for one in shapes}
-        sizes = list(map(shapes.__getitem__, frames))
-        runs = self._stage_all(namespace, sizes, sum(map(costs.__getitem__, frames)))
+        runs = self._stage_all(namespace, frames) if len(frames) > 1 else None
         if runs is not None:
             self._parts.describe_many(runs, frames, checksums, codecs)
             return list(runs)
@@ -325,60 +241,45 @@ class Reservations:
         return staged
 
     def _stage_all(
-        self, namespace: Namespace, sizes: list[int], index_cost: int
+        self, namespace: Namespace, frames: Sequence[tuple[int, ...]]
     ) -> list[int] | None:
         """Reserve runs for all parts at once, or return None if any limit is reached."""
-        need = sum(sizes) * GRANULE_BYTES
+        _, _, sizes, costs = zip(*map(self._parts.shapes.__getitem__, frames), strict=True)
+        need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:
             return None
-        if not all(quota.has_room(need) for quota in self.quotas.of(namespace)):
-            return None
+        for quota in self.quotas.of(namespace):
+            if not quota.has_room(need):
+                return None
         try:
-            self._evict_for_index(index_cost)
+            if self.index_bytes_total + index_cost > self._settings.index_bytes_max:
+                self._evict_for_index(index_cost)
             runs = self._runs_for_all(sizes)
-        except OverloadedError:
+        except KvorumError:
             return None  # the per-part path reports the error
-        if runs is not None:
-            if min(sizes) == max(sizes):
-                # Eviction frees a prompt from its end. In ascending order, adjacent runs are
-                # received and sent as one range.
-                runs.sort(key=self._parts.runs.start.__getitem__)
-            self.staged_bytes += need
-            self.index_bytes += index_cost
-            namespace.staged_bytes += need
+        if sizes.count(sizes[0]) == len(sizes):
+            # Eviction frees a prompt from its end. In ascending order, adjacent runs are received
+            # and sent as one range.
+            runs.sort(key=self._parts.runs.start.__getitem__)
+        self.staged_bytes += need
+        self.index_bytes += index_cost
+        namespace.staged_bytes += need
         return runs
 
-    def _runs_for_all(self, sizes: list[int]) -> list[int] | None:
-        """Allocate a run of each size in granules, evicting as needed; None unless all fit."""
+    def _runs_for_all(self, sizes: Sequence[int]) -> list[int]:
+        """Allocate a run of each size in granules, evicting as needed; raise unless all fit."""
         runs = self._allocator.allocate_many(sizes)
-        victims = self._victims(None) if len(runs) < len(sizes) else iter(())
         try:
-            while len(runs) < len(sizes):
-                lacking = sum(sizes[len(runs) :]) * GRANULE_BYTES
-                before = self._allocator.free_bytes
-                while self._allocator.free_bytes - before < lacking:
-                    if self._sweeper.reclaim(_RECLAIM_STEP):
-                        continue
-                    victim, size = next(victims), sizes[len(runs)]
-                    run = self._reuse_run(victim, size)
-                    if run == NO_ROW:
-                        self._evict(victim)
-                    else:
-                        runs.append(run)
-                        lacking -= size * GRANULE_BYTES
-                if len(runs) == len(sizes):
-                    break
-                more = self._allocator.allocate_many(sizes[len(runs) :])
-                if not more:
-                    break
-                runs += more
-        except (StopIteration, OverloadedError):
-            pass  # the per-part path reports the error
-        if len(runs) == len(sizes):
-            return runs
-        for run in runs:
-            self._allocator.free(run)
-        return None
+            while wanted := sizes[len(runs) :]:
+                count = len(wanted) if wanted.count(wanted[0]) == len(wanted) else 1
+                runs += self._evict_for_runs(wanted[0] * GRANULE_BYTES, count)
+                if len(runs) < len(sizes):
+                    runs += self._allocator.allocate_many(sizes[len(runs) :])
+        except KvorumError:
+            for run in runs:
+                self._allocator.free(run)
+            raise
+        return runs
 
     def evict_ahead(self, sizes: Sequence[int], done: int) -> int | None:
         """Evict or compact one step ahead of a write of parts with `sizes`; see `EvictAhead`."""
@@ -388,21 +289,29 @@ class Reservations:
             return None
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
-        step_bytes = _STEP_BLOCKS * max(allocator.used_bytes // blocks, GRANULE_BYTES)
+        block_bytes = max(allocator.used_bytes // blocks, GRANULE_BYTES)
+        step_bytes, largest = _STEP_BLOCKS * block_bytes, granule_bytes(max(sizes))
+        # Parts that are larger than their victims need compaction, which is slow for many bytes.
+        needs_holes = need > 2 * _STEP_BYTES and largest > block_bytes
 
         def is_ready() -> bool:
             """Whether the write can do the rest within one step."""
-            if len(sizes) > 1:
-                return need - allocator.free_bytes <= step_bytes
-            return need <= min(step_bytes, _STEP_BYTES) or allocator.fits(need)
+            if len(sizes) == 1:
+                return need <= min(step_bytes, _STEP_BYTES) or allocator.fits(need)
+            if needs_holes:
+                return need - largest * allocator.count_fitting(largest, len(sizes)) <= _STEP_BYTES
+            return need - allocator.free_bytes <= step_bytes
 
         if is_ready():
             return None
         if self._sweeper.reclaim(_RECLAIM_STEP):
             return done
-        hole = self._compactor.choose(need, self._copy_limit(need, done))
+        hole_bytes = need
+        if needs_holes:  # room for one more part
+            hole_bytes = min(need, (allocator.largest_free_bytes // largest + 1) * largest)
+        hole = self._compactor.choose(hole_bytes, self._copy_limit(need, done))
         if hole != NO_ROW:
-            step = self._compactor.grow(hole, need, _STEP_BYTES, _STEP_BLOCKS)
+            step = self._compactor.grow(hole, hole_bytes, _STEP_BYTES, _STEP_BLOCKS)
         else:
             step = self._evict_step(need - done if done < need else need // 4, is_ready)
         return done + step if step and not is_ready() else None
@@ -419,14 +328,12 @@ class Reservations:
                     break
         return freed
 
-    def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> int:
-        """Vectorised `unstage`; return the index memory of the runs."""
-        need = int(self._parts.runs.all_size[np.array(runs)].sum()) * GRANULE_BYTES
+    def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> None:
+        """`unstage` for many runs."""
+        need = sum(gather(self._parts.runs.size, runs)) * GRANULE_BYTES
         self.staged_bytes -= need
-        index_cost = self._parts.cost_of_many(runs)
-        self.index_bytes -= index_cost
+        self.index_bytes -= self._parts.cost_of_many(runs)
         namespace.staged_bytes -= need
-        return index_cost
 
     def check_new_group(self) -> None:
         """Keep an eighth of `staged_bytes_max` for parts that complete a block.
@@ -520,14 +427,15 @@ class Reservations:
             hint="raise the node setting `index_max`",
         )
 
-    def _evict_for_run(self, need: int) -> int:
+    def _evict_for_runs(self, need: int, count_max: int) -> list[int]:
+        """Return at least one run of `need` bytes, and more if the same eviction yields them."""
         run = self._allocator.allocate(need)
         while run is None and self._sweeper.reclaim(_RECLAIM_STEP):
             run = self._allocator.allocate(need)
         if run is not None:
-            return run
-        if self._may_fit(need) and (run := self._evict_and_compact(need)) is not None:
-            return run
+            return [run]
+        if self._may_fit(need) and (runs := self._evict_and_compact(need, count_max)):
+            return runs
         raise ArenaFullError(
             f"cannot allocate {need} bytes: all blocks are pinned, leased, in use, "
             "or earlier blocks of the same prompt",
@@ -542,7 +450,7 @@ class Reservations:
         unevictable = self._retention.pinned_bytes + self.staged_bytes + self._store.draining_bytes
         return self._settings.capacity_bytes - unevictable >= need
 
-    def _evict_and_compact(self, need: int) -> int | None:
+    def _evict_and_compact(self, need: int, count_max: int) -> list[int]:
         """Evict in policy order until `need` bytes are free, and join them into one run.
 
         If that would copy too much, more is evicted: holes merge, and the copy limit rises.
@@ -550,9 +458,8 @@ class Reservations:
         allocator = self._allocator
         freed = retry_at = 0
         for victim in self._victims(None):
-            run = self._reuse_run(victim, need // GRANULE_BYTES)
-            if run != NO_ROW:
-                return run
+            if recycled := self._recycle(victim, need // GRANULE_BYTES, count_max):
+                return recycled
             freed += self._store.arena_bytes(victim)
             self._evict(victim)
             limit = self._copy_limit(need, freed)
@@ -560,9 +467,10 @@ class Reservations:
                 self._compact(need, limit)
                 retry_at = freed + need // 4
             if allocator.fits(need):
-                return allocator.allocate(need)
-        self._compact(need, _EVICT_AHEAD_FACTOR * need)
-        return allocator.allocate(need)
+                break
+        else:
+            self._compact(need, _EVICT_AHEAD_FACTOR * need)
+        return allocator.allocate_many([need // GRANULE_BYTES])
 
     def _copy_limit(self, need: int, freed: int) -> int:
         """Return how many bytes a part may copy after it has evicted `freed` bytes."""
@@ -582,12 +490,13 @@ class Reservations:
             return copied_first(self._retention, self._store.rows, namespace)
         return self._retention.victims(namespace)
 
-    def _reuse_run(self, victim: int, size: int) -> int:
-        """Evict `victim` and return its run if the size matches, else `NO_ROW`."""
+    def _recycle(self, victim: int, size: int, count_max: int) -> list[int]:
+        """See `BlockStore.recycle`."""
         self._check_evictions(victim)
-        run = self._run_reuse.take(victim, size)
-        self._evicted += run != NO_ROW
-        return run
+        count_max = min(count_max, self._settings.evictions_max - self._evicted)
+        runs = self._store.recycle(victim, size, count_max)
+        self._evicted += len(runs)
+        return runs
 
     def _evict(self, victim: int) -> None:
         self._check_evictions(victim)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+from unittest import mock
+
 import pytest
 
 from kvorum.node.engine import Engine, EngineSettings
@@ -12,12 +15,15 @@ from kvorum.node.engine.events import (
     EvictAhead,
     Miss,
     NamespaceId,
+    Pin,
+    SetCold,
     WriteItem,
     WriteSpan,
 )
+from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
-from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of
-from tests.unit.node.engine.steps import define, lookup
+from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
+from tests.unit.node.engine.steps import define, lookup, put
 
 SPACE = NamespaceId("t", "chat")
 DIGEST = fingerprint().digest()
@@ -81,3 +87,78 @@ def test_evict_ahead_evicts_nothing_for_present_small_or_oversized_blocks() -> N
         assert engine.handle(EvictAhead(SPACE, requested, 0), 1)[0] is None
     assert engine.handle(EvictAhead(NamespaceId("t", "none"), here, 0), 1)[0] is None
     assert engine.status().counters["evicted_blocks"] == 0
+
+
+def with_prompts(*prompts: str) -> Engine:
+    """Return an engine whose arena the prompts fill; the first is the next victim."""
+    pages = len({word for prompt in prompts for word in words(prompt)})
+    engine = Engine(
+        EngineSettings(
+            capacity_bytes=pages * PAGE,
+            staged_bytes_max=pages * PAGE,
+            pinned_bytes_max=pages * PAGE,
+            eviction="prefix-lru",
+        )
+    )
+    define(engine, "chat")
+    for prompt in prompts:
+        store(engine, [item(word) for word in words(prompt)])
+    return engine
+
+
+def resident(engine: Engine, prompt: str) -> int:
+    blocks = blocks_of(engine, SPACE)
+    return sum(key in blocks and not blocks[key].cold for key in map(key_of, words(prompt)))
+
+
+@pytest.mark.parametrize("has_copies", [False, True])
+@pytest.mark.parametrize("count", [2, 4])
+def test_blocks_that_were_used_together_are_evicted_in_one_step(
+    count: int, has_copies: bool
+) -> None:
+    engine = with_prompts("aaaa", "bbbb")
+    groups = [block.group for block in blocks_of(engine, SPACE).values()][:4]
+    for handle, (word, group) in enumerate(zip(words("aaaa"), groups, strict=True), 1):
+        if has_copies:
+            assert engine.handle(SetCold(SPACE, key_of(word), group, handle), 1)[0]
+    blocks = engine._state.store
+    with mock.patch.object(blocks, "recycle", wraps=blocks.recycle) as recycle:
+        store(engine, [item(word) for word in words("c" * count)])
+    assert recycle.call_count == 1
+    assert [resident(engine, letter * 4) for letter in "abc"] == [4 - count, 4, count]
+    assert lookup(engine, "chat", "aaaa").present == (4 if has_copies else 4 - count)
+
+
+@pytest.mark.parametrize("reason", ["used", "pinned", "shared"])
+def test_a_prefix_with_its_own_use_is_not_evicted_with_its_descendants(reason: str) -> None:
+    engine = with_prompts("aaaa", "bbbb", *(["aac"] if reason == "shared" else []))
+    if reason == "used":
+        lookup(engine, "chat", "aa")
+    if reason == "pinned":
+        engine.handle(Pin(SPACE, DIGEST, (key_of("aa"),), True), 1)
+    store(engine, [item(word) for word in words("dddd")])
+    assert [resident(engine, letter * 4) for letter in "abd"] == [2, 2, 4]
+
+
+def test_a_window_of_large_parts_is_compacted_in_bounded_steps() -> None:
+    """Goal: small victims leave scattered holes, and no event moves many parts' worth of bytes."""
+    small, large = 64, 1_280  # pages
+    count = 24 * large // small
+    engine = Engine(EngineSettings(capacity_bytes=count * small * PAGE, eviction="prefix-lru"))
+    define(engine, "chat")
+    names = [chr(0x100 + number) for number in range(count)]
+    for name in names:
+        put(engine, "chat", name, pages=small)
+    for name in names[::2]:
+        lookup(engine, "chat", name)
+    moved, freed = [0], 0
+    while freed is not None:
+        requested = [(key_of(word), large * PAGE) for word in words("aaaaaa")]
+        freed, _ = engine.handle(EvictAhead(SPACE, requested, freed), 1)
+        moved.append(engine.status().counters["compacted_bytes"])
+    answers = store(engine, [item(word, frame_sizes=(large * PAGE,)) for word in words("aaaaaa")])
+    moved.append(engine.status().counters["compacted_bytes"])
+    assert all(isinstance(answer, WriteSpan) for answer in answers)
+    assert moved[-1] > 2 * large * PAGE
+    assert max(after - before for before, after in pairwise(moved)) <= large * PAGE
+    assert engine.status().counters["evicted_bytes"] <= 7 * large * PAGE

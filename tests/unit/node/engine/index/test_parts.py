@@ -135,7 +135,7 @@ def test_reused_run_keeps_no_metadata_of_the_previous_part() -> None:
     Method: parts with and without shared shapes, of one frame and of many, follow one another.
     """
     parts = PartTable(Allocator(PAGE))
-    parts.shapes.number((1,) * 65_530)  # from now on, only the smallest shapes are shared
+    assert parts.shapes[(1,) * 65_530].number  # from now on, only the smallest shapes are shared
     kinds = [((4,), (1,)), (tuple(range(1, 9)), tuple(range(8))), ((3, 1), (5, 6)), ((9,), (7,))]
     for turn, (frames, checksums) in enumerate(kinds * 3):
         run = parts.allocator.allocate(sum(frames))
