@@ -105,10 +105,9 @@ _UnfrozenHit: Final = make_dataclass(
 )
 
 
-def new_hit(  # noqa: PLR0913, PLR0917  # positional for speed
+def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     tokens: int,
     blocks: tuple[LocatedBlock, ...],
-    reason: MissReason | None,
     lease_until: float | None,
     namespace: str,
     fingerprint_digest: bytes,
@@ -116,7 +115,7 @@ def new_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     transports: tuple[str, ...],
     located: ShmLocations | None,
 ) -> Hit:
-    """Build an eventual-tier `Hit`.
+    """Build an eventual-tier `Hit` in which every block was found.
 
     A frozen dataclass takes 2 us to initialize, as long as sending the request. So this fills an
     unfrozen twin and then changes its class.
@@ -124,7 +123,7 @@ def new_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     draft: Any = _UnfrozenHit(
         tokens,
         blocks,
-        reason,
+        None,
         lease_until,
         namespace,
         fingerprint_digest,

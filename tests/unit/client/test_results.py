@@ -17,7 +17,7 @@ from kvorum.client.results import (
     StoredBlock,
     StoreOutcome,
     StoreResult,
-    new_hit,
+    full_hit,
 )
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import ArenaFullError, ErrorCode, QuotaError
@@ -47,10 +47,10 @@ def test_hit_can_be_pickled() -> None:
     assert not Hit(0)
 
 
-def test_new_hit_equals_a_normally_constructed_hit() -> None:
+def test_full_hit_equals_a_normally_constructed_hit() -> None:
     """Goal: it is equal in every field, frozen and picklable."""
     leases = (NodeLease("n-a-0", 1, 2, 3),)
-    made = new_hit(16, (located(0),), None, 5.0, "n", b"d", leases, ("shm",), None)
+    made = full_hit(16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None)
     hit = Hit(16, (located(0),), None, 5.0, "n", b"d", leases, ("shm",))
     assert type(made) is Hit
     assert (made, hash(made), repr(made)) == (hit, hash(hit), repr(hit))

@@ -26,7 +26,7 @@ from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge
-from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease, new_hit
+from kvorum.client.results import FetchOutcome, Hit, LocatedBlock, NodeLease
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker, NodeHealth
@@ -828,7 +828,7 @@ class LookupPlan:
         blocks, holders = merge.found(), merge.holders()
         leases = [one for node, one in self._leases.items() if node in holders]
         ends = [sent_at + lease.duration_ms / 1000 for sent_at, lease in leases]
-        hit = new_hit(
+        hit = Hit(
             len(blocks) * chain.block_tokens,
             blocks,
             merge.reason(),
@@ -837,7 +837,7 @@ class LookupPlan:
             meta.fingerprint_digest,
             tuple([lease for _, lease in leases]),
             tuple(self._transports),
-            located if located is not None and len(located) == len(blocks) else None,
+            located=located if located is not None and len(located) == len(blocks) else None,
         )
         if not meta.strong or chain.independent:
             return hit

@@ -13,7 +13,7 @@ from kvorum.client.ops.planner import (
     LookupRequests,
 )
 from kvorum.client.ops.prefix import locate_blocks
-from kvorum.client.results import Hit, new_hit
+from kvorum.client.results import Hit, full_hit
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.errors import DeadlineError, KvorumError
@@ -59,10 +59,9 @@ class BlockingLookups:
         node = replicas[0].name
         blocks = locate_blocks(keys, states, 0, slot, (node,), meta.block_shape)
         if len(blocks) == len(keys):
-            return new_hit(
+            return full_hit(
                 len(keys) * chain.block_tokens,
                 blocks,
-                None,
                 None if lease is None else sent_at + lease.duration_ms / 1000,
                 meta.namespace,
                 meta.fingerprint_digest,
