@@ -103,9 +103,10 @@ class FrameSums(_Base):
             ChecksumError: a checksum differs, or bytes followed the last frame.
         """
         fresh = _unpack(self.packed[4 * self._verified :])
-        for index, actual in enumerate(fresh, self._verified):
-            if actual != expected[index]:
-                raise _mismatch(index, expected, actual)
+        if fresh != list(expected[self._verified : self._verified + len(fresh)]):
+            for index, actual in enumerate(fresh, self._verified):
+                if actual != expected[index]:
+                    raise _mismatch(index, expected, actual)
         self._verified += len(fresh)
         if self.remaining < 0:
             raise ChecksumError(

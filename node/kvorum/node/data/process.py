@@ -43,6 +43,7 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     PersistTombstone,
+    Replicate,
     ReplicateTombstone,
     SetEviction,
     SetSampledSlots,
@@ -95,6 +96,7 @@ _SWITCH_TICK_S: Final = 0.002
 SYNC_TIMEOUT_S: Final = 2.0
 """Timeout for making a delete durable."""
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
+_LOCAL_EFFECTS: Final = (DropCold, PersistTombstone, ReadAhead)
 
 
 class DataProcess:
@@ -323,10 +325,6 @@ class DataProcess:
         found = self._driver.snapshot(request.namespace, request.key)
         if found is not Miss.OFFLOADED or self._tiers is None or not request.promote:
             return found
-        if request.pulled_bytes_min is not None:
-            cold = self._driver.engine.describe(request.namespace, request.key)
-            if cold and sum(one.size for one in cold.extents) >= request.pulled_bytes_min:
-                return cold
         return self._snapshot_of_cold(self._tiers, request)
 
     async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
@@ -424,17 +422,17 @@ class DataProcess:
         return _after(self._sync_deletes(), gone)
 
     def _apply_effect(self, effect: Effect) -> None:
-        self._invalidations.apply_effect(effect)
-        if self._tiers is not None:
-            self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
-        if isinstance(effect, _TOMBSTONES):
-            self._log_tombstone(effect)
-            if isinstance(effect, PersistTombstone):
-                return
-        if isinstance(effect, DropCold | ReadAhead):
-            if self._tiers is None:
+        is_new_block = type(effect) is Replicate and not effect.overwrite
+        if not is_new_block:
+            self._invalidations.apply_effect(effect)
+            if self._tiers is not None:
+                self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
+            if isinstance(effect, _TOMBSTONES):
+                self._log_tombstone(effect)
+        if isinstance(effect, _LOCAL_EFFECTS):
+            if self._tiers is None and not isinstance(effect, PersistTombstone):
                 raise InternalError(f"received {type(effect).__name__} without a cold tier")
-        elif self._ipc is not None and self._has_peers:
+        elif self._has_peers and self._ipc is not None:
             self._ipc.push(effect)  # earlier effects come only from the cold restore
 
     def _log_tombstone(self, effect: ReplicateTombstone | PersistTombstone) -> None:

@@ -8,25 +8,29 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import groupby
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
+from kvorum.client.transport.bulk.stripes import windows_of
+from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortReplica,
-    BeginReplica,
-    CommitReplica,
+    EvictAhead,
     Miss,
     Outcome,
     ReplicaBlock,
     ReplicaGrant,
 )
+from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
 from kvorum.node.ipc.messages import PullReplicas
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
@@ -35,6 +39,9 @@ _Result: TypeAlias = "Outcome | Miss | KvorumError"
 
 _ARENA_SHARES: Final = 4
 """Blocks in flight from one peer reserve at most one such share of the arena."""
+_WINDOWS_MIN: Final = 2
+"""A share is reserved in at least so many windows, and exceeded by less than one."""
+_SIZE: Final = attrgetter("size")
 _MISSES: Final = {bytes((miss,)): miss for miss in Miss}
 
 
@@ -83,14 +90,18 @@ class ReplicaPuller:
     async def _pull(self, request: PullReplicas, discarded: set[int]) -> tuple[_Result, ...]:
         timeouts = Timeouts(time.monotonic() + PULL_S_MAX, STALL_S, slice_s=LONG_SLICE_S)
         results = dict[int, _Result]()
-        blocks = enumerate(request.blocks)
-        while len(results) < len(request.blocks):
+        block_sizes = [sum(map(sum, block.frame_sizes)) for block in request.blocks]
+        bytes_max = min(limits.BULK_WINDOW_BYTES_MAX, self._round_bytes // _WINDOWS_MIN)
+        windows = deque(windows_of(block_sizes, bytes_max))
+        while windows:
             targets, arrived = list[_Target](), dict[int, Miss | None]()
             try:
-                await self._reserve(blocks, targets, results)
+                while windows and sum(map(_SIZE, targets)) < self._round_bytes:
+                    window = windows.popleft()
+                    targets += await self._reserve(request.blocks, block_sizes, window, results)
                 if targets:
                     read = _Read(self._driver, targets, arrived, timeouts)
-                    sizes = [target.size for target in targets]
+                    sizes = list(map(_SIZE, targets))
                     await self._peers.read(request.source, sizes, read.move, timeouts)
             finally:
                 stale = [one.position for one in targets if one.block.slot in discarded]
@@ -100,36 +111,42 @@ class ReplicaPuller:
 
     async def _reserve(
         self,
-        blocks: Iterator[tuple[int, ReplicaBlock]],
-        targets: list[_Target],
+        all_blocks: Sequence[ReplicaBlock],
+        sizes: Sequence[int],
+        window: slice,
         results: dict[int, _Result],
-    ) -> None:
-        """Take the next blocks, up to a share of the arena, and reserve memory for the new ones."""
-        reserved = 0
-        for position, block in blocks:
-            reply = self._driver.apply(BeginReplica(block))
+    ) -> list[_Target]:
+        """Reserve memory for the new blocks of a window, and add the others to `results`."""
+        blocks = all_blocks[window]
+        parts = [(block.key, size) for block in blocks for size in map(sum, block.frame_sizes)]
+        freed: int | None = 0
+        while freed is not None:
+            await asyncio.sleep(0)  # evictions take time
+            freed = self._driver.apply(EvictAhead(blocks[-1].namespace, parts, freed))
+        targets = []
+        for position, reply in enumerate(self._driver.apply(BeginReplicas(blocks)), window.start):
             if isinstance(reply, ReplicaGrant):
-                targets.append(_Target(position, block, reply, sum(map(sum, block.frame_sizes))))
-                reserved += targets[-1].size
+                targets.append(_Target(position, all_blocks[position], reply, sizes[position]))
             else:
                 results[position] = reply
-            if reserved >= self._round_bytes:
-                return
-            await asyncio.sleep(0)  # evictions take time
+        return targets
 
     def _finish(
         self, targets: Sequence[_Target], arrived: dict[int, Miss | None]
     ) -> dict[int, _Result]:
         """Commit the blocks that arrived intact, and release the memory of the others."""
         results: dict[int, _Result] = {}
+        intact: dict[int, int] = {}  # grants by position
         for position, block, grant, _ in targets:
             miss = arrived.get(position, Miss.TIMEOUT)
             if miss is None:
                 self._before_commit(block)
-                results[position] = self._driver.apply(CommitReplica(grant.id))
+                intact[position] = grant.id
             else:
                 self._driver.apply(AbortReplica(grant.id))
                 results[position] = miss
+        outcomes = self._driver.apply(CommitReplicas(list(intact.values())))
+        results.update(zip(intact, outcomes, strict=True))
         return results
 
 
@@ -162,7 +179,7 @@ class _Read(NamedTuple):
             message = f"{conn.node} sent {header.payload_bytes} bytes for a block of {target.size}"
             conn.fail(ChecksumError(message, field="header.payload_bytes"))
         if miss is None:
-            sums = FrameSums([size for sizes in target.block.frame_sizes for size in sizes])
+            sums = FrameSums(chain.from_iterable(target.block.frame_sizes))
             conn.fill(list(map(self.driver.view, target.grant.extents)), self.timeouts, sums)
-            sums.verify([crc for part in target.block.frame_crc32c for crc in part])
+            sums.verify(list(chain.from_iterable(target.block.frame_crc32c)))
         return miss

@@ -26,7 +26,12 @@ from kvorum.node.engine.events import (
     SetHotSlots,
     Snapshot,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.blocks import (
+    BeginReplicas,
+    CommitReplicas,
+    DescribeReplicas,
+    DropOverwritten,
+)
 from kvorum.node.engine.events.cluster import (
     GetReadLoad,
     Invalidate,
@@ -202,11 +207,6 @@ class Engine:
         self._clock.advance(now_ms)
         return self._reads.snapshot(namespace, key)
 
-    def describe(self, namespace: NamespaceId, key: bytes) -> Snapshot | None:
-        """Return a block's `Snapshot` with grant 0 and no readable bytes; None if it is absent."""
-        self.catch_up()
-        return self._reads.describe(namespace, key)
-
     def namespace(self, name: NamespaceId) -> NamespaceRecord | None:
         """Return the latest record of a namespace, its tombstone if it was deleted."""
         return self._state.namespaces.record(name)
@@ -269,6 +269,9 @@ class Engine:
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,
+            BeginReplicas: self._replicas.begin_many,
+            CommitReplicas: self._replicas.commit_many,
+            DescribeReplicas: self._replicas.describe,
             DropOverwritten: self._replicas.drop_overwritten,
             events.Pin: admin.pin,
             events.ListPins: pins.page,

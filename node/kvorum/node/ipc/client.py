@@ -374,7 +374,10 @@ class RemoteDriver(asyncio.Protocol):
             self._fail(identity, ERROR.decode(body))
         else:
             value = CODECS[MessageKind(kind)].decode(body)
-            if kind == MessageKind.NAMESPACE:
+            if kind == MessageKind.REPLICATE:
+                for effect in value:
+                    self.on_effect(effect)
+            elif kind == MessageKind.NAMESPACE:
                 self._set_record(value)
             elif kind == MessageKind.LOST:
                 self.on_lost(value)

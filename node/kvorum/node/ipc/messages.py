@@ -23,7 +23,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
     Snapshot,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import mirror_messages as edge
@@ -65,14 +65,12 @@ class GetOneSided(Event[OneSidedAccess | None]):
 class TakeSnapshot(Event[Snapshot | Miss]):
     """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set.
 
-    A cold block of at least `pulled_bytes_min` is only described, because the peer's pull reads it.
     With `for_peer`, a cold block goes to a read buffer instead of the arena.
     """
 
     namespace: NamespaceId
     key: bytes
     promote: bool = True
-    pulled_bytes_min: int | None = None
     for_peer: bool = False
 
 
@@ -200,6 +198,7 @@ class MessageKind(enum.IntEnum):
     REPLY = 0
     ERROR = 1
     REPLICATE = 2
+    """Consecutive `Replicate` effects."""
     TOMBSTONE = 3
     LOST = 4
     """The number of earlier effects that were dropped."""
@@ -216,7 +215,7 @@ class MessageKind(enum.IntEnum):
 
 
 CODECS: Final = {
-    MessageKind.REPLICATE: Codec(Replicate),
+    MessageKind.REPLICATE: Codec(list[Replicate]),
     MessageKind.TOMBSTONE: Codec(ReplicateTombstone),
     MessageKind.REFETCH: Codec(Refetch),
     MessageKind.SEGMENT_EVICTED: Codec(SegmentEvicted),
@@ -255,6 +254,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     edge.ServedAtEdge,
     Invalidate,
     DropOverwritten,
+    DescribeReplicas,
     GetReadLoad,
     edge.SetLease,
     edge.ListUsed,

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from itertools import groupby
 from typing import Any, Final, TypeAlias, cast
 
 from kvorum.core.errors import InternalError, KvorumError
@@ -107,7 +108,7 @@ class IpcServer(asyncio.Protocol):
             self._waiting.popleft()
             self.lost += 1
             self._lost_unreported += 1
-        self._waiting.append(_packed(effect))
+        self._waiting.append(_packed([effect]))
 
     def hand(self, told: ForwardedPut | CallInput | int) -> None:
         """Forward a strong-tier write, an event of a call, or the id of a closed staging buffer."""
@@ -217,10 +218,13 @@ class IpcServer(asyncio.Protocol):
     def _flush(self) -> None:
         out, self._out = self._out, []
         if out and self._transport is not None:
-            packed = [one if isinstance(one, bytes) else _packed(one) for one in out]
-            self._transport.write(b"".join(packed))
+            self._transport.write(b"".join([_packed(list(run)) for _, run in groupby(out, type)]))
 
 
-def _packed(effect: _SentEffect) -> bytes:
-    kind = _KINDS[type(effect)]
-    return frame(kind, 0, CODECS[kind].encode(effect))
+def _packed(messages: list[Any]) -> bytes:
+    """Return the frames of effects of one type, or join frames."""
+    if isinstance(messages[0], bytes):
+        return b"".join(messages)
+    kind = _KINDS[type(messages[0])]
+    values = [messages] if kind is MessageKind.REPLICATE else messages
+    return b"".join([frame(kind, 0, CODECS[kind].encode(value)) for value in values])

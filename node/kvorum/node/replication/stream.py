@@ -16,7 +16,7 @@ import asyncio
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
@@ -39,11 +39,12 @@ from kvorum.node.engine.events import (
     EndRead,
     Miss,
     NamespaceId,
+    ReplicaBlock,
     Replicate,
     ReplicateTombstone,
     Snapshot,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.replication_queue import Queued, QueueEntry, ReplicationQueue
 from kvorum.node.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.ipc.messages import TakeSnapshot
@@ -140,23 +141,22 @@ class ReplicationEncoder:
         self._traffic = traffic
         self._frame = FramePacker(replication_pb2.ReplicateRequest())
         self._reading: set[int] = set()
-        self._opened: dict[int, Snapshot | Miss] = {}
+        self._opened: dict[int, Snapshot | ReplicaBlock | Miss] = {}
         self._coded: dict[int, Coded] = {}
         self._packed: list[int] = []
 
     async def open(self, entries: Sequence[QueueEntry]) -> None:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
-        pulled_min = PULLED_BYTES_MIN if self.may_pull and self.compressor is None else None
-        events = [
-            TakeSnapshot(effect.namespace, effect.key, pulled_bytes_min=pulled_min, for_peer=True)
-            for effect in effects.values()
-        ]
+        if self.may_pull and self.compressor is None:
+            large = [at for at, one in effects.items() if one.size_bytes >= PULLED_BYTES_MIN]
+            await self._describe({at: effects.pop(at) for at in large})
+        events = [TakeSnapshot(one.namespace, one.key, for_peer=True) for one in effects.values()]
         replies = await self._driver.apply_all(events)
         for sequence, reply in zip(effects, replies, strict=True):
             if not isinstance(reply, KvorumError):
                 self._opened[sequence] = reply
-                if isinstance(reply, Snapshot) and reply.grant_id:
+                if isinstance(reply, Snapshot):
                     self._reading.add(reply.grant_id)
         if self.compressor is not None:
             opened = {at: self._opened.get(at) for at in effects}
@@ -168,6 +168,16 @@ class ReplicationEncoder:
             finally:  # also if compression timed the stream out, so that the next one can skip it
                 self._traffic.compressing_s += time.monotonic() - started_s
 
+    async def _describe(self, effects: Mapping[int, Replicate]) -> None:
+        """Open blocks that the peer pulls, by sequence number. They need no read here."""
+        if not effects:
+            return
+        names = [(effect.namespace, effect.key) for effect in effects.values()]
+        blocks, misses = await self._driver.apply(DescribeReplicas(names))
+        found = iter(blocks)
+        for position, sequence in enumerate(effects):
+            self._opened[sequence] = misses[position] if position in misses else next(found)
+
     async def send(self, entry: QueueEntry) -> bool:
         """Send one entry; return False if it was skipped."""
         effect = entry.effect
@@ -176,14 +186,17 @@ class ReplicationEncoder:
             return True
         if isinstance(effect, DropOverwritten):
             return await self._send_invalidation(entry, effect)
-        snapshot = await self._read(entry)
-        if isinstance(snapshot, Miss):
-            if snapshot in LOST:
+        found = await self._read(entry)
+        if isinstance(found, Miss):
+            if found in LOST:
                 self._on_lost()
             if effect.overwrite:
                 return await self._send_invalidation(entry, DropOverwritten.of(effect))
             return False
-        await self._send_block(entry.sequence, snapshot)
+        if isinstance(found, Snapshot):
+            await self._send_block(entry.sequence, found)
+        else:
+            await self._send_description(entry.sequence, found)
         return True
 
     async def flush(self) -> None:
@@ -202,8 +215,8 @@ class ReplicationEncoder:
         for grant_id in tuple(self._reading):
             self._close_read(grant_id)
 
-    async def _read(self, entry: QueueEntry) -> Snapshot | Miss:
-        """Return the entry's verified block, or the miss reason."""
+    async def _read(self, entry: QueueEntry) -> Snapshot | ReplicaBlock | Miss:
+        """Return the entry's verified block, only its description if it is pulled, or a miss."""
         for _ in range(2):  # a corrupt block may have an intact copy in the cold tier
             if entry.sequence not in self._opened:
                 await self.open((entry,))
@@ -212,8 +225,11 @@ class ReplicationEncoder:
                     "too many open reads to replicate the block", field="engine.open_reads_max"
                 )
             snapshot = self._opened.pop(entry.sequence)
-            if isinstance(snapshot, Miss) or self._is_pulled(entry.sequence, snapshot):
+            if not isinstance(snapshot, Snapshot):
                 return snapshot
+            if self._is_pulled(entry.sequence, snapshot):  # it did not compress
+                self._close_read(snapshot.grant_id)
+                return snapshot.block
             if await self._verify(snapshot):
                 return snapshot
             self._coded.pop(entry.sequence, None)
@@ -242,8 +258,30 @@ class ReplicationEncoder:
         self._reading.discard(grant_id)
         self._driver.post(EndRead(grant_id))
 
+    async def _send_description(self, sequence: int, block: ReplicaBlock) -> None:
+        message = self._message(sequence, block)
+        message.pulled = True
+        await self._begin(message, sum(map(len, block.frame_sizes)))
+        size = sum(map(sum, block.frame_sizes))
+        self.pulled_bytes += size
+        self._count_sent(block.namespace, size, size)
+
     async def _send_block(self, sequence: int, snapshot: Snapshot) -> None:
-        block = snapshot.block
+        message = self._message(sequence, snapshot.block)
+        coded = self._coded.pop(sequence, (None,) * len(snapshot.extents))
+        for part, compressed in zip(message.parts, coded, strict=True):
+            if compressed is not None:
+                part.wire_codec = compressed.codec
+                part.wire_sizes.extend(compressed.sizes)
+        frames = sum(len(part.frame_sizes) + len(part.wire_sizes) for part in message.parts)
+        await self._begin(message, frames)
+        for number, (extent, compressed) in enumerate(zip(snapshot.extents, coded, strict=True)):
+            data = self._driver.view(extent) if compressed is None else memoryview(compressed.data)
+            await self._send_part(sequence, number, data)
+            self._count_sent(snapshot.block.namespace, extent.size, data.nbytes)
+        self._packed.append(snapshot.grant_id)
+
+    def _message(self, sequence: int, block: ReplicaBlock) -> replication_pb2.ReplicateEntry:
         message = replication_pb2.ReplicateEntry(
             sequence=sequence,
             tenant=block.namespace.tenant,
@@ -257,47 +295,23 @@ class ReplicationEncoder:
             age_ms=max(self._driver.clock.now_ms() - block.stored_ms, 0),
             overwrite=block.overwrite,
             created=block.created,
-            pulled=self._is_pulled(sequence, snapshot),
         )
-        coded = self._coded.pop(sequence, (None,) * len(snapshot.extents))
-        for sizes, checksums, extent, compressed in zip(
-            block.frame_sizes, block.frame_crc32c, snapshot.extents, coded, strict=True
+        for sizes, checksums, codec in zip(
+            block.frame_sizes, block.frame_crc32c, block.codecs, strict=True
         ):
-            message.parts.add(
-                frame_sizes=sizes,
-                frame_crc32c=checksums,
-                codec=extent.codec,
-                wire_codec=compressed and compressed.codec,
-                wire_sizes=compressed and compressed.sizes,
-            )
-        frames = sum(len(part.frame_sizes) + len(part.wire_sizes) for part in message.parts)
-        await self._begin(message, frames)
-        for part, (extent, compressed) in enumerate(zip(snapshot.extents, coded, strict=True)):
-            wire_bytes = extent.size
-            if message.pulled:
-                self.pulled_bytes += extent.size
-            else:
-                data = (
-                    self._driver.view(extent) if compressed is None else memoryview(compressed.data)
-                )
-                wire_bytes = data.nbytes
-                await self._send_part(sequence, part, data)
-            self._traffic.payload_bytes += extent.size
-            self._count_sent(block.namespace, wire_bytes)
-        if not message.pulled:
-            self._packed.append(snapshot.grant_id)
-        elif snapshot.grant_id:  # a cold block has no open read
-            self._close_read(snapshot.grant_id)
+            message.parts.add(frame_sizes=sizes, frame_crc32c=checksums, codec=codec)
+        return message
 
-    def _count_sent(self, namespace: NamespaceId, size: int) -> None:
-        """Count wire bytes. Deleted namespaces share one entry, which keeps the total."""
+    def _count_sent(self, namespace: NamespaceId, size: int, wire_bytes: int) -> None:
+        """Count sent bytes. Deleted namespaces share one entry, which keeps the total."""
+        self._traffic.payload_bytes += size
         sent = self._traffic.wire_bytes
         if namespace not in sent:
             for known in list(sent):
                 record = self._driver.record(known)
                 if known != _DELETED and (record is None or record.deleted):
                     sent[_DELETED] += sent.pop(known)
-        sent[namespace] += size
+        sent[namespace] += wire_bytes
 
     async def _send_invalidation(self, entry: QueueEntry, effect: DropOverwritten) -> bool:
         if self.may_invalidate:
@@ -594,7 +608,7 @@ def read_batches(
 ) -> Iterator[Sequence[QueueEntry]]:
     """Split entries into batches to open together; small, since an open read pins its block.
 
-    The read of a pulled block closes at once, so its size does not count.
+    A pulled block is not read, so its size does not count.
     """
     start, size = 0, 0
     for index, entry in enumerate(entries):

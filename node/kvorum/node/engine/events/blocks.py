@@ -252,6 +252,30 @@ class CommitReplica(Event["Outcome | KvorumError"]):
 
 
 @dataclass(frozen=True, slots=True)
+class BeginReplicas(Event["list[ReplicaGrant | Outcome | KvorumError]"]):
+    """`BeginReplica` for several blocks, each of which gets its own grant."""
+
+    blocks: Sequence[ReplicaBlock]
+
+
+@dataclass(frozen=True, slots=True)
+class CommitReplicas(Event["list[Outcome | KvorumError]"]):
+    """`CommitReplica` for several grants, in order."""
+
+    grant_ids: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class DescribeReplicas(Event["tuple[list[ReplicaBlock], dict[int, Miss]]"]):
+    """Describe blocks for a peer that pulls them, without reading them or counting an access.
+
+    Reply: the blocks that are present, and the miss reasons of the others by position.
+    """
+
+    blocks: Sequence[tuple[NamespaceId, bytes]]
+
+
+@dataclass(frozen=True, slots=True)
 class AbortReplica(Event[None]):
     """Release the memory of an interrupted or corrupt replica transfer."""
 

@@ -64,7 +64,7 @@ class PromotionHandler:
         handle = self._copies.handle(row)
         if event.purpose is not Purpose.WARM and self._buffers.find(handle) is not None:
             return None
-        block = self._reads.block(namespace, row)
+        block = self._store.replica(namespace, row)
         # Evicting its prefix to make room would only cause another disk read.
         held = [row, *self._retention.prefix_of(namespace, event.key, block.parent)]
         for one in held:

@@ -26,7 +26,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, OVERWRITE, PARKED
+from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, PARKED
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.read_buffers import Buffer
 
@@ -190,16 +190,7 @@ class ReadHandler:
         else:
             grant_id = self._open([], hits=0, buffers=[buffer])
         self._unread.remove((row,))
-        return Snapshot(grant_id, self.block(namespace, row, extents), extents)
-
-    def describe(self, name: NamespaceId, key: bytes) -> Snapshot | None:
-        """Implement `Engine.describe`."""
-        namespace = self._namespaces.find(name)
-        row = None if namespace is None else self._store.find(namespace, key)
-        if namespace is None or row is None:
-            return None
-        extents = self.extents(row, None)
-        return Snapshot(0, self.block(namespace, row, extents), extents)
+        return Snapshot(grant_id, self._store.replica(namespace, row), extents)
 
     def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
         """Return the parts of a block in `buffer`, or else in the arena."""
@@ -209,27 +200,6 @@ class ReadHandler:
         pairs = zip(buffer.offsets, extents, strict=True)
         return tuple(
             Extent(offset, one.frame_sizes, one.frame_crc32c, one.codec) for offset, one in pairs
-        )
-
-    def block(self, namespace: Namespace, row: int, extents: Sequence[Extent] = ()) -> ReplicaBlock:
-        """Return a block's metadata for a peer or the cold tier."""
-        rows = self._rows
-        extents = extents or tuple(map(self._parts.extent, self._parts.runs_of(rows.run[row])))
-        return ReplicaBlock(
-            namespace=namespace.record.id,
-            fingerprint_digest=namespace.digest,
-            key=rows.key[row],
-            parent=rows.parent[row],
-            index=rows.index[row],
-            slot=rows.slot[row],
-            group=rows.group[row],
-            clock=rows.clock[row],
-            stored_ms=rows.stored_ms[row],
-            overwrite=bool(rows.flags[row] & OVERWRITE),
-            frame_sizes=tuple(extent.frame_sizes for extent in extents),
-            frame_crc32c=tuple(extent.frame_crc32c for extent in extents),
-            codecs=tuple(extent.codec for extent in extents),
-            created=namespace.record.created,
         )
 
     def open_internal(self, rows: list[int]) -> int:
@@ -396,6 +366,7 @@ class ScrubHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._namespaces = state.namespaces
+        self._store = state.store
         self._copies = state.store.copies
         self._counters = state.counters
         self._reads = reads
@@ -432,4 +403,4 @@ class ScrubHandler:
 
     def _copy(self, row: int) -> ColdCopy:
         namespace = self._namespaces.numbered(self._rows.ns_id[row])
-        return ColdCopy(self._copies.handle(row), self._reads.block(namespace, row))
+        return ColdCopy(self._copies.handle(row), self._store.replica(namespace, row))

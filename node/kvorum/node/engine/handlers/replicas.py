@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby, islice
+from operator import attrgetter, itemgetter
+from typing import Any, Final
 
 import numpy as np
 
@@ -11,6 +15,7 @@ from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
     CommitReplica,
+    Extent,
     Miss,
     Outcome,
     ReplicaBlock,
@@ -19,31 +24,40 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SetSkew,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.blocks import (
+    BeginReplicas,
+    CommitReplicas,
+    DescribeReplicas,
+    DropOverwritten,
+)
 from kvorum.node.engine.handlers.validation import check_replica
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import packed, rank
-from kvorum.node.engine.index.store import Payload
+from kvorum.node.engine.index.store import InsertBatch, Payload
 from kvorum.node.engine.index.table import LIVE, OVERWRITE
 from kvorum.node.engine.state import State
 
+_FIELDS: Final = attrgetter("key", "parent", "index", "slot", "group", "clock", "stored_ms")
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class _Grant:
     namespace: Namespace
     block: ReplicaBlock
-    runs: tuple[int, ...]
-    held: tuple[int, ...]
+    runs: Sequence[int]
+    held: Sequence[int]
 
 
 class ReplicaHandler:
-    """Handles `BeginReplica`, `CommitReplica`, `AbortReplica` and `DropOverwritten`."""
+    """Handles the events that send and receive replicas, and `DropOverwritten`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
+        self._inserter = state.inserter
+        self._history = state.history
         self._retention = state.retention
         self._pins = state.pins
         self._reservations = state.reservations
@@ -58,21 +72,87 @@ class ReplicaHandler:
     def __len__(self) -> int:
         return len(self._grants)
 
+    def describe(self, event: DescribeReplicas) -> tuple[list[ReplicaBlock], dict[int, Miss]]:
+        """Describe blocks for a peer."""
+        blocks, misses = [], {}
+        for position, (name, key) in enumerate(event.blocks):
+            namespace = self._namespaces.find(name)
+            if namespace is None:
+                misses[position] = Miss.NEVER_STORED
+            elif (row := self._store.find(namespace, key)) is None:
+                misses[position] = self._history.reason(namespace, key)
+            else:
+                blocks.append(self._store.replica(namespace, row))
+        return blocks, misses
+
     def begin(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
         """Reserve memory for a peer's block unless it is obsolete."""
-        block = event.block
+        return self.begin_many(BeginReplicas((event.block,)))[0]
+
+    def begin_many(self, event: BeginReplicas) -> list[ReplicaGrant | Outcome | KvorumError]:
+        """`begin` for several blocks."""
+        answers: list[Any] = []
+        admitted = zip(map(self._admit, event.blocks), event.blocks, strict=True)
+        for answer, pairs in groupby(list(admitted), itemgetter(0)):
+            blocks = list(map(itemgetter(1), pairs))
+            if isinstance(answer, Namespace):
+                answers += self._grant(answer, blocks)
+            else:
+                answers += [answer] * len(blocks)
+        return answers
+
+    def _admit(self, block: ReplicaBlock) -> Namespace | Outcome | KvorumError:
+        """Return the namespace of a block that is wanted, or else the answer."""
         try:
             namespace = self._namespaces.for_writing(block.namespace, block.fingerprint_digest)
             check_replica(namespace, block)
             self._clock.observe(block.clock)
-            if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
-                self._counters.replica_kept += 1
-                self._resend_tombstone(namespace, block)
-                return Outcome.ALREADY_STORED
-            return self._grant(namespace, block)
         except KvorumError as error:
             self._counters.replica_refused += 1
             return error
+        if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
+            self._counters.replica_kept += 1
+            self._resend_tombstone(namespace, block)
+            return Outcome.ALREADY_STORED
+        return namespace
+
+    def commit_many(self, event: CommitReplicas) -> list[Outcome | KvorumError]:
+        """`commit` several blocks; column by column if all are new."""
+        grants = list(filter(None, map(self._grants.get, event.grant_ids)))
+        if not grants or len(grants) < len(event.grant_ids) or not self._insert(grants):
+            return [self.commit(CommitReplica(grant_id)) for grant_id in event.grant_ids]
+        for grant_id in event.grant_ids:
+            self._release(self._grants.pop(grant_id))
+        return [Outcome.STORED] * len(grants)
+
+    def _insert(self, grants: Sequence[_Grant]) -> bool:
+        """Insert new single-part blocks of one namespace; return False if they are not."""
+        namespace, overwrite = grants[0].namespace, grants[0].block.overwrite
+        if namespace.deleted or namespace.parts != 1:
+            return False
+        blocks = [grant.block for grant in grants if grant.namespace is namespace]
+        keys, parents, indexes, slots, groups, clocks, times = zip(
+            *map(_FIELDS, blocks), strict=True
+        )
+        if len(set(keys)) < len(grants) or not self._inserter.accepts(namespace, keys, parents):
+            return False
+        for block in blocks:
+            is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
+            if is_doubtful or block.overwrite != overwrite or self.is_obsolete(namespace, block):
+                return False
+        runs = [grant.runs[0] for grant in grants]
+        stored_ms = [min(time_ms, self._clock.now_ms) for time_ms in times]
+        self._reservations.unstage_many(namespace, runs)
+        self._counters.replica_blocks += len(grants)
+        insert = InsertBatch(
+            keys, parents, indexes, slots, groups, clocks, stored_ms, runs, overwrite
+        )
+        for row in self._inserter.add(namespace, insert):
+            self._pins.arrived(namespace, row)
+        if self._staging:
+            for key in keys:
+                self._staging.end_if_absent_groups(namespace, key)
+        return True
 
     def commit(self, event: CommitReplica) -> Outcome | KvorumError:
         """Make a peer's block visible unless it became obsolete meanwhile."""
@@ -146,6 +226,8 @@ class ReplicaHandler:
 
         A delete covers all descendants, including those that were absent when it was applied.
         """
+        if not len(self._tombstones):
+            return False
         if self._tombstones.latest(namespace, block.key) >= block.clock:
             return True
         if namespace.first_in_segment(block.index):
@@ -187,24 +269,48 @@ class ReplicaHandler:
         ttl_ms = namespace.record.policy.ttl_ms
         return ttl_ms > 0 and block.stored_ms + ttl_ms <= self._clock.now_ms
 
-    def _grant(self, namespace: Namespace, block: ReplicaBlock) -> ReplicaGrant:
-        prefix = self._retention.prefix_of(namespace, block.key, block.parent)
-        held = tuple(one for one in (namespace.rows.get(block.key), *prefix) if one is not None)
+    def _grant(
+        self, namespace: Namespace, blocks: Sequence[ReplicaBlock]
+    ) -> list[ReplicaGrant | KvorumError]:
+        previous_keys = [b"", *[block.key for block in blocks[:-1]]]
+        holds = [self._hold(namespace, *pair) for pair in zip(blocks, previous_keys, strict=True)]
+        no_codecs = (0,) * namespace.parts
+        frames = [sizes for block in blocks for sizes in block.frame_sizes]
+        checksums = [one for block in blocks for one in block.frame_crc32c]
+        codecs = [codec for block in blocks for codec in block.codecs or no_codecs]
+        staged = self._reservations.stage_many(
+            namespace, frames, list(map(packed, checksums)), codecs
+        )
+        parts = zip(staged, frames, checksums, codecs, strict=True)
+        answers: list[ReplicaGrant | KvorumError] = []
+        for block, held in zip(blocks, holds, strict=True):
+            runs, extents, error = [], [], None
+            for run, sizes, crcs, codec in islice(parts, namespace.parts):
+                if isinstance(run, KvorumError):
+                    error = error or run
+                else:
+                    runs.append(run)
+                    extents.append(Extent(self._parts.allocator.offset(run), sizes, crcs, codec))
+            grant = _Grant(namespace, block, runs, held)
+            if error is None:
+                grant_id = next(self._grant_ids)
+                self._grants[grant_id] = grant
+                answers.append(ReplicaGrant(grant_id, tuple(extents)))
+            else:
+                self._counters.replica_refused += 1
+                self._discard(grant)
+                answers.append(error)
+        return answers
+
+    def _hold(self, namespace: Namespace, block: ReplicaBlock, previous_key: bytes) -> list[int]:
+        """Hold the copy that a block replaces, and its prefix unless the previous block does."""
+        is_next = block.parent == previous_key
+        held = [] if is_next else self._retention.prefix_of(namespace, block.key, block.parent)
+        if (row := namespace.rows.get(block.key)) is not None:
+            held.append(row)
         for row in held:
             self._retention.hold(row)
-        runs: list[int] = []
-        try:
-            codecs = block.codecs or (0,) * len(block.frame_sizes)
-            for sizes, checksums, codec in zip(
-                block.frame_sizes, block.frame_crc32c, codecs, strict=True
-            ):
-                runs.append(self._reservations.stage(namespace, sizes, packed(checksums), codec))
-        except KvorumError:
-            self._discard(_Grant(namespace, block, tuple(runs), held))
-            raise
-        grant_id = next(self._grant_ids)
-        self._grants[grant_id] = _Grant(namespace, block, tuple(runs), held)
-        return ReplicaGrant(grant_id, tuple(map(self._parts.extent, runs)))
+        return held
 
     def _place(self, grant: _Grant) -> None:
         namespace, block = grant.namespace, grant.block

@@ -202,7 +202,7 @@ class ColdTierHandler:
     def _demotion(self, row: int) -> Demotion:
         namespace = self._namespaces.numbered(self._rows.ns_id[row])
         extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
-        return Demotion(self._reads.block(namespace, row), extents)
+        return Demotion(self._store.replica(namespace, row), extents)
 
     def _check_handle(self, handle: int) -> None:
         if not 0 < handle < HANDLE_END or self._copies.row(handle) is not None:

@@ -17,9 +17,17 @@ import numpy as np
 
 from kvorum.core.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import BlockView, DropCold, Effect, Miss, SegmentEvicted
+from kvorum.node.engine.events import (
+    BlockView,
+    DropCold,
+    Effect,
+    Miss,
+    ReplicaBlock,
+    SegmentEvicted,
+)
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace, key_words
+from kvorum.node.engine.index.parts import unpacked
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
@@ -268,6 +276,27 @@ class BlockStore:
         """Return a block's state for a lookup reply."""
         size = namespace.raw_bytes or self.parts.size_bytes(self.rows.run[row])
         return BlockView(None, size, namespace.parts, self.rows.group[row])
+
+    def replica(self, namespace: Namespace, row: int) -> ReplicaBlock:
+        """Return a block's metadata for a peer or the cold tier."""
+        rows, parts = self.rows, self.parts
+        runs = list(parts.runs_of(rows.run[row]))
+        return ReplicaBlock(
+            namespace=namespace.record.id,
+            fingerprint_digest=namespace.digest,
+            key=rows.key[row],
+            parent=rows.parent[row],
+            index=rows.index[row],
+            slot=rows.slot[row],
+            group=rows.group[row],
+            clock=rows.clock[row],
+            stored_ms=rows.stored_ms[row],
+            overwrite=bool(rows.flags[row] & OVERWRITE),
+            frame_sizes=tuple(map(parts.frame_sizes, runs)),
+            frame_crc32c=tuple(map(unpacked, map(parts.checksums, runs))),
+            codecs=tuple(gather(parts.runs.codec, runs)),
+            created=namespace.record.created,
+        )
 
     def orphans_of(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
         """Return the orphans whose parent is `key`."""

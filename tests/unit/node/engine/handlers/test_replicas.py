@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from itertools import permutations
 from random import Random
+from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,7 +21,9 @@ from kvorum.node.engine.events import (
     BeginWriteBatch,
     CommitReplica,
     Condition,
+    Delete,
     EndRead,
+    Miss,
     NamespaceId,
     Outcome,
     Policy,
@@ -27,11 +32,12 @@ from kvorum.node.engine.events import (
     Replicate,
     Snapshot,
 )
+from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas, DescribeReplicas
 from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from tests.unit.node.engine.invariants import check_invariants
-from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot
-from tests.unit.node.engine.steps import WriteGrant, write_answers
+from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot, words
+from tests.unit.node.engine.steps import WriteGrant, define, put, write_answers
 
 SPACE = NamespaceId("t", "chat")
 NODES = 3
@@ -203,3 +209,52 @@ def test_overwrite_replaces_an_earlier_copy_in_a_slot_with_a_discarded_tombstone
     snapshot = shard.engines[1].snapshot(SPACE, key_of("a"), 40)
     assert isinstance(snapshot, Snapshot)
     assert snapshot.block.overwrite
+
+
+def replicas_of(*prompts: str) -> list[ReplicaBlock]:
+    source = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+    define(source, "chat")
+    names = list(dict.fromkeys(word for prompt in prompts for word in words(prompt)))
+    for word in names:
+        put(source, "chat", word, now_ms=1)
+    blocks, misses = source.handle(
+        DescribeReplicas([(SPACE, key_of(one)) for one in (*names, "z")]), 1
+    )[0]
+    assert misses == {len(names): Miss.NEVER_STORED}
+    return blocks
+
+
+@pytest.mark.parametrize("case", ["new", "reversed", "present", "deleted", "invalid"])
+def test_a_batch_of_replicas_equals_the_same_blocks_one_by_one(case: str) -> None:
+    blocks = replicas_of("aaaaaa", "aab", "c")
+    if case == "reversed":
+        blocks.reverse()
+    if case == "invalid":
+        blocks[2] = replace(blocks[2], group=0)
+    results = []
+    for size in (len(blocks), 1):
+        engine = Engine(EngineSettings(capacity_bytes=64 * PAGE))
+        define(engine, "chat")
+        if case == "present":
+            put(engine, "chat", "aa", content=2, now_ms=2)
+        answers = [
+            answer
+            for at in range(0, len(blocks), size)
+            for answer in engine.handle(BeginReplicas(blocks[at : at + size]), 2)[0]
+        ]
+        check_invariants(engine)
+        if case == "deleted":
+            engine.handle(
+                Delete(SPACE, blocks[0].fingerprint_digest, (key_of("c"),), (slot("c"),)), 2
+            )
+        grants = [answer.id for answer in answers if isinstance(answer, ReplicaGrant)]
+        with mock.patch.object(engine._state.store, "add", wraps=engine._state.store.add) as add:
+            if size > 1:
+                outcomes = engine.handle(CommitReplicas(grants), 3)[0]
+                assert add.called == (case not in ("new", "invalid"))
+            else:
+                outcomes = [engine.handle(CommitReplica(grant), 3)[0] for grant in grants]
+        check_invariants(engine)
+        stored = engine.handle(DescribeReplicas([(SPACE, block.key) for block in blocks]), 3)[0]
+        results.append((list(map(type, answers)), outcomes, stored, engine.status()))
+    assert results[0] == results[1]
