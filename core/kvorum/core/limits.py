@@ -89,8 +89,10 @@ BULK_BODY_BYTES_MAX: Final = 1 << 20
 """A bulk frame's body."""
 BULK_WINDOW_BYTES: Final = 4 << 20
 """Payload of a bulk store that a node reserves and commits at once, unless one item is larger."""
+BULK_WINDOW_BYTES_MAX: Final = 32 << 20
+"""The same for a request with trailing checksums, which is a single window."""
 BULK_WINDOW_ITEMS: Final = 64
-"""Items of such a window."""
+"""Items of a window."""
 BULK_REPLY_ITEMS_MAX: Final = 64
 """Items per response frame of a bulk read."""
 BULK_REPLY_BYTES: Final = 8 << 20

@@ -2,12 +2,14 @@
 
 import asyncio
 import threading
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, StoreOutcome
+from kvorum.client.transport.bulk import put as put_module
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.errors import ArenaFullError
@@ -166,3 +168,34 @@ def test_a_large_fetch_uses_the_own_zone_or_else_every_replica():
         other = next(one for one in cluster.members if one.name != hit.blocks[0].nodes[0])
         cluster.process(other.name).kill()
         assert list(map(bytes, far.fetch(hit).blocks)) == blocks
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_windows_grow_to_what_the_node_allows_and_are_verified(nodes, monkeypatch, ranks):
+    """Goal: from its second store on, a rank sends its share of 7 MiB, with a trailer."""
+    sizes, send = [], put_module._send_with_trailer
+
+    def recorded(conn, batch, size, *args):
+        sizes.append(size // MIB)
+        send(conn, batch, size, *args)
+
+    monkeypatch.setattr(put_module, "_send_with_trailer", recorded)
+    options = OPTIONS | {
+        "namespace": f"windows{ranks}",
+        "fingerprint": replace(OPAQUE, tp_size=ranks),
+        "settings": replace(OPTIONS["settings"], bulk_channels_per_node=2),
+        "writer": "w",
+    }
+    with ExitStack() as stack:
+        clients = [
+            stack.enter_context(Client(nodes.endpoints, part=rank, **options))
+            for rank in range(ranks)
+        ]
+        for seed in (50, 51):
+            tokens, blocks = prompt(seed, 16 // ranks)
+            for client in clients:
+                client.connect(TIMEOUT_S)
+                sizes.clear()
+                assert client.store(tokens, blocks)
+        assert sizes == ([7, 7, 2] if ranks == 1 else [4, 4])
+        assert [fetched(client, tokens) for client in clients] == [blocks] * ranks

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import ClassVar, Final, Protocol, TypeGuard
+from operator import attrgetter
+from typing import Any, ClassVar, Final, Protocol, TypeGuard
 
 import numpy as np
 
@@ -18,7 +19,6 @@ from kvorum.client.buffers.tensors import (
     Array,
     Kv,
     Tensor,
-    as_byte_view,
     as_rows,
     byte_view,
     dtype_name,
@@ -32,9 +32,10 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 
 _RUN_BYTES_MIN: Final = 4_096  # handling a run costs about as much as copying this many bytes
-
-
 _LISTS: Final = (list, tuple)
+_BYTE_TYPES: Final = {bytes, bytearray}
+_LAYOUT: Final = attrgetter("format", "ndim", "contiguous")
+_BYTE_LAYOUT: Final = {("B", 1, True)}
 
 
 class Source(Protocol):
@@ -95,24 +96,37 @@ class TensorSource:
 
     def frame_sizes(self, position: int) -> tuple[int, ...]:  # noqa: ARG002  # all are equal
         """Return the bytes of each layer frame of a block."""
-        return (self.layout.frame_bytes,) * self.layout.layers
+        return self._frame_sizes
 
     def runs(self, position: int) -> list[memoryview]:
         """Return the runs of a block: views of the tensor, or one copy if runs would be short."""
+        if (rows := self._rows) is not None:
+            width = self._run_bytes
+            return [rows[:, position * width : (position + 1) * width].data]
         tokens = self.layout.block_tokens
         block = self.array[:, :, :, position * tokens : (position + 1) * tokens]
-        run_bytes = tokens * self.layout.head_size * self.layout.item_bytes
         by_row = block.strides[3:] == (block.shape[4] * block.itemsize, block.itemsize)
-        if run_bytes < _RUN_BYTES_MIN or not by_row:
+        if self._run_bytes < _RUN_BYTES_MIN or not by_row:
             return [np.ascontiguousarray(block).reshape(-1).view(np.uint8).data]
-        if self._rows is not None:
-            return [self._rows[:, position * run_bytes : (position + 1) * run_bytes].data]
-        heads = block.view(np.uint8).reshape(*block.shape[:3], run_bytes)
+        heads = block.view(np.uint8).reshape(*block.shape[:3], self._run_bytes)
         return [half.data for layer in heads for half in layer]
 
     @cached_property
+    def _frame_sizes(self) -> tuple[int, ...]:
+        return (self.layout.frame_bytes,) * self.layout.layers
+
+    @cached_property
+    def _run_bytes(self) -> int:
+        return self.layout.block_tokens * self.layout.head_size * self.layout.item_bytes
+
+    @cached_property
     def _rows(self) -> Array | None:
-        return as_rows(self.array)
+        return as_rows(self.array) if self._run_bytes >= _RUN_BYTES_MIN else None
+
+
+def block_sizes(source: Source, indices: Sequence[int], first_block: int) -> list[int]:
+    """Return the bytes of the blocks at `indices`; the source starts at `first_block`."""
+    return list(map(sum, map(source.frame_sizes, map(first_block.__rsub__, indices))))
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:
@@ -153,18 +167,22 @@ def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:
             field="kv",
             limit="one buffer for each full block from first_block on",
         )
-    buffers = tuple(
-        [
-            as_byte_view(item) or byte_view(item, f"kv[{at}]", writable=False)
-            for at, item in enumerate(kv)
-        ]
-    )
+    buffers = _byte_views(kv)
     sizes = None
     if shaped:
         layout = BlockLayout.of(fingerprint)
         sizes = (layout.frame_bytes,) * layout.layers
     _check_sizes(buffers, sum(sizes) if sizes else None)
     return BufferSource(buffers, sizes)
+
+
+def _byte_views(kv: Sequence[Any]) -> tuple[memoryview, ...]:
+    kinds = set(map(type, kv))
+    if kinds == {memoryview} and set(map(_LAYOUT, kv)) == _BYTE_LAYOUT:
+        return tuple(kv)
+    if kinds <= _BYTE_TYPES:
+        return tuple(map(memoryview, kv))
+    return tuple([byte_view(item, f"kv[{at}]", writable=False) for at, item in enumerate(kv)])
 
 
 def _is_list(kv: object) -> TypeGuard[Sequence[object]]:
@@ -174,6 +192,10 @@ def _is_list(kv: object) -> TypeGuard[Sequence[object]]:
 
 
 def _check_sizes(buffers: Sequence[memoryview], expected: int | None) -> None:
+    sizes = set(map(len, buffers))
+    is_bounded = 0 not in sizes and max(sizes, default=0) <= limits.PART_BYTES_MAX
+    if is_bounded and (expected is None or sizes == {expected}):
+        return
     for at, buffer in enumerate(buffers):
         if expected is not None and buffer.nbytes != expected:
             raise InvalidArgumentError(

@@ -14,7 +14,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from itertools import count, groupby
+from functools import partial
+from itertools import count, groupby, repeat
 from typing import Final
 
 from kvorum.client.buffers.sources import Source
@@ -55,6 +56,7 @@ _WINDOW_BLOCKS: Final = 16
 """Also a minimum on the eventual tier, so that a window of large blocks can be striped."""
 _STRONG: Final = 2
 """Wire number of the strong tier, where the group is the version."""
+_NEW_BLOCK: Final = partial(tuple.__new__, StoredBlock)  # skips the NamedTuple constructor
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
 
 
@@ -338,6 +340,21 @@ def final_result(index: int, result: PutResult) -> StoredBlock | None:
     return accepted_result(index, result)
 
 
+def accepted_results(
+    indices: Sequence[int], results: Sequence[PutResult]
+) -> list[StoredBlock] | None:
+    """Return `accepted_result` of each block; None unless the node accepted all."""
+    if len(results) != len(indices):
+        return None
+    outcomes, _, tiers, groups, zones, replicas = zip(*results, strict=True)
+    if not _ACCEPTED.keys() >= set(outcomes) or len(set(tiers)) > 1:
+        return None
+    versions = groups if tiers[0] == _STRONG else repeat(0)
+    accepted = map(_ACCEPTED.__getitem__, outcomes)
+    fields = zip(indices, accepted, repeat(None), groups, zones, replicas, versions)
+    return list(map(_NEW_BLOCK, fields))
+
+
 def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
     """Return the result of a block that the node accepted; None if it was rejected."""
     outcome, _, tier, group, zones, replicas = result
@@ -345,7 +362,7 @@ def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
     if accepted is None:
         return None
     version = group if tier == _STRONG else 0
-    return StoredBlock(index, accepted, None, group, zones, replicas, version)
+    return _NEW_BLOCK((index, accepted, None, group, zones, replicas, version))
 
 
 def _fail(block: _Block, error: KvorumError) -> None:

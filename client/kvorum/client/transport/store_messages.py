@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from functools import partial
+from itertools import accumulate, repeat
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.shm import StagingArea
@@ -14,6 +17,7 @@ from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core.checksum import FrameSums
+from kvorum.core.columns import split
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.runs import split_rows
 from kvorum.v1 import bulk, cache_pb2, common_pb2
@@ -22,7 +26,10 @@ from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
-_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
+_NEW_ITEM: Final = partial(tuple.__new__, PutItem)  # skips the NamedTuple constructor
+_BLANK_CHECKSUM: Final = bytes(CRC_BYTES)
+_SIZE: Final = attrgetter("size")
+_FRAMES: Final = attrgetter("frame_sizes")
 
 
 class PutContext(NamedTuple):
@@ -97,19 +104,27 @@ class PutContext(NamedTuple):
         sent: Callable[[int], None],
     ) -> PutBatch:
         """Return the blocks as a bulk batch."""
-        items, runs = [], []
-        part, parts, first = self.part, self.meta.fingerprint.parts, self.first_block
-        size, codec, segment, slot = self.meta.segment_blocks, source.codec, -1, 0
-        for index in indices:
-            if index // size != segment:
-                segment, slot = index // size, slot_of(chain.keys[index - index % size])
-            sizes = source.frame_sizes(index - first)
-            pieces = source.runs(index - first)
-            parent, depth = chain.parent(index), 0 if chain.independent else index
-            key, total = chain.keys[index], sum(sizes)
-            item = (key, parent, depth, slot, part, parts, sizes, b"", 0, codec, 0, total)
-            items.append(_NEW(PutItem, item))
-            runs.append(pieces)
+        keys, root, size = chain.keys, chain.root, self.meta.segment_blocks
+        positions = list(map(self.first_block.__rsub__, indices))
+        frames = list(map(source.frame_sizes, positions))
+        starts = [index - index % size for index in indices]
+        slots = {start: slot_of(keys[start]) for start in set(starts)}
+        depths = [0] * len(indices) if chain.independent else indices
+        fields = zip(
+            map(keys.__getitem__, indices),
+            [keys[depth - 1] if depth else root for depth in depths],
+            depths,
+            map(slots.__getitem__, starts),
+            repeat(self.part),
+            repeat(self.meta.fingerprint.parts),
+            frames,
+            map(_BLANK_CHECKSUM.__mul__, map(len, frames)),
+            repeat(0),
+            repeat(source.codec),
+            repeat(0),
+            map(sum, frames),
+        )
+        items, runs = list(map(_NEW_ITEM, fields)), list(map(source.runs, positions))
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
         return PutBatch(
             items, runs, self._writer(indices), condition, handle, sent, not self.meta.strong
@@ -126,7 +141,8 @@ class PutContext(NamedTuple):
 class PutBatch:
     """The items of one bulk PUT or COMMIT, with the caller's buffers for each in `runs`.
 
-    Offsets and checksums are filled in on sending. `sent` receives the number of bytes sent.
+    Their offsets and checksums are zeros until they are sent.
+    `sent` receives the number of bytes sent.
     """
 
     items: Sequence[PutItem]
@@ -140,40 +156,37 @@ class PutBatch:
     @property
     def size(self) -> int:
         """Total payload bytes."""
-        return sum([item.size for item in self.items])
+        return sum(map(_SIZE, self.items))
+
+    @property
+    def checksum_bytes(self) -> int:
+        """The size of all checksums."""
+        return CRC_BYTES * sum(map(len, map(_FRAMES, self.items)))
 
     @property
     def pieces(self) -> list[memoryview]:
         """The buffers of all items, in order."""
-        return [run for runs in self.runs for run in runs]
+        return list(itertools.chain.from_iterable(self.runs))
+
+    def new_sums(self) -> FrameSums:
+        """Return a checksummer for the payload."""
+        return FrameSums(itertools.chain.from_iterable(map(_FRAMES, self.items)))
 
     def with_checksums(self) -> list[PutItem]:
         """Return the items with their checksums filled in."""
-        sums = self._new_sums()
+        sums = self.new_sums()
         sums.update(*self.pieces)
         return self._completed(sums.packed, [0] * len(self.items))
 
     def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
         """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
-        offsets = list(accumulate([item.size for item in self.items], initial=begin))
-        sums, end = self._new_sums(), offsets.pop()
+        offsets = list(accumulate(map(_SIZE, self.items), initial=begin))
+        sums, end = self.new_sums(), offsets.pop()
         sums.copy(self.pieces, (stage.array.data[begin:end],))
         return self._completed(sums.packed, offsets)
 
-    def _new_sums(self) -> FrameSums:
-        return FrameSums([size for item in self.items for size in item.frame_sizes])
-
     def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:
-        items, end = [], 0
-        for item, offset in zip(self.items, offsets, strict=True):
-            begin, end = end, end + CRC_BYTES * len(item.frame_sizes)
-            items.append(with_checksums_at(item, checksums[begin:end], offset))
-        return items
-
-
-def with_checksums_at(item: PutItem, sums: bytes, offset: int) -> PutItem:
-    """Return a copy of `item` with these checksums and this offset."""
-    key, parent, index, slot, part, parts, sizes, _, if_group, codec, _, size = item
-    return _NEW(
-        PutItem, (key, parent, index, slot, part, parts, sizes, sums, if_group, codec, offset, size)
-    )
+        *places, frames, _, if_groups, codecs, _, sizes = zip(*self.items, strict=True)
+        each = split(checksums, list(map(CRC_BYTES.__mul__, map(len, frames))))
+        fields = zip(*places, frames, each, if_groups, codecs, offsets, sizes, strict=True)
+        return list(map(_NEW_ITEM, fields))

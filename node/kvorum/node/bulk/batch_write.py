@@ -1,7 +1,8 @@
-"""Reserves and commits the items of a PUT or COMMIT in *windows* of about 4 MiB.
+"""Reserves and commits the items of a PUT or COMMIT in *windows*.
 
 Memory is reserved only when a window's first bytes are due, so a stalled writer holds at most one
-window.
+window. A window has about 4 MiB. A PUT whose checksums follow its payload is a single window, which
+may be larger; each response says how large the writer should make them.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate, chain
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
+from kvorum.core.columns import gather, scatter, split
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.engine.events import (
@@ -29,12 +32,16 @@ from kvorum.node.engine.events import (
     WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.writes import with_store_bytes
 
 WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
 WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
 EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
 """Smaller windows evict too few blocks to need `EvictAhead`."""
+STORE_SHARES: Final = 4
+"""One store should reserve at most one such share of what is left of the grant limit."""
 DISK_WAIT_S: Final = 2.0
 """How long a window that does not fit waits for the cold tier to write more blocks."""
 
@@ -44,7 +51,12 @@ CONDITIONS: Final = {
     bulk.IF_GROUP: Condition.IF_GROUP,
 }
 _STAGED: Final = Outcome.STAGED  # enum member and `value` lookups are slow
-_WRITE_FIELDS: Final = len(WriteItem._fields)
+_WRITE_FIELDS: Final = itemgetter(slice(len(WriteItem._fields)))
+_SIZE: Final = attrgetter("size")
+_SLOT: Final = attrgetter("slot")
+_FRAMES: Final = attrgetter("frame_sizes")
+_CHECKSUMS: Final = attrgetter("frame_crc32c")
+_KEY_AND_SIZE: Final = attrgetter("key", "size")
 # Twice as fast as calling the class.
 _NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
 _NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
@@ -61,7 +73,14 @@ class BatchWrite:
         disk_wait: the latest wait for the cold tier; see `is_waiting`.
     """
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, put: bulk.PutArgs) -> None:
+    def __init__(
+        self,
+        context: ServerContext,
+        ns: NamespaceHandle,
+        put: bulk.PutArgs,
+        *,
+        has_trailer: bool = False,
+    ) -> None:
         self.items = put.items
         self.spans: dict[int, WriteSpan] = {}
         self.disk_wait: asyncio.Future[Any] | None = None
@@ -70,12 +89,13 @@ class BatchWrite:
         self._context = context
         self._ns = ns
         self._put = put
-        self._results: list[bulk.PutResult | None] = [None] * len(put.items)
+        self._results: list[bulk.PutResult] = [UNPROCESSED] * len(put.items)
         self._grant_id = 0
         self._granted = 0
         self._freed = 0
         self._positions: dict[int, int] = {}
-        self._starts = [0, *accumulate([item.size for item in put.items])]
+        self._starts = [0, *accumulate(map(_SIZE, put.items))]
+        self._window_bytes = put.size if has_trailer else WINDOW_BYTES
 
     @property
     def is_waiting(self) -> bool:
@@ -107,51 +127,60 @@ class BatchWrite:
     def evict_ahead(self, start: int) -> bool:
         """Evict one step for the window at `start`; return False if the caller must yield first."""
         size, end = self._window(start)
-        if size < EVICT_AHEAD_BYTES_MIN or self._context.role.draining:
+        context = self._context
+        if size < EVICT_AHEAD_BYTES_MIN or context.role.draining:
             return True
-        parts = [(item.key, item.size) for item in self.items[start:end]]
+        if context.driver.engine.has_room(size + (end - start) * GRANULE_BYTES):
+            return True
+        parts = list(map(_KEY_AND_SIZE, self.items[start:end]))
         event = EvictAhead(self._ns.namespace, parts, self._freed, self._may_wait)
-        freed = self._context.driver.apply(event)
+        freed = context.driver.apply(event)
         self._freed = freed or 0
         return freed is None
 
     def new_sums(self) -> FrameSums:
         """Return a checksummer for the payload of the window's accepted items."""
-        return FrameSums(
-            chain.from_iterable([self.items[index].frame_sizes for index in self.spans])
-        )
+        return FrameSums(chain.from_iterable(map(_FRAMES, gather(self.items, list(self.spans)))))
 
     def commit(self, checksums: bytes, trailer: bytes = b"") -> None:
         """Close the window, committing the items that match the packed `checksums`.
 
-        A `trailer` replaces the declared checksums of the only item. Call only when nothing writes
-        to the window any more: corrupt items are freed here.
+        A `trailer` replaces the declared checksums of all items. Call only when nothing writes to
+        the window any more: corrupt items are freed here.
         """
-        if trailer:
-            self.items = [self.items[0]._replace(frame_crc32c=trailer)]
-        if checksums != b"".join([self.items[index].frame_crc32c for index in self.spans]):
-            self._abort_corrupt(checksums)
+        if not trailer or checksums != trailer:
+            checksums = self._abort_corrupt(checksums, trailer)
         if self.spans:
-            context, results, indexes = self._context, self._results, list(self.spans)
-            positions = [self._positions[index] for index in indexes]
-            replies = context.driver.apply(CommitWriteBatch(self._grant_id, positions, trailer))
+            indexes = list(self.spans)
+            positions = list(map(self._positions.__getitem__, indexes))
+            event = CommitWriteBatch(self._grant_id, positions, checksums if trailer else b"")
+            replies = self._context.driver.apply(event)
             self.spans = {}
-            for index, reply in zip(indexes, replies, strict=True):
-                results[index] = result_of(context, reply)
+            scatter(self._results, indexes, results_of(self._context, replies))
         self.abort()
 
-    def _abort_corrupt(self, checksums: bytes) -> None:
-        end = 0
-        for index in list(self.spans):
-            expected = self.items[index].frame_crc32c
-            start, end = end, end + len(expected)
-            if checksums[start:end] != expected:
-                self._context.counters.crc_failures += 1
-                self._context.driver.apply(
-                    AbortWriteBatch(self._grant_id, [self._positions[index]], True)
-                )
-                del self.spans[index]
-                self.refuse(index, _checksum_error(index, expected, checksums[start:end]))
+    def _abort_corrupt(self, checksums: bytes, trailer: bytes) -> bytes:
+        """Abort the items whose checksums differ; return the checksums of the others."""
+        indexes = list(self.spans)
+        if trailer:
+            sizes = list(map(len, map(_CHECKSUMS, self.items)))
+            declared = gather(split(trailer, sizes), indexes)
+        else:
+            declared = list(map(_CHECKSUMS, gather(self.items, indexes)))
+        if checksums == b"".join(declared):
+            return checksums
+        intact = []
+        computed = split(checksums, list(map(len, declared)))
+        for index, expected, actual in zip(indexes, declared, computed, strict=True):
+            if actual == expected:
+                intact.append(actual)
+                continue
+            self._context.counters.crc_failures += 1
+            event = AbortWriteBatch(self._grant_id, [self._positions[index]], is_corrupt=True)
+            self._context.driver.apply(event)
+            del self.spans[index]
+            self.refuse(index, _checksum_error(index, expected, actual))
+        return b"".join(intact)
 
     def abort(self) -> None:
         """Close the window and release its uncommitted items."""
@@ -161,9 +190,10 @@ class BatchWrite:
         self._context.granted.release(self._ns.namespace.tenant, self._granted)
         self._grant_id = self._granted = 0
 
-    def results(self) -> list[bulk.PutResult]:
-        """Return one result for each item."""
-        return [UNPROCESSED if result is None else result for result in self._results]
+    def response(self) -> bytes:
+        """Return the body of the response."""
+        room_bytes = self._context.granted.room_for(self._ns.namespace.tenant)
+        return with_store_bytes(bulk.pack_results(self._results), room_bytes // STORE_SHARES)
 
     def refuse(self, index: int, error: KvorumError) -> None:
         """Record an item's error."""
@@ -172,20 +202,16 @@ class BatchWrite:
     def _window(self, start: int) -> tuple[int, int]:
         """Return the size of the window at `start` and the index after its last item."""
         starts, last = self._starts, min(start + WINDOW_ITEMS, len(self.items))
-        end = bisect_left(starts, starts[start] + WINDOW_BYTES, start, last)
+        end = bisect_left(starts, starts[start] + self._window_bytes, start, last)
         return starts[end] - starts[start], end
 
     def _admitted(self, start: int, end: int) -> Sequence[int]:
         """Return the items of a window that pass `check_admission`."""
         role, limit = self._context.role, self._context.settings.part_bytes_max
-        shards, shard, items = role.shards, role.shard, self.items
-        if not role.draining:
-            for index in range(start, end):
-                item = items[index]
-                if shards[item[3]] != shard or item[11] > limit:
-                    break
-            else:
-                return range(start, end)
+        items = self.items[start:end]
+        is_owned = set(map(role.shards.__getitem__, map(_SLOT, items))) == {role.shard}
+        if is_owned and not role.draining and max(map(_SIZE, items)) <= limit:
+            return range(start, end)
         return [index for index in range(start, end) if self._admit(index)]
 
     def _admit(self, index: int) -> bool:
@@ -199,18 +225,18 @@ class BatchWrite:
     def _begin(self, requested: Sequence[int]) -> None:
         if not requested:
             return
-        items = self.items
         event = BeginWriteBatch(
             self._ns.namespace,
             self._ns.fingerprint_digest,
             self._put.writer,
             CONDITIONS[self._put.condition],
-            [_NEW_ITEM(items[index][:_WRITE_FIELDS]) for index in requested],
+            list(map(_NEW_ITEM, map(_WRITE_FIELDS, gather(self.items, requested)))),
             self._may_wait,
         )
         self._grant_id, answers = self._context.driver.apply(event)
-        if self._may_wait and any(isinstance(answer, _NO_MEMORY) for answer in answers):
-            if any(isinstance(answer, WriteSpan) for answer in answers):
+        kinds = set(map(type, answers))
+        if self._may_wait and not kinds.isdisjoint(_NO_MEMORY):
+            if WriteSpan in kinds:
                 self._context.driver.apply(AbortWriteBatch(self._grant_id))
             self._grant_id = 0
             if not self._wait_for_disk():
@@ -218,16 +244,16 @@ class BatchWrite:
                 self._begin(requested)
             return
         self._wait_until_s = None
-        granted = 0
         self._positions = dict(zip(requested, range(len(requested)), strict=True))
-        for index, answer in zip(requested, answers, strict=True):
-            if isinstance(answer, WriteSpan):
-                self.spans[index] = answer
-                granted += answer[1]
-            else:
-                self._results[index] = result_of(self._context, answer)
-        self._granted = granted
-        self._context.granted.acquire(self._ns.namespace.tenant, granted)
+        spans: dict[int, Any] = dict(zip(requested, answers, strict=True))
+        if kinds != {WriteSpan}:
+            for index, answer in zip(requested, answers, strict=True):
+                if not isinstance(answer, WriteSpan):
+                    del spans[index]
+                    self._results[index] = result_of(self._context, answer)
+        self.spans = spans
+        self._granted = sum(map(_SIZE, spans.values()))
+        self._context.granted.acquire(self._ns.namespace.tenant, self._granted)
 
     def _wait_for_disk(self) -> bool:
         """Start to wait until more blocks have a cold copy; return False if that is futile."""
@@ -314,7 +340,25 @@ def result_of(context: ServerContext, answer: WriteReply | KvorumError) -> bulk.
     if isinstance(answer, KvorumError):
         context.counters.failed(answer)
         return bulk.PutResult(bulk.REFUSED, answer)
-    outcome, group, replicas = answer
-    context.counters.items_stored += 1
-    zones = () if outcome is _STAGED else (context.role.zone,)
-    return _NEW_RESULT((outcome._value_, None, _TIER_EVENTUAL, group, zones, replicas))
+    return results_of(context, (answer,))[0]
+
+
+def results_of(context: ServerContext, answers: Sequence[Any]) -> list[bulk.PutResult]:
+    """Return `result_of` each answer."""
+    if set(map(type, answers)) != {WriteReply}:
+        return [result_of(context, answer) for answer in answers]
+    context.counters.items_stored += len(answers)
+    zones = (context.role.zone,)
+    return [
+        _NEW_RESULT(
+            (
+                outcome._value_,
+                None,
+                _TIER_EVENTUAL,
+                group,
+                () if outcome is _STAGED else zones,
+                replicas,
+            )
+        )
+        for outcome, group, replicas in answers
+    ]

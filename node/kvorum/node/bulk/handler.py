@@ -22,7 +22,7 @@ from kvorum.node.bulk.get import get, report
 from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.lookup import lookup
 from kvorum.node.bulk.pull import pull, pull_file
-from kvorum.node.bulk.put import put
+from kvorum.node.bulk.put import put, trailer_size
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
@@ -32,7 +32,7 @@ from kvorum.node.bulk.view import ViewLeases, view
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
 
 Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
@@ -165,7 +165,9 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        flags = bulk.TRAILER | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
+        flags = (
+            bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
+        )
         if self._forwarder is not None:
             flags |= STRONG_PUTS
         if context.counters.connections <= settings.connections_max // 2:
@@ -235,13 +237,14 @@ class RequestHandler:
     def _put(self, header: bulk.Header, body: bytes) -> Response:
         ns = self._ns(header)
         request = bulk.parse_put(header, body)
-        trailer_bytes = _trailer_bytes(request) if header.flags & bulk.TRAILER else 0
+        trailer_bytes = trailer_size(request) if header.flags & bulk.TRAILER else 0
         bulk.check_payload(header, request.size + trailer_bytes)
         context = self._context
         if not trailer_bytes and self._forwarder is not None and self._is_strong(ns):
             source = StrongPutReceiver(request.size)
             return forward_write(context, self._forwarder, ns, request, header, source)
-        return put(context, BatchWrite(context, ns, request), header.request_id, trailer_bytes)
+        write = BatchWrite(context, ns, request, has_trailer=trailer_bytes > 0)
+        return put(context, write, header.request_id, trailer_bytes)
 
     def _stage(self, header: bulk.Header, body: bytes) -> Response:
         size = bulk.parse_stage(body)
@@ -290,23 +293,6 @@ class RequestHandler:
         flags |= bulk.FDS if files else 0
         head = reply(self._context.role, header.opcode, header.request_id, body, flags=flags)
         return OutgoingFrame(head, files=files)
-
-
-def _trailer_bytes(put: bulk.PutArgs) -> int:
-    """Return the size of the checksum trailer of a PUT.
-
-    Raises:
-        InvalidArgumentError: the PUT is not one single-part block. Parts of larger blocks are
-            deduplicated by checksum before their payload arrives.
-    """
-    first = put.items[0]
-    if len(put.items) > 1 or first.parts > 1:
-        raise InvalidArgumentError(
-            f"TRAILER is not allowed for {len(put.items)} items of {first.parts}-part blocks",
-            field="header.flags",
-            limit="one item of a single-part block",
-        )
-    return len(first.frame_crc32c)
 
 
 def _no_shared_memory(verb: str) -> InvalidArgumentError:

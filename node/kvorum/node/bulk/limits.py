@@ -89,6 +89,11 @@ class GrantLimit(ByteLimit):
         of_tenant = self._of_tenant.get(tenant, 0)
         return self.held + size > self.limit or of_tenant + size > self.tenant_limit
 
+    def room_for(self, tenant: str) -> int:
+        """Return how many more bytes both limits allow."""
+        room = min(self.limit - self.held, self.tenant_limit - self._of_tenant.get(tenant, 0))
+        return max(room, 0)
+
     def acquire(self, tenant: str, size: int) -> None:
         """Charge bytes to a tenant."""
         self.held += size

@@ -7,9 +7,12 @@ is discarded.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
+from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
+from kvorum.core.errors import TooLargeError
 from kvorum.node.bulk.batch_write import BatchWrite
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
@@ -17,10 +20,11 @@ from kvorum.node.bulk.role import reply
 from kvorum.v1 import bulk
 
 _PUT: Final = int(bulk.Opcode.PUT)
+_CHECKSUMS: Final = attrgetter("frame_crc32c")
 
 
 def put(context: ServerContext, write: BatchWrite, request_id: int, trailer_bytes: int) -> Job:
-    """Serve PUT, one window at a time. A trailer has the checksums of the only item."""
+    """Serve PUT, one window at a time. A trailer has the checksums of the only window."""
     trailer = memoryview(bytearray(trailer_bytes))
     start = 0
     try:
@@ -41,9 +45,25 @@ def put(context: ServerContext, write: BatchWrite, request_id: int, trailer_byte
     except BaseException:
         write.abort()
         raise
-    results = write.results()
-    body = bulk.pack_results(results)
-    yield OutgoingFrame(reply(context.role, _PUT, request_id, body, count=len(results)))
+    body = write.response()
+    yield OutgoingFrame(reply(context.role, _PUT, request_id, body, count=len(write.items)))
+
+
+def trailer_size(request: bulk.PutArgs) -> int:
+    """Return the size of the checksum trailer of a PUT.
+
+    Raises:
+        TooLargeError: the PUT exceeds one window, so its first items could not be verified.
+    """
+    count = len(request.items)
+    is_large = count > 1 and request.size > limits.BULK_WINDOW_BYTES_MAX
+    if is_large or count > limits.BULK_WINDOW_ITEMS:
+        raise TooLargeError(
+            f"TRAILER is not allowed for {count} items of {request.size} bytes",
+            field="header.flags",
+            limit=f"1 item, or {limits.BULK_WINDOW_ITEMS} of {limits.BULK_WINDOW_BYTES_MAX} bytes",
+        )
+    return sum(map(len, map(_CHECKSUMS, request.items)))
 
 
 def _payloads(ranges: Sequence[memoryview | int], sums: FrameSums) -> list[Payload]:

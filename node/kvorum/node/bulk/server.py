@@ -204,9 +204,7 @@ class BulkServer:
             board=self._board() if settings.unix or settings.one_sided_transport else None,
             copy_pool=copy_pool(cpus),
             cold_tier=self.cold_tier,
-            granted=GrantLimit(
-                min(settings.granted_bytes_max, self._driver.engine.settings.capacity_bytes // 2)
-            ),
+            granted=GrantLimit(settings.grant_limit(self._driver.engine.settings.capacity_bytes)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
         )
         field = "bulk.tls_cert"

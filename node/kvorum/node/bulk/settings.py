@@ -34,7 +34,7 @@ class BulkSettings:
         connections_max: concurrent connections.
         requests_max: concurrent requests per connection.
         handles_max: open namespaces per connection.
-        granted_bytes_max: arena bytes held by reads, writes and views, capped at half of the arena.
+        granted_bytes_max: arena bytes held by reads, writes and views; see `grant_limit`.
             One tenant may hold 7/8 of it, and one connection's views half.
         staging_bytes_max: total size of the staging buffers of all connections.
         board_slots: concurrent views, each of up to 256 parts.
@@ -62,7 +62,7 @@ class BulkSettings:
     connections_max: int = 1_024
     requests_max: int = 32
     handles_max: int = 64
-    granted_bytes_max: int = 1_024 * _MIB
+    granted_bytes_max: int = 8_192 * _MIB
     staging_bytes_max: int = 64 * _MIB
     board_slots: int = 4_096
     part_bytes_max: int = limits.PART_BYTES_MAX
@@ -79,6 +79,11 @@ class BulkSettings:
     def tls(self) -> bool:
         """Whether TCP uses TLS."""
         return bool(self.tls_cert)
+
+    def grant_limit(self, capacity_bytes: int) -> int:
+        """Cap `granted_bytes_max` at half of the arena, and beyond 1 GiB at a 64th of it."""
+        share_bytes = min(capacity_bytes // 2, max(1_024 * _MIB, capacity_bytes // 64))
+        return min(self.granted_bytes_max, share_bytes)
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting."""

@@ -172,9 +172,8 @@ def commit(
     finally:
         staging.release()
         ended.set_result(None)
-    results = write.results()
-    body = bulk.pack_results(results)
-    yield OutgoingFrame(reply(context.role, _COMMIT, request_id, body, count=len(results)))
+    body = write.response()
+    yield OutgoingFrame(reply(context.role, _COMMIT, request_id, body, count=len(write.items)))
 
 
 def _copy_in_thread(

@@ -46,7 +46,10 @@ class PeerReader:
 
         def read_all(conn: Connection) -> None:
             if is_large(len(sizes), sum(sizes) // len(sizes)):
-                StripedTransfer(pool, conn, pool.read_width, sizes, timeouts).run(move)
+                # The memory for all items is reserved already.
+                StripedTransfer(
+                    pool, conn, pool.read_width, sizes, timeouts, flight_bytes=sum(sizes)
+                ).run(move)
             move(conn, slice(None))
 
         def run() -> None:

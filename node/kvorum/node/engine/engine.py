@@ -137,6 +137,10 @@ class Engine:
         """Arena bytes that are not allocated."""
         return self._state.parts.allocator.free_bytes
 
+    def has_room(self, size_bytes: int) -> bool:
+        """Return whether so many contiguous bytes are free, so that a write need not evict."""
+        return self._state.parts.allocator.fits(size_bytes)
+
     @property
     def mirrored(self) -> Collection[int]:
         """The slots of other shards of which this node holds copies."""

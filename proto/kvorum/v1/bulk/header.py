@@ -61,8 +61,8 @@ class Flag(enum.IntFlag):
         FDS: file descriptors are attached to the frame's first byte as ancillary data.
         LOCATE: in LOOKUP with DESCRIBE: return shared-memory locations if possible. In its
             response: locations follow the states.
-        TRAILER: in a PUT of one whole block: the checksums are at the end of the payload. In the
-            AUTH response: the node supports this.
+        TRAILER: in a PUT: the checksums are at the end of the payload. In the AUTH response: the
+            node supports this for one whole block.
         MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the
             node supports modes and QUIET.
         QUIET: in LOOKUP with a mode: send no response. In CALL: defer the acknowledgement.
@@ -70,6 +70,7 @@ class Flag(enum.IntFlag):
         STRIPES: in the AUTH response: the node has room for connections that only speed up a
             transfer.
         STRONG_PUTS: in the AUTH response: the node accepts PUT for a strong namespace.
+        BATCH_TRAILERS: in the AUTH response: TRAILER is allowed for a window of any items.
         UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
     """
 
@@ -85,6 +86,7 @@ class Flag(enum.IntFlag):
     CALLS = 1024
     STRIPES = 2048
     STRONG_PUTS = 4096
+    BATCH_TRAILERS = 8192
     UNLEASE = 32768
 
 
@@ -101,6 +103,7 @@ QUIET: Final = int(Flag.QUIET)
 CALLS: Final = int(Flag.CALLS)
 STRIPES: Final = int(Flag.STRIPES)
 STRONG_PUTS: Final = int(Flag.STRONG_PUTS)
+BATCH_TRAILERS: Final = int(Flag.BATCH_TRAILERS)
 UNLEASE: Final = int(Flag.UNLEASE)
 
 

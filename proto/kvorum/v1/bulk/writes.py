@@ -28,6 +28,9 @@ _PUT: Final = struct.Struct("<BxHI")
 _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}s{limits.KEY_BYTES}sQQIIB3xHHHH4x")
 _RESULTS: Final = struct.Struct("<HHI")
 _RESULT: Final = struct.Struct("<BBHIQ")
+_STORE_BYTES: Final = slice(4, 8)
+_U32: Final = struct.Struct("<I")
+_U32_MAX: Final = 2**32 - 1
 _NAME: Final = struct.Struct("<H")
 
 
@@ -169,6 +172,16 @@ def pack_results(results: Sequence[PutResult]) -> bytes:
     texts = [_NAME.pack(len(data)) + data for data in (name.encode() for name in names)]
     head = _RESULTS.pack(len(names), len(numbers), 0)
     return b"".join([head, *records, *texts, *numbers])
+
+
+def with_store_bytes(body: bytes, size: int) -> bytes:
+    """Add to a response how many bytes one store should have in flight at this node."""
+    return body[: _STORE_BYTES.start] + _U32.pack(min(size, _U32_MAX)) + body[_STORE_BYTES.stop :]
+
+
+def store_bytes_of(body: bytes) -> int:
+    """Invert `with_store_bytes` for a valid response; 0 from nodes up to release 0.3."""
+    return int.from_bytes(body[_STORE_BYTES], "little")
 
 
 @lru_cache(maxsize=64)

@@ -1,4 +1,4 @@
-"""Stores of one item: verification, rejection and trailing checksums."""
+"""Stores over the socket: verification, rejection and trailing checksums."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     NotOwnerError,
     OverloadedError,
+    TooLargeError,
 )
+from kvorum.node.bulk.settings import BulkSettings
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.writes import store_bytes_of
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 
@@ -128,12 +131,13 @@ async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[in
             assert (first.outcome, again.outcome, again.group) == (1, 2, first.group)
 
 
-async def test_trailer_requires_one_whole_block_and_is_drained_for_duplicates() -> None:
+async def test_trailer_requires_one_window_and_is_drained_for_duplicates() -> None:
     async with running() as rig:
         client = await rig.client()
         put = partial(rig.call, client.put, flags=bulk.TRAILER)
-        for items in ([item(b"ab"), item(b"cd")], [item(b"abcd", parts=2)]):
-            with pytest.raises(InvalidArgumentError, match="TRAILER"):
+        large = [item(b"a")._replace(frame_sizes=(17 * MIB,)) for _ in range(2)]
+        for items in ([item(b"a") for _ in range(65)], large):
+            with pytest.raises(TooLargeError, match="TRAILER"):
                 await put(*items, payload=bytes(8))
         one = item(DATA)
         with pytest.raises(InvalidArgumentError, match="payload"):
@@ -141,3 +145,36 @@ async def test_trailer_requires_one_whole_block_and_is_drained_for_duplicates() 
         for outcome in (1, 2, 2):
             (result,) = await put(blank(one), payload=DATA + one.frame_crc32c)
             assert result.outcome == outcome
+
+
+async def test_each_item_of_a_window_is_verified_against_its_part_of_the_trailer() -> None:
+    """Goal: a present, a corrupt and a foreign item do not shift the checksums of the others."""
+    async with running(64 * MIB) as rig:
+        client = await rig.client()
+        data = [DATA[at : at + MIB + at] for at in range(6)]
+        items = [item(one, *[7] * at, len(one) - 7 * at) for at, one in enumerate(data)]
+        await rig.call(client.put, items[0], payload=data[0])
+        rig.role.shards[items[5].slot] = 3
+        sent = bytearray(b"".join([*data, *[one.frame_crc32c for one in items]]))
+        sent[3 * MIB - 1] ^= 1
+        results = await rig.call(client.put, *map(blank, items), payload=sent, flags=bulk.TRAILER)
+        assert refused(results) == [None, None, ChecksumError, None, None, NotOwnerError]
+        for at in (0, 1, 3, 4):
+            ((part, found),) = await rig.call(client.get, wanted(items[at]))
+            assert (found, part.frame_crc32c) == (data[at], items[at].frame_crc32c)
+
+
+async def test_a_response_says_how_much_of_the_grant_limit_a_store_may_take() -> None:
+    async with running(64 * MIB) as rig:
+        client, granted = await rig.client(), rig.server._context.granted
+        for held, expected in ((0, 7 * MIB), (24 * MIB, 2 * MIB), (33 * MIB, 0)):
+            granted.held += held
+            body = bulk.pack_put([item(b"a")], "rig")
+            reply = await rig.call(client.round_trip, bulk.Opcode.PUT, body, b"a", count=1)
+            granted.held -= held
+            assert store_bytes_of(reply.body) == expected
+
+
+def test_the_grant_limit_grows_with_a_large_arena() -> None:
+    limits = [BulkSettings().grant_limit(gib << 30) / 2**30 for gib in (1, 8, 64, 256, 1_024)]
+    assert limits == [0.5, 1, 1, 4, 8]

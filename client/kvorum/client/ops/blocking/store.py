@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from kvorum.client.buffers.sources import Source
 from kvorum.client.metadata import ClusterMetadata
@@ -12,7 +12,7 @@ from kvorum.client.ops.calls import StoreCall
 from kvorum.client.ops.planner import (
     QUIET_S,
 )
-from kvorum.client.ops.store import final_result
+from kvorum.client.ops.store import accepted_results, final_result
 from kvorum.client.results import StoredBlock
 from kvorum.client.transport.bulk.lookup import lookup_all
 from kvorum.client.transport.bulk.store import is_large_store
@@ -68,17 +68,20 @@ class BlockingStores:
             self._stats.count_stored_bytes(member.zone, put.sent)
         if source is not call.source or meta.codec is CodecPolicy.AUTO:
             self._driver.record_sent(call, source, indices, start)
-        return self._finish_store(call, member, zip(indices, results or (), strict=False))
+        return self._finish_store(call, member, indices, results or ())
 
     def _finish_store(
-        self, call: StoreCall, member: Member, results: Iterable[tuple[int, PutResult]]
+        self, call: StoreCall, member: Member, indices: Sequence[int], results: Sequence[PutResult]
     ) -> list[StoredBlock] | None:
         """Record the results; return None if a block must be retried or resolved."""
-        for index, result in results:
-            if (stored := final_result(index, result)) is not None:
-                call.results[index] = stored
-        if call.remaining():
-            return None
+        if (accepted := accepted_results(indices, results)) is not None:
+            call.results.update(zip(indices, accepted, strict=True))
+        else:
+            for index, result in zip(indices, results, strict=False):
+                if (stored := final_result(index, result)) is not None:
+                    call.results[index] = stored
+            if call.remaining():
+                return None
         if call.attempt is not None:
             if any(one.error is not None for one in call.results.values()):
                 return None

@@ -46,7 +46,7 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.header import STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS
 from kvorum.v1.bulk.stream import RawFrame
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
@@ -86,6 +86,7 @@ class Connection:
         pending_releases: leases to release with the next request or `flush`.
         node_error: the last error that left the connection usable.
         welcome: the node's limits, from the AUTH response.
+        store_bytes: how much a store should have in flight, as the node last said; 0 if unknown.
         handles: handles of open namespaces, by name and fingerprint digest.
     """
 
@@ -99,7 +100,8 @@ class Connection:
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
-        self.allows_stripes = self.supports_strong_puts = False
+        self.allows_stripes = self.supports_strong_puts = self.supports_batch_trailers = False
+        self.store_bytes = 0
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
         self.stage: StagingArea | None = None
@@ -500,6 +502,7 @@ class Connection:
             self.check(header, body, request, Opcode.AUTH)
             self.welcome = self.parse_body(lambda _, data: parse_welcome(data), header, body)
             self.supports_trailers = bool(header.flags & TRAILER)
+            self.supports_batch_trailers = bool(header.flags & BATCH_TRAILERS)
             self.supports_modes = bool(header.flags & MODE)
             self.supports_calls = bool(header.flags & CALLS)
             self.allows_stripes = bool(header.flags & STRIPES)

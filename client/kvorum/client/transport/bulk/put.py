@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Final
 
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.store_messages import PutBatch, with_checksums_at
-from kvorum.core.checksum import FrameSums
+from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -20,14 +20,13 @@ from kvorum.core.errors import (
 from kvorum.v1.bulk import (
     LAST,
     TRAILER,
+    Header,
     Opcode,
     PutResult,
     pack_put,
     parse_results,
 )
-
-BATCH_BYTES: Final = 4 << 20
-"""Payload limit of one batch; a single item may exceed it."""
+from kvorum.v1.bulk.writes import store_bytes_of
 
 PENDING_MAX: Final = 8
 """Batches in flight; the node accepts 32 requests at once."""
@@ -57,15 +56,34 @@ def put(
 ) -> list[PutResult]:
     """Store items in pipelined batches and return one result per item.
 
-    `batches(bytes_max)` is consumed lazily, so the client checksums one batch while the node
-    processes the previous ones. A batch uses the staging area if it fits. Raises the error of the
-    first rejected batch.
+    `batches` takes the size of the staging area, or 0. It is consumed lazily, so the client
+    prepares one batch while the node processes the previous ones. A batch uses the staging area if
+    it fits. Raises the error of the first rejected batch.
     """
     stage = _stage(conn, timeouts)
     pipeline = _PutPipeline(conn, stage, timeouts)
-    for batch in batches(BATCH_BYTES if stage is None else min(BATCH_BYTES, stage.array.nbytes)):
+    for batch in batches(0 if stage is None else stage.array.nbytes):
         pipeline.put(batch)
     return pipeline.finish()
+
+
+def put_one(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult]:
+    """Store one batch over the socket, as one request and its response."""
+    size, count, sums, trailer_bytes = batch.size, len(batch.items), None, 0
+    if size >= TRAILER_BYTES_MIN and _allows_trailer(conn, batch):
+        items, flags = batch.items, TRAILER
+        sums, trailer_bytes = batch.new_sums(), batch.checksum_bytes
+    else:
+        items, flags = batch.with_checksums(), 0
+    body = pack_put(items, batch.writer, batch.condition)
+    response = conn.request(
+        _PUT, flags, batch.handle, count, body, timeouts, None, batch.pieces, sums, trailer_bytes
+    )
+    assert response is not None  # noqa: S101  # only with a `wait_s`
+    batch.sent(size)
+    results = _results(conn, *response, count)
+    conn.check_consumed()
+    return results
 
 
 def put_window(
@@ -114,7 +132,7 @@ class _PutPipeline:
         while self._pending:
             self._receive()
         self._conn.check_consumed()
-        return [result for at in sorted(self._results) for result in self._results[at]]
+        return list(chain.from_iterable(map(self._results.__getitem__, sorted(self._results))))
 
     def _receive(self) -> None:
         """Receive one response. On an error, drain the others so the connection stays usable."""
@@ -138,16 +156,23 @@ class _PutPipeline:
             if error is not conn.node_error:
                 raise
             return error
-        if header.payload_bytes or not header.flags & LAST or header.count != count:
-            conn.fail(
-                InternalError(
-                    f"invalid put response from {conn.node}: expected {count} results in one "
-                    f"frame, got {header.count}",
-                    field="results",
-                )
-            )
-        self._results[request_id] = conn.parse_body(parse_results, header, response)
+        self._results[request_id] = _results(conn, header, response, count)
         return None
+
+
+def _results(conn: Connection, header: Header, body: bytes, count: int) -> list[PutResult]:
+    """Parse the response to `count` items."""
+    if header.payload_bytes or not header.flags & LAST or header.count != count:
+        conn.fail(
+            InternalError(
+                f"invalid put response from {conn.node}: expected {count} results in one frame, "
+                f"got {header.count}",
+                field="results",
+            )
+        )
+    results = conn.parse_body(parse_results, header, body)
+    conn.store_bytes = store_bytes_of(body)
+    return results
 
 
 def _send(
@@ -158,10 +183,9 @@ def _send(
     before_end: Callable[[], None] | None,
 ) -> int:
     """Send a batch and return the request id. `before_end` runs before the last byte is sent."""
-    is_one = len(batch.items) == batch.items[0].parts == 1 and batch.may_use_trailer
     try:
-        if is_one and size >= TRAILER_BYTES_MIN and conn.supports_trailers:
-            _send_with_trailer(conn, batch, timeouts, before_end)
+        if size >= TRAILER_BYTES_MIN and _allows_trailer(conn, batch):
+            _send_with_trailer(conn, batch, size, timeouts, before_end)
         else:
             body = pack_put(batch.with_checksums(), batch.writer, batch.condition)
             frame = conn.frame(
@@ -183,18 +207,29 @@ def _send(
     return conn.request_id
 
 
+def _allows_trailer(conn: Connection, batch: PutBatch) -> bool:
+    if not batch.may_use_trailer:
+        return False
+    is_one_block = len(batch.items) == batch.items[0].parts == 1
+    return conn.supports_trailers if is_one_block else conn.supports_batch_trailers
+
+
 def _send_with_trailer(
-    conn: Connection, batch: PutBatch, timeouts: Timeouts, before_end: Callable[[], None] | None
+    conn: Connection,
+    batch: PutBatch,
+    size: int,
+    timeouts: Timeouts,
+    before_end: Callable[[], None] | None,
 ) -> None:
-    """Send one block followed by its checksums, computed while the node receives."""
-    (item,), (runs,), send = batch.items, batch.runs, conn.stream.send
-    blank = bytes(4 * len(item.frame_sizes))
-    body = pack_put([with_checksums_at(item, blank, 0)], batch.writer, batch.condition)
-    size = item.size + len(blank)
+    """Send a batch followed by its checksums, computed while the node receives."""
+    items, send = batch.items, conn.stream.send
+    body = pack_put(items, batch.writer, batch.condition)
+    size += batch.checksum_bytes
+    frame = conn.frame(_PUT, TRAILER, batch.handle, len(items), body, timeouts.deadline, size)
     # Send the header alone: the node allocates while the kernel copies the first bytes.
-    send((conn.frame(_PUT, TRAILER, batch.handle, 1, body, timeouts.deadline, size),), timeouts)
-    sums = FrameSums(item.frame_sizes)
-    send(runs, timeouts, sums)
+    send((frame,), timeouts)
+    sums = batch.new_sums()
+    send(batch.pieces, timeouts, sums)
     if before_end is not None:
         before_end()
     send((sums.packed,), timeouts)

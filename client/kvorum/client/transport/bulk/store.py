@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
-from kvorum.client.buffers.sources import Source
+from kvorum.client.buffers.sources import Source, block_sizes
 from kvorum.client.results import StoreOutcome
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import run_on_connection
 from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.put import put, put_window
+from kvorum.client.transport.bulk.put import put, put_one, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
+from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large, window_bytes, windows_of
 from kvorum.client.transport.store_messages import PutBatch, PutContext
 from kvorum.core import limits
 from kvorum.core.keys import Chain
@@ -27,6 +28,7 @@ _ITEM_BYTES: Final = 256
 _FIRST_BYTES: Final = 1 << 20
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
+_OUTCOME: Final = attrgetter("outcome")
 _UNSENT: Final = PutResult(REFUSED)
 
 
@@ -90,12 +92,32 @@ class BulkPut:
     ) -> list[PutResult]:
         meta, context = self._context.meta, self._context
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+        if len(indices) == 1 and conn.shared is None:
+            batch = context.batch(chain, source, indices, handle, self._count_sent)
+            return put_one(conn, batch, timeouts)
 
-        def batches(bytes_max: int) -> Iterator[PutBatch]:
-            for chunk in _split_requests(source, indices, context.first_block, bytes_max):
-                yield context.batch(chain, source, chunk, handle, self._count_sent)
+        def batches(stage_bytes: int) -> Iterator[PutBatch]:
+            for window in self._requests(conn, source, indices, stage_bytes):
+                yield context.batch(chain, source, indices[window], handle, self._count_sent)
 
         return put(conn, batches, timeouts)
+
+    def _requests(
+        self, conn: Connection, source: Source, indices: Sequence[int], stage_bytes: int
+    ) -> list[slice]:
+        """Split a store over one connection into requests."""
+        if len(indices) == 1:
+            return [slice(1)]
+        sizes = block_sizes(source, indices, self._context.first_block)
+        if conn.supports_batch_trailers and not stage_bytes:
+            return windows_of(sizes, window_bytes(sum(sizes), 1, self._flight_bytes(conn)))
+        # The node gets a request only after a pass over its bytes, so the first ones are smaller.
+        bytes_max = min(stage_bytes or limits.BULK_WINDOW_BYTES, limits.BULK_WINDOW_BYTES)
+        return windows_of(sizes, bytes_max, _FIRST_BYTES)
+
+    def _flight_bytes(self, conn: Connection) -> int:
+        """Return how much the node lets this store reserve. All ranks store at the same time."""
+        return conn.store_bytes // self._context.meta.fingerprint.parts
 
     def _put_striped(
         self,
@@ -111,8 +133,10 @@ class BulkPut:
         The node may have rejected a block only because later windows held its memory.
         """
         meta, context = self._context.meta, self._context
-        sizes = [sum(source.frame_sizes(index - context.first_block)) for index in indices]
-        transfer = StripedTransfer(pool, conn, pool.write_width, sizes, timeouts)
+        sizes = block_sizes(source, indices, context.first_block)
+        transfer = StripedTransfer(
+            pool, conn, pool.write_width, sizes, timeouts, flight_bytes=self._flight_bytes(conn)
+        )
         results, sent = [_UNSENT] * len(indices), list[int]()
 
         def move(conn: Connection, window: slice) -> bool:
@@ -123,15 +147,16 @@ class BulkPut:
                 batch = context.batch(chain, source, indices[window], handle, sent.append)
                 turn = _noop if chain.independent else partial(transfer.wait_turn, conn, window)
                 results[window] = put_window(conn, batch, timeouts, turn)
-            return all(result.outcome != REFUSED for result in results[window])
+            return REFUSED not in map(_OUTCOME, results[window])
 
         try:
             transfer.run(move)
         finally:
             if sent:
                 self._count_sent(sum(sent))
-        failed = next((at for at, one in enumerate(results) if one.outcome == REFUSED), None)
-        if failed is not None and transfer.width > 1:
+        outcomes = list(map(_OUTCOME, results))
+        if REFUSED in outcomes and transfer.width > 1:
+            failed = outcomes.index(REFUSED)
             again = self._put(conn, chain, source, indices[failed:], timeouts)
             for at, result in enumerate(again, failed):
                 if result.outcome != StoreOutcome.ALREADY_STORED or results[at].outcome == REFUSED:
@@ -158,24 +183,3 @@ def fits_one_frame(source: Source, indices: Sequence[int], first_block: int) -> 
     """Return whether one frame can describe all blocks of a store."""
     frames = sum([len(source.frame_sizes(index - first_block)) for index in indices])
     return len(indices) * _ITEM_BYTES + frames * _FRAME_BYTES <= _BODY_BYTES
-
-
-def _split_requests(
-    source: Source, indices: Sequence[int], first_block: int, bytes_max: int
-) -> Iterator[Sequence[int]]:
-    """Split a store into requests that fit a frame body and `bytes_max` of payload.
-
-    The first requests are smaller, so that the node starts working early.
-    """
-    begin, body_left, request_bytes = 0, _BODY_BYTES, min(_FIRST_BYTES, bytes_max)
-    left = request_bytes
-    for at, index in enumerate(indices):
-        sizes = source.frame_sizes(index - first_block)
-        size, payload = _ITEM_BYTES + _FRAME_BYTES * len(sizes), sum(sizes)
-        if at > begin and (body_left < size or left < payload):
-            yield indices[begin:at]
-            request_bytes = min(2 * request_bytes, bytes_max)
-            begin, body_left, left = at, _BODY_BYTES, request_bytes
-        body_left -= size
-        left -= payload
-    yield indices[begin:]

@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Final, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
@@ -29,6 +31,8 @@ STRIPED_BYTES_MIN: Final = 8 << 20
 STRIPED_ITEM_BYTES_MIN: Final = 32 << 10
 """So do smaller items, for which the work per item is the limit."""
 _WINDOW_BYTES_MIN: Final = 1 << 20
+_ROUNDS_MIN: Final = 2
+"""Windows per connection, if they are larger than `limits.BULK_WINDOW_BYTES`."""
 _ABORT_CHECK_S: Final = 0.01
 
 
@@ -38,33 +42,50 @@ def is_large(count: int, item_bytes: int) -> bool:
     return is_enough and count > 1 and item_bytes >= STRIPED_ITEM_BYTES_MIN
 
 
-def split(sizes: Sequence[int], width: int) -> list[slice]:
-    """Split items into at least `width` windows if possible, each within a node's window."""
-    bytes_max = min(max(sum(sizes) // width, _WINDOW_BYTES_MIN), limits.BULK_WINDOW_BYTES)
-    return windows_of(sizes, bytes_max)
+def split(sizes: Sequence[int], width: int, bytes_max: int = 0) -> list[slice]:
+    """Split items into at least `width` windows if possible; see `window_bytes`."""
+    return windows_of(sizes, window_bytes(sum(sizes), width, bytes_max))
 
 
-def windows_of(sizes: Sequence[int], bytes_max: int) -> list[slice]:
-    """Split items into windows of at most `bytes_max`, or of one item."""
-    windows, start, total = [], 0, 0
-    for at, size in enumerate(sizes):
-        if at > start and (total + size > bytes_max or at - start == limits.BULK_WINDOW_ITEMS):
-            windows.append(slice(start, at))
-            start, total = at, 0
-        total += size
-    return [*windows, slice(start, len(sizes))]
+def window_bytes(total: int, width: int, bytes_max: int) -> int:
+    """Return the size of the windows of a transfer over `width` connections.
+
+    They exceed `limits.BULK_WINDOW_BYTES` only up to `bytes_max`. Larger windows cost less per
+    byte, but a transfer that ends early loses those in flight.
+    """
+    share = total // width
+    if share <= limits.BULK_WINDOW_BYTES:
+        return max(share, _WINDOW_BYTES_MIN)
+    large = min(share // _ROUNDS_MIN, bytes_max, limits.BULK_WINDOW_BYTES_MAX)
+    return max(large, limits.BULK_WINDOW_BYTES)
+
+
+def windows_of(sizes: Sequence[int], bytes_max: int, first_bytes: int = 0) -> list[slice]:
+    """Split items into windows of at most `bytes_max`, or of one item.
+
+    With `first_bytes`, the limit starts there and doubles with each window.
+    """
+    offsets, limit = [0, *accumulate(sizes)], min(first_bytes or bytes_max, bytes_max)
+    windows, start = [], 0
+    while start < len(sizes):
+        fitting = bisect_right(offsets, offsets[start] + limit, start) - 1
+        end = min(max(fitting, start + 1), start + limits.BULK_WINDOW_ITEMS)
+        windows.append(slice(start, end))
+        start, limit = end, min(2 * limit, bytes_max)
+    return windows
 
 
 class StripedTransfer:
     """One transfer of items with `sizes`, on the caller's `conn` and on spare ones from `pool`.
 
-    Aborting `conn` aborts all of them.
+    Aborting `conn` aborts all of them. The default `windows` exceed the usual size only as far as
+    one for each connection fits `flight_bytes`.
 
     Attributes:
         width: the number of connections to use. With 1, the default `windows` are a single one.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the transfer, and how to split it
         self,
         pool: ConnectionPool,
         conn: Connection,
@@ -72,6 +93,8 @@ class StripedTransfer:
         sizes: Sequence[int],
         timeouts: Timeouts,
         windows: list[slice] | None = None,
+        *,
+        flight_bytes: int = 0,
     ) -> None:
         self.width = widths.choose()
         self._pool = pool
@@ -80,7 +103,9 @@ class StripedTransfer:
         self._size = sum(sizes)
         self._timeouts = timeouts
         if windows is None:
-            windows = split(sizes, self.width) if self.width > 1 else [slice(0, len(sizes))]
+            windows = [slice(0, len(sizes))]
+            if self.width > 1:
+                windows = split(sizes, self.width, flight_bytes // self.width)
         self._waiting = windows[::-1]
         self._active: dict[int, Connection] = {}  # by the first item of their window
         self._lock = threading.RLock()

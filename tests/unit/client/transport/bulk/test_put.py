@@ -11,12 +11,13 @@ import struct
 import pytest
 
 from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.transport.bulk.put import put
+from kvorum.client.transport.bulk.put import put, put_one
 from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
 from kvorum.system import memfd
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.writes import with_store_bytes
 from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, timeouts
 
 STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
@@ -24,7 +25,7 @@ STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
 
 def batch(*data: bytes) -> PutBatch:
     items = [
-        bulk.PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), b"", size=len(one))
+        bulk.PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), bytes(4), size=len(one))
         for at, one in enumerate(data)
     ]
     return PutBatch(items, [[memoryview(one)] for one in data], "w", bulk.IF_ABSENT, 1)
@@ -150,30 +151,39 @@ def test_payload_larger_than_the_staging_area_is_sent_over_the_connection(
     assert got[0][2] == bytes(5_000)
 
 
-@pytest.mark.parametrize(("is_taken", "parts"), [(True, 1), (False, 1), (True, 2)])
-def test_large_single_part_block_uses_a_checksum_trailer_if_supported(
-    is_taken: bool, parts: int
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.parametrize(
+    ("node", "count", "parts", "has_trailer"),
+    [
+        ("none", 1, 1, False),
+        ("block", 1, 1, True),
+        ("block", 1, 2, False),
+        ("block", 2, 1, False),
+        ("batch", 2, 2, True),
+    ],
+)
+def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
+    node: str, count: int, parts: int, has_trailer: bool, is_pipelined: bool
 ) -> None:
     data, got = memoryview(os.urandom(2_500_000)), []
     sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
-    large = batch(bytes(data))
-    large.items = [large.items[0]._replace(parts=parts, frame_sizes=(1_500_000, 1_000_000))]
-    large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]]
+    large = batch(*[bytes(data)] * count)
+    shape = {"parts": parts, "frame_sizes": (1_500_000, 1_000_000), "frame_crc32c": bytes(8)}
+    large.items = [item._replace(**shape) for item in large.items]
+    large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]] * count
 
     def script(peer: Peer) -> None:
         got.append(peer.take())
-        peer.answer(got[0], bulk.pack_results([STORED]), count=1)
+        peer.answer(got[0], with_store_bytes(bulk.pack_results([STORED] * count), 9), count=count)
 
     with scripted_connection(script) as conn:
-        conn.supports_trailers = is_taken
-        assert put(conn, lambda _: [large], timeouts()) == [STORED]
+        conn.supports_trailers, conn.supports_batch_trailers = node != "none", node == "batch"
+        if is_pipelined:
+            results = put(conn, lambda _: [large], timeouts())
+        else:
+            results = put_one(conn, large, timeouts())
+        assert (results, conn.store_bytes) == ([STORED] * count, 9)
     header, body, payload = got[0]
-    observed = (
-        header.flags,
-        bulk.parse_put(header, body).items[0].frame_crc32c,
-        payload[len(data) :],
-    )
-    assert payload[: len(data)] == data
-    assert observed == (
-        (bulk.TRAILER, bytes(8), sums) if is_taken and parts == 1 else (0, sums, b"")
-    )
+    declared = {item.frame_crc32c for item in bulk.parse_put(header, body).items}
+    assert payload == bytes(data) * count + (sums * count if has_trailer else b"")
+    assert (header.flags, declared) == ((bulk.TRAILER, {bytes(8)}) if has_trailer else (0, {sums}))

@@ -12,7 +12,7 @@ from kvorum.client.options import Transport
 from kvorum.client.transport.bulk import pool as pool_module
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large, split
+from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large, split, windows_of
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from tests.unit.client.transport.bulk.peer import TIMEOUT_S, timeouts
@@ -81,6 +81,26 @@ def test_windows_cover_the_items_in_order_and_fit_a_window_of_the_node(number):
     for window in windows:
         assert 1 <= len(window) <= limits.BULK_WINDOW_ITEMS
         assert len(window) == 1 or sum(window) <= limits.BULK_WINDOW_BYTES
+
+
+@pytest.mark.parametrize(
+    ("blocks", "width", "bytes_max", "expected"),
+    [
+        (64, 2, 0, 1),
+        (64, 2, 16 * MIB, 3),
+        (64, 2, 1 << 30, 6),
+        (64, 8, 1 << 30, 4),
+        (8, 4, 1 << 30, 1),
+    ],
+)
+def test_windows_grow_within_their_limit_while_each_connection_gets_two(
+    blocks, width, bytes_max, expected
+):
+    assert split([5 * MIB] * blocks, width, bytes_max)[0] == slice(0, expected)
+
+
+def test_the_first_windows_can_be_smaller():
+    assert [one.stop for one in windows_of([1] * 12, 4, first_bytes=1)] == [1, 3, 7, 11, 12]
 
 
 def test_small_calls_single_blocks_and_tiny_blocks_are_not_striped():
