@@ -271,7 +271,7 @@ class ReplicationEncoder:
         coded = self._coded.pop(sequence, (None,) * len(snapshot.extents))
         for part, compressed in zip(message.parts, coded, strict=True):
             if compressed is not None:
-                part.wire_codec = compressed.codec
+                part.wire_codec = replication_pb2.WireCodec.ValueType(compressed.codec)
                 part.wire_sizes.extend(compressed.sizes)
         frames = sum(len(part.frame_sizes) + len(part.wire_sizes) for part in message.parts)
         await self._begin(message, frames)

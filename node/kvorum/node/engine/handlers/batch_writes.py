@@ -96,11 +96,17 @@ class BatchWriteHandler:
         return held
 
     def _begin(self, namespace: Namespace | None, event: BeginWriteBatch) -> WriteBatch:
-        is_group = event.condition is Condition.IF_GROUP
-        if is_group or namespace is None or namespace.digest != event.fingerprint_digest:
+        if namespace is None or namespace.digest != event.fingerprint_digest or not event.items:
             return self._begin_general(event)
-        if namespace.parts != 1 or namespace.record.policy.tier != EVENTUAL or not event.items:
+        if event.condition is Condition.IF_GROUP or namespace.record.policy.tier != EVENTUAL:
             return self._begin_general(event)
+        if namespace.parts == 1:
+            return self._begin_direct(namespace, event)
+        # A staged group does not hold a parent that was completed after the group began.
+        parents = [item.parent for item in event.items]
+        return self._begin_general(event, self._hold(namespace, event.items[-1].key, parents))
+
+    def _begin_direct(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch:
         *leading, checksums, if_groups, codecs = zip(*event.items, strict=True)
         keys, parents, _, _, _, _, frames = leading
         checksums = tuple(packed_all(checksums))
@@ -166,7 +172,7 @@ class BatchWriteHandler:
 
     # Begin
 
-    def _begin_general(self, event: BeginWriteBatch) -> WriteBatch:
+    def _begin_general(self, event: BeginWriteBatch, held: Sequence[int] = ()) -> WriteBatch:
         singles: dict[int, int] = {}
         answers: list[WriteSpan | WriteReply | KvorumError] = []
         for position, answer in enumerate(self._writes.begin(event)):
@@ -178,7 +184,7 @@ class BatchWriteHandler:
                 )
             else:
                 answers.append(answer)
-        return WriteBatch(self._grant(_Batch(event, singles, {})), answers)
+        return WriteBatch(self._grant(_Batch(event, singles, {}, held=held)), answers)
 
     def _begin_rest(
         self,
@@ -196,11 +202,18 @@ class BatchWriteHandler:
         absent = [position for position, answer in enumerate(answers) if answer is None]
         if not absent:
             return WriteBatch(0, answers)
-        held = self._hold(namespace, keys[-1], parents)
+        held = self._hold(namespace, keys[-1], (*parents, *keys))
         columns = [[column[position] for position in absent] for column in shapes]
         staged = self._reservations.stage_many(namespace, *columns)
         for position, answer in zip(absent, staged, strict=True):
             answers[position] = answer
+        # The retry of a refused block may evict its descendants, so they do not count as stored.
+        errors: dict[bytes, KvorumError] = {}
+        for position, (key, parent) in enumerate(zip(keys, parents, strict=True)):
+            if parent in errors and isinstance(answers[position], WriteReply):
+                answers[position] = errors[parent]
+            if isinstance(answers[position], KvorumError):
+                errors[key] = answers[position]
         return self._grant_direct(namespace, event, held, answers)
 
     def _grant_direct(

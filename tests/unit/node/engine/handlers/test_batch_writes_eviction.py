@@ -7,22 +7,27 @@ from unittest import mock
 
 import pytest
 
+from kvorum.core.errors import ArenaFullError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
+    ApplyNamespace,
     BeginWriteBatch,
     CommitWriteBatch,
     Condition,
+    Delete,
     EvictAhead,
     Miss,
     NamespaceId,
     Pin,
     SetCold,
+    Touch,
     WriteItem,
+    WriteReply,
     WriteSpan,
 )
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
-from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
+from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot, words
 from tests.unit.node.engine.steps import define, lookup, put
 
 SPACE = NamespaceId("t", "chat")
@@ -162,3 +167,35 @@ def test_a_window_of_large_parts_is_compacted_in_bounded_steps() -> None:
     assert moved[-1] > 2 * large * PAGE
     assert max(after - before for before, after in pairwise(moved)) <= large * PAGE
     assert engine.status().counters["evicted_bytes"] <= 7 * large * PAGE
+
+
+def test_orphans_of_a_refused_block_are_refused_with_it() -> None:
+    engine = with_prompts("aaaa")
+    engine.handle(Delete(SPACE, DIGEST, (key_of("aaa"),), (slot("aaa"),)), 1)
+    put(engine, "chat", "aaaa", pages=2, now_ms=2)
+    event = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, [*map(item, words("aaaa"))])
+    kinds = list(map(type, engine.handle(event, 2)[0].answers))
+    assert kinds == [WriteReply, WriteReply, ArenaFullError, ArenaFullError]
+    check_invariants(engine)
+
+
+def test_the_last_rank_does_not_evict_the_blocks_that_it_has_just_completed() -> None:
+    settings = EngineSettings(capacity_bytes=5 * PAGE, staged_bytes_max=5 * PAGE, eviction="lfu")
+    engine = Engine(settings)
+    engine.handle(ApplyNamespace(record("chat", parts=2)), 0)
+    digest = fingerprint(2).digest()
+
+    def store_parts(part: int, *names: str) -> None:
+        items = [item(name, part, 2) for name in names]
+        event = BeginWriteBatch(SPACE, digest, "w", Condition.IF_ABSENT, items)
+        engine.handle(CommitWriteBatch(engine.handle(event, 1)[0].grant_id, range(len(items))), 1)
+        check_invariants(engine)
+
+    store_parts(0, "b")
+    store_parts(1, "b")
+    for _ in range(3):
+        engine.handle(Touch(SPACE, digest, (key_of("b"),), 0), 1)
+    store_parts(0, "a", "aa")
+    store_parts(1, "a")
+    store_parts(1, "aa")
+    assert set(blocks_of(engine, SPACE)) == {key_of("a"), key_of("aa")}
