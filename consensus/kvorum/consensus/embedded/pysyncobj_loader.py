@@ -47,17 +47,18 @@ SHA256: Final[dict[str, str]] = {
 }
 """Digests of the released files that are executed or subclassed."""
 
-_ports: ContextVar[Ports] = ContextVar("_ports")
+PORTS: Final[ContextVar[Ports]] = ContextVar("PORTS")
+"""The clock and randomness that pysyncobj uses."""
 
 
 @contextmanager
 def use_ports(ports: Ports) -> Iterator[None]:
     """Make pysyncobj use the clock and randomness of `ports` within the context."""
-    token = _ports.set(ports)
+    token = PORTS.set(ports)
     try:
         yield
     finally:
-        _ports.reset(token)
+        PORTS.reset(token)
 
 
 def verify_sources(folder: Path, expected: Mapping[str, str] = SHA256) -> None:
@@ -88,7 +89,7 @@ class _Random:
 
     @staticmethod
     def random() -> float:
-        return _ports.get().random.random()
+        return PORTS.get().random.random()
 
 
 class _NoPoller:
@@ -109,7 +110,7 @@ class _NoResolver:
 
 
 def _now_s() -> float:
-    return _ports.get().clock.now_s()
+    return PORTS.get().clock.now_s()
 
 
 def _first_argument(value: object, *_rest: object) -> object:
@@ -192,6 +193,7 @@ __all__ = [
     "FOLLOWER",
     "LEADER",
     "NO_OP",
+    "PORTS",
     "READMIT",
     "REGULAR",
     "SHA256",

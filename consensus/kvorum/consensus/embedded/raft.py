@@ -11,6 +11,7 @@ docs/design/consensus.md.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -89,6 +90,7 @@ class Raft(SyncObj):
 
     Attributes:
         seq: sequence number of the last `AppendEntries` built; followers echo it in responses.
+        next_heartbeat_s: when the leader's next heartbeat is due.
         readmitted: voter incarnations recorded by applied log entries; part of every snapshot.
     """
 
@@ -114,8 +116,7 @@ class Raft(SyncObj):
         self._snapshot_receiver = SnapshotReceiver(self, self.snapshots)
         self._received_seq: dict[str, int] = {}
         self._leader_seen_s = float("-inf")
-        self._last_tick_s = float("inf")
-        self._next_heartbeat_s = 0.0
+        self.next_heartbeat_s = 0.0
         self._vote_granted = False
         self._pre_votes: set[str] | None = None
         self._votes: frozenset[str] = frozenset()
@@ -243,20 +244,32 @@ class Raft(SyncObj):
             case TimeoutNow():
                 self._on_timeout_now(peer, message)
 
-    def tick(self) -> None:
-        """Run the timers: election, check-quorum, heartbeat, deadlines and snapshots."""
-        stall_s = self.now_s - self._last_tick_s - self.settings.tick_s
-        self._last_tick_s = self.now_s
-        if stall_s > self.settings.heartbeat_s:
-            self._discount_stall(stall_s)
+    def tick(self, late_s: float) -> None:
+        """Run the timers: election, check-quorum, heartbeat, deadlines and snapshots.
+
+        `late_s` is how long after its scheduled time this call is.
+        """
+        if late_s > self.settings.heartbeat_s:
+            self._discount_stall(late_s)
         self._check_election_timeout()
-        if self.is_leader:
-            self._check_quorum()
-        if self.is_leader and self.now_s >= self._next_heartbeat_s:
+        if self.is_leader and self.now_s >= self._quorum_deadline_s():
+            self._become_follower(None)
+        if self.is_leader and self.now_s >= self.next_heartbeat_s:
             self.broadcast_heartbeat()
         self.proposals.expire()
         self.reads.expire()
         self.snapshots.maybe_create()
+
+    def next_deadline_s(self) -> float:
+        """Return the earliest time at which `tick` may have something to do."""
+        deadlines = [self.proposals.next_deadline_s(), self.reads.next_deadline_s()]
+        if self._transfer is not None:
+            deadlines.append(self._transfer.deadline_s)
+        if self.is_leader:
+            deadlines += [self.next_heartbeat_s, self._quorum_deadline_s()]
+        elif self.may_vote:
+            deadlines.append(self._SyncObj__raftElectionDeadline)
+        return min(deadlines)
 
     def work(self) -> None:
         """Make all possible progress: append, commit, apply, serve reads, flush and replicate."""
@@ -267,7 +280,7 @@ class Raft(SyncObj):
         self.proposals.apply_committed()
         self.reads.complete()
         self.reads.start_round()
-        if not self.settings.peers:
+        if not self.progress:  # a sole voter
             self.reads.complete()
         self.wal.flush()
         if self.is_leader:
@@ -396,12 +409,12 @@ class Raft(SyncObj):
             self._transfer = None
             transfer.done(None)
 
-    def _check_quorum(self) -> None:
-        """Step down unless a quorum has responded within `quorum_silence_s`."""
-        since = self.now_s - self.settings.quorum_silence_s
-        active = sum(self._SyncObj__lastResponseTime[self.nodes[p]] > since for p in self.progress)
-        if active + 1 < self.settings.quorum:
-            self._become_follower(None)
+    def _quorum_deadline_s(self) -> float:
+        """Return when this leader steps down, unless a quorum responds before."""
+        seen_s = [self._SyncObj__lastResponseTime[self.nodes[peer]] for peer in self.progress]
+        seen_s.append(math.inf)  # this replica
+        seen_s.sort(reverse=True)
+        return seen_s[self.settings.quorum - 1] + self.settings.quorum_silence_s
 
     def _discount_stall(self, stall_s: float) -> None:
         """Extend the timeouts by a local event-loop stall, during which messages went unread.
@@ -713,7 +726,7 @@ class Raft(SyncObj):
 
     def broadcast_heartbeat(self) -> None:
         """Send every connected peer a message, with or without entries."""
-        self._next_heartbeat_s = self.now_s + self.settings.heartbeat_s
+        self.next_heartbeat_s = self.now_s + self.settings.heartbeat_s
         self._replicate(heartbeat=True)
 
     def broadcast_commit(self) -> None:

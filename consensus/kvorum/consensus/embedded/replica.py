@@ -8,6 +8,7 @@ Outgoing messages wait in the `Outbox` until the state that they depend on is du
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
@@ -24,7 +25,7 @@ from kvorum.consensus.embedded.ports import (
     ReadDone,
     Timer,
 )
-from kvorum.consensus.embedded.pysyncobj_loader import CANDIDATE, FOLLOWER, LEADER, use_ports
+from kvorum.consensus.embedded.pysyncobj_loader import CANDIDATE, FOLLOWER, LEADER, PORTS, use_ports
 from kvorum.consensus.embedded.raft import Raft, TransferDone
 from kvorum.consensus.embedded.requests import BarrierDone, ProposeDone, Readmission
 from kvorum.consensus.embedded.settings import EmbeddedSettings
@@ -56,6 +57,8 @@ log = logging.getLogger(__name__)
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 _FREE_SPACE_CHECK_S: Final = 1.0
 """Interval between checks of free disk space."""
+_TIMER_SLACK_S: Final = 0.001
+"""An event loop may round a delay down to milliseconds, but a tick must not be early."""
 
 
 class Guard(Protocol):
@@ -182,6 +185,8 @@ class Replica:
         self._subscribers: dict[int, Subscriber] = {}
         self._subscriptions = 0
         self._free_space_checked_s = float("-inf")
+        self._timer: Timer | None = None
+        self._tick_due_s = math.inf
         self._clock = ports.clock
         self._links = ports.links
         self._disk = ports.disk
@@ -251,14 +256,16 @@ class Replica:
         """Run `action` unless the replica has stopped. Any exception halts it."""
         if self.stopped:
             return
-        with use_ports(self._ports):
-            try:
-                action()
-            except KvorumError as error:
-                self.halt(str(error))
-            except Exception as error:
-                self.halt(f"internal error: {error!r}")
-                raise
+        token = PORTS.set(self._ports)  # `use_ports`, without its cost for every message
+        try:
+            action()
+        except KvorumError as error:
+            self.halt(str(error))
+        except Exception as error:
+            self.halt(f"internal error: {error!r}")
+            raise
+        finally:
+            PORTS.reset(token)
 
     @property
     def stopped(self) -> bool:
@@ -274,15 +281,36 @@ class Replica:
     def _work(self) -> None:
         self._work_scheduled = False
         self.raft.work()
+        if self.raft.is_leader:  # it may just have been elected
+            self._schedule_tick(self.raft.next_heartbeat_s)
 
     def _tick(self) -> None:
-        self._ports.clock.call_later(self.settings.tick_s, self._tick)
         now_s = self._ports.clock.now_s()
         if now_s - self._free_space_checked_s >= _FREE_SPACE_CHECK_S:
             self._free_space_checked_s = now_s
             free_bytes = self._disk.free_bytes() - self.settings.disk_reserve_bytes
             self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + free_bytes
-        self.raft.tick()
+        late_s, self._tick_due_s = now_s - self._tick_due_s, math.inf
+        self.raft.tick(late_s)
+        deadline_s = min(
+            self.raft.next_deadline_s(),
+            self._free_space_checked_s + _FREE_SPACE_CHECK_S,
+            now_s + self.settings.sleep_s_max,
+        )
+        self._schedule_tick(deadline_s)
+
+    def _schedule_tick(self, deadline_s: float) -> None:
+        """Make sure that a tick runs at `deadline_s`, or at most `tick_s` later."""
+        if deadline_s + _TIMER_SLACK_S >= self._tick_due_s:
+            return
+        now_s = self._clock.now_s()
+        delay_s = max(deadline_s - now_s + _TIMER_SLACK_S, self.settings.tick_s)
+        if now_s + delay_s >= self._tick_due_s:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tick_due_s = now_s + delay_s
+        self._timer = self._ports.clock.call_later(delay_s, self._tick)
 
     def _on_durable(self) -> None:
         self._outbox.release()
@@ -461,7 +489,10 @@ class Replica:
             self._enter(action)
 
     def _absolute(self, deadline_s: float) -> float:
-        return self._ports.clock.now_s() + deadline_s
+        """Return the time at which a request expires, and schedule a tick for it."""
+        ends_s = self._clock.now_s() + deadline_s
+        self._schedule_tick(ends_s)
+        return ends_s
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
         """See `Consensus.subscribe`."""

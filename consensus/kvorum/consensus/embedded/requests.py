@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import heapq
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -177,6 +178,10 @@ class Proposals:
             proposal.index = index
             self._waiting[index] = (raft.term, proposal)
 
+    def next_deadline_s(self) -> float:
+        """Return the earliest deadline. Call it after `expire`."""
+        return self._deadlines[0][0] if self._deadlines else math.inf
+
     def expire(self) -> None:
         """Fail the proposals whose deadline has passed, and drop completed ones."""
         deadlines = self._deadlines
@@ -321,6 +326,11 @@ class ReadIndex:
     def _is_confirmed(self) -> bool:
         acks = sum(p.acked_seq >= self._round_seq for p in self._raft.progress.values())
         return acks + 1 >= self._raft.settings.quorum
+
+    def next_deadline_s(self) -> float:
+        """Return the earliest deadline."""
+        pending = (*self._queued, *self._round, *self._confirmed)
+        return min([barrier.deadline_s for barrier in pending], default=math.inf)
 
     def expire(self) -> None:
         """Fail the barriers whose deadline has passed."""

@@ -35,7 +35,7 @@ class EmbeddedSettings:
         heartbeat_s: interval between the leader's heartbeats.
         election_min_s, election_max_s: range of the randomized election timeout.
         quorum_silence_s: time without responses from a quorum after which a leader steps down.
-        tick_s: timer resolution.
+        tick_s: timer resolution. A replica sleeps until its next deadline, but at least this long.
         command_bytes_max: maximum size of one command.
         proposals_max, proposals_bytes_max: maximum number and total size of pending proposals.
         reads_max: maximum number of pending read barriers.
@@ -56,7 +56,7 @@ class EmbeddedSettings:
     node: str
     voters: tuple[str, ...]
     rejoin: bool = False
-    heartbeat_s: float = 0.1
+    heartbeat_s: float = 0.125
     election_min_s: float = 0.5
     election_max_s: float = 1.0
     quorum_silence_s: float = 0.75
@@ -80,6 +80,15 @@ class EmbeddedSettings:
     def quorum(self) -> int:
         """The size of a majority."""
         return len(self.voters) // 2 + 1
+
+    @property
+    def sleep_s_max(self) -> float:
+        """The longest time between ticks.
+
+        A stall of the event loop is measured by how late a tick is, so up to this much of it goes
+        unnoticed. That must not use up an election timeout.
+        """
+        return self.election_min_s / 3
 
     @property
     def peers(self) -> tuple[str, ...]:

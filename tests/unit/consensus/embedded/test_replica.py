@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from kvorum.consensus.embedded.ports import Append, DiskError, Sync
+from kvorum.consensus.embedded.raft import Raft
 from kvorum.consensus.errors import CorruptLogError, DiskFailedError, DiskFullError
 from kvorum.consensus.interface import AppliedThrough, Event, Halted, Role
 from kvorum.core.errors import (
+    DeadlineError,
     InvalidArgumentError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -147,3 +151,37 @@ def test_acknowledged_commands_survive_power_loss_of_the_whole_group() -> None:
     for machine in world.machines.values():
         missing = [c for c in acknowledged if c.partition("=")[0] not in machine.values]
         assert missing == []
+
+
+def test_idle_replicas_wake_only_for_their_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    world.boot()
+    leader = world.leader()
+    world.run(1.0)
+    ticks, tick = Counter[str](), Raft.tick
+
+    def counted(raft: Raft, late_s: float) -> None:
+        ticks[raft.settings.node] += 1
+        tick(raft, late_s)
+
+    monkeypatch.setattr(Raft, "tick", counted)
+    world.sent.clear()
+    world.run(10.0)
+    settings = world.replicas[leader].settings
+    heartbeats = sum(source == leader for source, _, _ in world.sent) / len(settings.peers)
+    assert heartbeats == pytest.approx(10.0 / settings.heartbeat_s, rel=0.05)
+    assert ticks.pop(leader) <= heartbeats + 11  # and a check of the free space every second
+    assert max(ticks.values()) <= 10.0 / settings.sleep_s_max + 11
+
+
+def test_a_sleeping_replica_wakes_for_the_deadline_of_a_request() -> None:
+    world = World(settings={"tick_s": 0.005})
+    world.boot()
+    leader = world.leader()
+    world.run(1.0)
+    world.isolate(leader)
+    for _ in range(5):  # at different phases of the heartbeat
+        outcomes = world.propose(leader, "a=1", deadline_s=0.02)
+        world.replicas[leader].read_barrier(0.03, outcomes.append)
+        world.run(0.04)
+        assert [type(one) for one in outcomes] == [OutcomeUnknownError, DeadlineError]

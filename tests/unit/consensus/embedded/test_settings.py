@@ -30,7 +30,7 @@ def test_defaults_are_valid() -> None:
         ("voters", {"voters": ("a", "", "b")}),
         ("node", {"node": "z"}),
         ("tick_s", {"tick_s": 0.0}),
-        ("tick_s", {"tick_s": 0.06}),
+        ("tick_s", {"tick_s": 0.07}),
         ("heartbeat_s", {"heartbeat_s": 0.2}),
         ("election_max_s", {"election_max_s": 0.5}),
         ("quorum_silence_s", {"quorum_silence_s": 0.4}),
