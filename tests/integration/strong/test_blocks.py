@@ -236,6 +236,31 @@ def test_uncommitted_payload_is_collected_only_after_its_deadline(tmp_path: Path
     run(scenario())
 
 
+async def test_a_shard_without_garbage_is_scanned_again_only_after_a_change(tmp_path: Path) -> None:
+    async with Zones(tmp_path) as zones:
+        await stored(zones[0])
+        collector, cycles = PayloadCollector(zones[0].context, 0.0, 0.0), 0
+        cycle = collector.cycle
+
+        async def counted() -> int:
+            nonlocal cycles
+            cycles += 1
+            return await cycle()
+
+        collector.cycle = counted  # type: ignore[method-assign]
+        await eventually_async(lambda: len(zones[0].store))
+        running = asyncio.ensure_future(collector.run())
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert cycles == 1
+        await stored(zones[0], overwrite=True)
+        await eventually_async(lambda: cycles > 3)  # the old payload waits for its deadline
+        zones.log.pass_time(STAGE_MS + 1)
+        await eventually_async(lambda: collector.collected == 1)
+        running.cancel()
+        await asyncio.wait((running,))
+
+
 def test_a_commit_that_comes_after_the_collection_is_late(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Zones(tmp_path) as zones:

@@ -59,12 +59,18 @@ class PayloadCollector:
         self._step_s = step_s
         self._cycle_s = cycle_s
         self._scanned = 0
+        self._clean_state: tuple[int, int] | None = None
+
+    def _state(self) -> tuple[int, int]:
+        """Return what changes before a payload can be garbage: the references, or the payloads."""
+        return self._context.group.machine.revision, len(self._context.store)
 
     async def run(self) -> NoReturn:
-        """Collect until cancelled."""
+        """Collect until cancelled. A shard without garbage is not scanned until it changes."""
         while True:
             try:
-                await self.cycle()
+                if self._state() != self._clean_state:
+                    await self.cycle()
             except KvorumError as error:
                 _LOG.warning("payload collection failed: %s", error)
             await asyncio.sleep(self._cycle_s)
@@ -93,22 +99,24 @@ class PayloadCollector:
         store, clock_ms = self._context.store, machine.clock_ms
         if not len(store):
             return 0
+        state, referenced = self._state(), 0
         for part in range(MANIFEST_PARTS):
             scanned = 0
             for manifest in machine.manifests.readable(part):
                 scanned += 1
                 for payload_id in payload_ids(manifest):
-                    store.index.mark(payload_id)
+                    referenced += store.index.mark(payload_id)
             await self._pause(scanned)
         for _, record in named_records(machine):
             reference = named_of(record).reference
             if reference is not None:
-                store.index.mark(PayloadId(reference.write_id, 0))
+                referenced += store.index.mark(PayloadId(reference.write_id, 0))
         for part in store.index.nonempty_partitions():
             scanned, unreferenced = store.index.unmarked(part, clock_ms)
             if unreferenced:
                 await self._collect(unreferenced)
             await self._pause(scanned)
+        self._clean_state = state if referenced == len(store) else None
         return self.collected - before
 
     async def _pause(self, scanned: int) -> None:

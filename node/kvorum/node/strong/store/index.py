@@ -89,11 +89,12 @@ class PayloadIndex:
 
     # Mark and sweep
 
-    def mark(self, payload_id: PayloadId) -> None:
-        """Mark a payload as referenced."""
+    def mark(self, payload_id: PayloadId) -> bool:
+        """Mark a payload as referenced, and return whether it exists."""
         part, at = self._seek(payload_id)
         if at >= 0:
             part[at + _MARK] = 1
+        return at >= 0
 
     def nonempty_partitions(self) -> list[int]:
         """Return the numbers of the non-empty partitions."""
