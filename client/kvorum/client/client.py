@@ -28,6 +28,7 @@ from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_name
+from kvorum.system import native_module
 from kvorum.system.malloc import tune
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
@@ -113,6 +114,7 @@ class AsyncClient:
             (*call_metadata(token), *([(ZONE_HEADER, zone)] if zone else ())),
             settings,
         )
+        native_module.log_if_unused()
         self._closed = False
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None

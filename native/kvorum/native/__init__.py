@@ -15,12 +15,13 @@ from typing import Final, TypeVar, cast
 F = TypeVar("F", bound=Callable[..., object])
 
 _SETTING: Final = os.environ.get("KVORUM_NATIVE", "").strip().lower()
+IS_TURNED_OFF: Final = _SETTING in ("0", "false", "no", "off")
 ENABLED = False
 """Whether the C module is in use; only then is it available as `extension`."""
 DESCRIPTION = f"disabled by KVORUM_NATIVE={_SETTING}"
 """What the C module uses, or why it is not in use."""
 
-if _SETTING not in ("0", "false", "no", "off"):
+if not IS_TURNED_OFF:
     try:
         # First, because a process has one libssl, and `ssl` may need a newer one than we link.
         import ssl  # noqa: F401  # see above

@@ -23,6 +23,7 @@ from kvorum.node.edge.server import EdgeNode, edge_member
 from kvorum.node.memory_budget import check_memory_limit
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
+from kvorum.system import native_module
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -58,6 +59,7 @@ def run(
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node exists; startup reads the files
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
     check_memory_limit(config)
+    native_module.log_if_unused()
     runtime.tune_malloc()
     runtime.freeze_gc()
     runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path), edge=edge))

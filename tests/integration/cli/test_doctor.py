@@ -38,6 +38,7 @@ def test_a_working_host_passes_every_check(doctor, here):
     text = here("doctor").out
     for check in ("gRPC port", "bulk port", "token", "versions", "clock", "zone", "selftest"):
         assert f"ok   {check}: " in text
+    assert "ok   TLS rate: one core sends " in text
 
 
 def test_wrong_settings_are_named(doctor, tmp_path, monkeypatch):

@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from kvorum.cli.commands.data import selftest
-from kvorum.cli.doctor import host, vllm_check
+from kvorum.cli.doctor import host, tls_rate, vllm_check
 from kvorum.cli.doctor.host import Finding, finding
 from kvorum.cli.doctor.nodes import check_node, reach
 from kvorum.cli.doctor.vllm_setup import Setup
@@ -77,7 +77,8 @@ def command(
 
     Run it with the worker's environment. It checks DNS, both ports of every node, certificates,
     the token, versions, clocks, the zone, the C module and the limits on descriptors and memory.
-    If nothing fails, it ends with `kvorum selftest`. Exits with 1 if a check fails.
+    It measures the host's TLS rate. If nothing fails, it ends with `kvorum selftest`. Exits with 1
+    if a check fails.
 
     With --vllm it then starts vLLM twice, in a temporary namespace. It compares the logprobs of
     restored prompts with those of vLLM's own cache, tries a burst and a longest prompt, and
@@ -155,6 +156,7 @@ def _check_host(connection: Connection) -> list[Finding]:
         if not _has_failed(found):
             nodes = asyncio.run(_check_cluster(connection, tls, found))
     found += host.limits(nodes)
+    found.append(tls_rate.check())
     if not _has_failed(found):
         found.append(_selftest(connection))
     return found

@@ -12,6 +12,7 @@ from kvorum import native
 from kvorum.cli.output import format_size
 from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.node.memory_budget import cgroup_limits
+from kvorum.system import native_module
 from kvorum.system.tls_files import TlsMaterial
 
 _EXPIRY_WARNING_S: Final = 14 * 86_400
@@ -69,8 +70,7 @@ def limits(nodes: int) -> Iterator[Finding]:
         "C module",
         native.DESCRIPTION,
         passes=native.ENABLED,
-        remedy="transfers use more CPU without it: unset KVORUM_NATIVE, or reinstall Kvorum with a "
-        "C compiler and the headers of Python and OpenSSL",
+        remedy=f"transfers are much slower without it: {native_module.REMEDY}",
         is_fatal=False,
     )
     files, needed = (

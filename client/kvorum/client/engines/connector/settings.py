@@ -171,7 +171,7 @@ class ConnectorSettings:
             )
         except OSError as error:
             raise environment.unreadable_file("token_file", error) from None
-        _LOG.log(logging.INFO if native.ENABLED else logging.WARNING, "Kvorum's %s", data_path())
+        _LOG.info("Kvorum's %s", data_path())
         try:
             process_metrics().track(client)
             if self.metrics_port is not None:
