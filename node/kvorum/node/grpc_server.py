@@ -35,6 +35,7 @@ from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import CallInterceptor
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
+from kvorum.node.service.batches import BatchService
 from kvorum.node.service.blocks.cache import CacheService
 from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
@@ -58,6 +59,8 @@ from kvorum.v1 import (
     autoscaler_pb2_grpc,
     backup_pb2,
     backup_pb2_grpc,
+    batch_pb2,
+    batch_pb2_grpc,
     bulk_pb2,
     bulk_pb2_grpc,
     cache_pb2,
@@ -112,6 +115,7 @@ SERVICES: Final = tuple(
     for module in (
         autoscaler_pb2,
         backup_pb2,
+        batch_pb2,
         bulk_pb2,
         cache_pb2,
         cluster_pb2,
@@ -178,7 +182,12 @@ def make_server(
     config, view = deps.config, deps.node.groups.view
     interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
     server = listening_server(interceptor, address, deps.certificates, connections_max(config))
-    streaming = _add_services(deps, frames.generic_only(server), child, interceptor)
+    handlers: frames.Handlers = {}
+    generic = frames.generic_only(server, handlers)
+    streaming = _add_services(deps, generic, child, interceptor, handlers)
+    authenticator = deps.node.authorizer.authenticator
+    batches = BatchService(authenticator, deps.node.admission, interceptor, handlers)
+    batch_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
@@ -186,7 +195,7 @@ def make_server(
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
-    return server, (*streaming, resp)
+    return server, (*streaming, batches, resp)
 
 
 def listening_server(
@@ -213,8 +222,9 @@ def _add_services(
     server: grpc.aio.Server,
     child: DataProcessHandle,
     interceptor: CallInterceptor,
+    handlers: frames.Handlers,
 ) -> tuple[StreamingService, ...]:
-    """Register every service and return those with long-lived streams."""
+    """Register the services, fill `handlers`, and return the services with long-lived streams."""
     config, node = deps.config, deps.node
     replication = ReplicationService(node, deps.membership, deps.replicator.resend, deps.channels)
     groups = GroupService(node.authorizer, node.groups)
@@ -299,9 +309,11 @@ def _add_services(
         node.authorizer, deps.migration.executor, deps.migration.throttle, node.driver
     )
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
-    shards = ShardService(node.authorizer, deps.migration.rebalancer)
-    shard_pb2_grpc.add_ShardServiceServicer_to_server(shards, server)
+    shard_pb2_grpc.add_ShardServiceServicer_to_server(
+        ShardService(node.authorizer, deps.migration.rebalancer), server
+    )
     autoscaler_pb2_grpc.add_AutoscalerServiceServicer_to_server(AutoscalerService(node), server)
     named = NamedService(node, deps.strong)
     named_pb2_grpc.add_NamedServiceServicer_to_server(named, server)
+    handlers.update(with_payload)  # they replace the generated ones
     return replication, groups, named, cluster, strong, calls

@@ -167,21 +167,25 @@ Handlers: TypeAlias = "dict[str, grpc.RpcMethodHandler[Any, Any]]"
 class _GenericOnly:
     """A server proxy that accepts only generic handlers; see `generic_only`."""
 
-    def __init__(self, server: grpc.aio.Server) -> None:
+    def __init__(self, server: grpc.aio.Server, handlers: Handlers) -> None:
         self.add_generic_rpc_handlers = server.add_generic_rpc_handlers
+        self._handlers = handlers
 
     def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
-        """Ignore the handlers; each is also added as a generic handler."""
+        """Only record the handlers; each is also added as a generic handler."""
+        self._handlers.update({f"/{service}/{name}": one for name, one in handlers.items()})
 
 
-def generic_only(server: grpc.aio.Server) -> grpc.aio.Server:
+def generic_only(server: grpc.aio.Server, handlers: Handlers | None = None) -> grpc.aio.Server:
     """Wrap `server` so that generated `add_..._to_server` functions add only generic handlers.
 
     They also register each method, and gRPC prefers registered methods. Among generic handlers the
     first wins, which lets the functions below override generated ones. It also makes calls cheaper,
     because gRPC waits on every registered method for each call.
+
+    The generated handlers are also recorded in `handlers`.
     """
-    return cast("grpc.aio.Server", _GenericOnly(server))
+    return cast("grpc.aio.Server", _GenericOnly(server, {} if handlers is None else handlers))
 
 
 def serve_cache_frames(server: grpc.aio.Server, get: GetHandler, put: PutHandler) -> Handlers:

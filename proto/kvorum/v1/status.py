@@ -110,15 +110,33 @@ def from_detail(detail: common_pb2.ErrorDetail) -> KvorumError:
 
 async def abort(context: grpc.aio.ServicerContext[Any, Any], error: KvorumError) -> NoReturn:
     """End a call with `error`."""
+    code, text, status = _status_of(error)
+    context.set_trailing_metadata(((DETAILS_KEY, status),))
+    await context.abort(code, text)
+    raise AssertionError("abort returned")
+
+
+def to_rpc_error(detail: common_pb2.ErrorDetail) -> grpc.aio.AioRpcError:
+    """Return what the caller of an RPC sees when the node ends it with this error."""
+    code, text, status = _status_of(from_detail(detail))
+    trailing = grpc.aio.Metadata((DETAILS_KEY, status))
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, text)
+
+
+def bare_rpc_error(code: grpc.StatusCode, text: str) -> grpc.aio.AioRpcError:
+    """Return what the caller of an RPC sees when gRPC itself ends it."""
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text)
+
+
+def _status_of(error: KvorumError) -> tuple[grpc.StatusCode, str, bytes]:
+    """Return the code, the text and the serialized `google.rpc.Status` of an error."""
     code = _STATUS[error.code]
     packed = any_pb2.Any()
     packed.Pack(to_detail(error))
     number: int = code.value[0]
     text = _cut(str(error), _MESSAGE_BYTES_MAX)
     status = status_pb2.Status(code=number, message=text, details=[packed])
-    context.set_trailing_metadata(((DETAILS_KEY, status.SerializeToString()),))
-    await context.abort(code, text)
-    raise AssertionError("abort returned")
+    return code, text, status.SerializeToString()
 
 
 def from_rpc_error(error: grpc.aio.AioRpcError, node: str) -> KvorumError:

@@ -12,6 +12,7 @@ from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
+from kvorum.v1.batching import PAYLOAD_BYTES_MAX
 from tests.integration.node.rig import MIB, Caller
 from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
@@ -83,13 +84,15 @@ class Rig:
     def wait_for_bulk(self, name, tier):
         """Store until a node has its sessions; return once it sends nothing over gRPC."""
 
+        size = PAYLOAD_BYTES_MAX + 1  # a smaller strong block travels in a batch, on gRPC
+
         def uses_only_bulk():
             before = self.counters(name)
-            self.store(client, 1_000)
+            self.store(client, size)
             after = eventually(
                 lambda: self.counters(name),
                 "two copies",
-                holds=lambda now: now[BULK] + now[GRPC] >= before[BULK] + before[GRPC] + 2_000,
+                holds=lambda now: now[BULK] + now[GRPC] >= before[BULK] + before[GRPC] + 2 * size,
             )
             return after[GRPC] == before[GRPC]
 
@@ -126,12 +129,13 @@ def test_the_bulk_plane_carries_both_tiers_by_default_and_after_a_restart(tmp_pa
             before = rig.counters(A)
             rig.exchange(tier, "a")
             after = rig.counters(A)
-            assert after[GRPC] == before[GRPC]
+            batched_bytes = 2 * SIZES[0] if tier == "strong" else 0
+            assert after[GRPC] - before[GRPC] <= batched_bytes
             assert after[BULK] - before[BULK] >= sum(SIZES)
 
         with rig.client("strong") as client:
             eventually(
-                lambda: rig.store(client, 100) and client.stats.stored_bytes_by_transport["tcp"],
+                lambda: rig.store(client, MIB) and client.stats.stored_bytes_by_transport["tcp"],
                 "a session",
             )
             over_grpc = client.stats.stored_bytes_by_transport["grpc"]

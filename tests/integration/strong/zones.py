@@ -213,7 +213,13 @@ class Zones:
             object.__setattr__(zone.context, "remote_peers", lambda _: far)
 
     def _grpc_only(self) -> PeerChannels:
-        fake = SimpleNamespace(metadata=(), open=self._open, bulk=lambda _: None, traffic=Counter())
+        fake = SimpleNamespace(
+            metadata=(),
+            open=self._open,
+            bulk=lambda _: None,
+            batches=lambda _: SimpleNamespace(stream_for=lambda *_: None),
+            traffic=Counter(),
+        )
         return cast("PeerChannels", fake)
 
     def _open(self, member: Member) -> grpc.aio.Channel:

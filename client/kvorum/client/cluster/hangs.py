@@ -130,7 +130,8 @@ class HangDetector:
             self._health.record_silence(member.name)
 
     def _has_alternative(self, member: Member, replicas: Sequence[Member]) -> bool:
-        return any(one != member and not self._health.of(one.name).hung for one in replicas)
+        others = (one.name for one in replicas if one.name != member.name)
+        return any(not self._health.of(name).hung for name in others)
 
 
 def hung_error(member: Member) -> DeadlineError:

@@ -220,7 +220,7 @@ class BlockOps:
             meta,
             blocks,
             lambda link, common: (
-                link.cache.Stat,
+                (link.strong_cache if meta.strong else link.cache).Stat,
                 cache_pb2.StatRequest(**common, consistency=consistency.number),
             ),
             _stats,
@@ -353,7 +353,8 @@ class BlockOps:
             write_id = attempt.next_id(positions)
 
             def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
-                return link.cache.Delete, cache_pb2.DeleteRequest(**common, write_id=write_id)
+                request = cache_pb2.DeleteRequest(**common, write_id=write_id)
+                return link.strong_cache.Delete, request
 
             try:
                 deadline = deadline if write_id else final_deadline

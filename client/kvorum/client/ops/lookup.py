@@ -204,7 +204,8 @@ class LookupRunner:
         try:
             response = await self._call_bulk(member, query, deadline)
             if response is None:
-                method = self._rpc.link(member).cache.Lookup
+                link = self._rpc.link(member)
+                method = (link.strong_cache if query.meta.strong else link.cache).Lookup
                 timeout_s = deadline - time.monotonic()
                 message = query.message()
                 response = _from_grpc(

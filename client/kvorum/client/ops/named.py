@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +20,7 @@ from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
+from kvorum.client.transport.batch import BatchStream, only_response, parse_response
 from kvorum.client.transport.exceptions import raise_if_cancelled
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
@@ -39,6 +40,7 @@ from kvorum.core.keys import named_slot
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement import Member
 from kvorum.v1 import named_pb2, named_pb2_grpc
+from kvorum.v1.batching import PAYLOAD_BYTES_MAX
 from kvorum.v1.status import from_rpc_error
 from kvorum.v1.stream_status import prefer_server_status
 
@@ -46,6 +48,8 @@ NAME_BYTES_MAX: Final = 512
 VALUE_BYTES_MAX: Final = 64 << 20
 _PIECE_BYTES: Final = limits.FRAME_BYTES
 _PAGE: Final = 1_000
+_PUT: Final = "/kvorum.v1.NamedService/PutNamed"
+_GET: Final = "/kvorum.v1.NamedService/GetNamed"
 _FAILOVER_CODES: Final = frozenset(
     {
         ErrorCode.DRAINING,
@@ -156,19 +160,27 @@ class NamedValueOps:
             ttl_ms=call.ttl_ms,
         )
 
-        async def pieces(write_id: str) -> AsyncIterator[named_pb2.PutNamedRequest]:
-            first = named_pb2.PutNamedRequest(open=opening, data=call.value[:_PIECE_BYTES])
-            first.open.write_id = write_id
+        is_small = len(call.value) <= PAYLOAD_BYTES_MAX
+
+        async def pieces(
+            first: named_pb2.PutNamedRequest,
+        ) -> AsyncIterator[named_pb2.PutNamedRequest]:
             yield first
             for at in range(_PIECE_BYTES, len(call.value), _PIECE_BYTES):
                 yield named_pb2.PutNamedRequest(data=call.value[at : at + _PIECE_BYTES])
 
         async def send(member: Member, timeout_s: float, write_id: str) -> NamedWrite:
-            stream = self._stub(member).PutNamed(
-                pieces(write_id), timeout=timeout_s, metadata=self._rpc.metadata
-            )
-            with prefer_server_status(stream):
-                response = await stream
+            first = named_pb2.PutNamedRequest(open=opening, data=call.value[:_PIECE_BYTES])
+            first.open.write_id = write_id
+            if is_small and (batch := self._batch(meta, member, _PUT)):
+                responses = await batch.call(_PUT, (first.SerializeToString(),), timeout_s)
+                response = only_response(responses, named_pb2.PutNamedResponse.FromString)
+            else:
+                stream = self._stub(member).PutNamed(
+                    pieces(first), timeout=timeout_s, metadata=self._rpc.metadata
+                )
+                with prefer_server_status(stream):
+                    response = await stream
             self._rpc.write_ids.learn(response.answerer)
             return NamedWrite(response.applied, response.version)
 
@@ -186,7 +198,8 @@ class NamedValueOps:
 
         async def send(member: Member, timeout_s: float, write_id: str) -> NamedWrite:
             request.write_id = write_id
-            response = await self._stub(member).DeleteNamed(
+            stub = self._rpc.link(member).strong_named if meta.strong else self._stub(member)
+            response = await stub.DeleteNamed(
                 request, timeout=timeout_s, metadata=self._rpc.metadata
             )
             return NamedWrite(response.applied, response.version)
@@ -236,18 +249,27 @@ class NamedValueOps:
             consistency=consistency.number,
         )
 
-        attempt = partial(self._read, request)
+        attempt = partial(self._read, meta, request)
         if meta.strong:
             return await self._with_failover(_replicas(meta, name), attempt, deadline, writes=False)
         return await self._nearest(_replicas(meta, name), attempt, deadline)
 
     async def _read(
-        self, request: named_pb2.GetNamedRequest, member: Member, timeout_s: float
+        self,
+        meta: ClusterMetadata,
+        request: named_pb2.GetNamedRequest,
+        member: Member,
+        timeout_s: float,
     ) -> NamedValue | None:
-        call = self._stub(member).GetNamed(request, timeout=timeout_s, metadata=self._rpc.metadata)
+        pieces: AsyncIterable[named_pb2.GetNamedResponse]
+        if batch := self._batch(meta, member, _GET):
+            pieces = _pieces(await batch.call(_GET, (request.SerializeToString(),), timeout_s))
+        else:
+            stub = self._stub(member)
+            pieces = stub.GetNamed(request, timeout=timeout_s, metadata=self._rpc.metadata)
         first: named_pb2.GetNamedResponse | None = None
         value = bytearray()
-        async for piece in call:
+        async for piece in pieces:
             first = piece if first is None else first
             value += piece.data
             if len(value) > first.size_bytes:
@@ -432,6 +454,15 @@ class NamedValueOps:
     def _stub(self, member: Member) -> named_pb2_grpc.NamedServiceAsyncStub:
         return self._rpc.link(member).named
 
+    def _batch(self, meta: ClusterMetadata, member: Member, method: str) -> BatchStream | None:
+        """Return the stream for a strong-tier call; None if the call must be an RPC.
+
+        A call in a batch cannot be cancelled, and only on the strong tier is a late write fenced.
+        """
+        if not meta.strong:
+            return None
+        return self._rpc.link(member).batches.stream_for(method, self._rpc.metadata)
+
     async def _with_failover(
         self, replicas: Sequence[Member], attempt: Attempt[T], deadline: float, *, writes: bool
     ) -> T:
@@ -461,6 +492,11 @@ class NamedValueOps:
             # Every replica failed: back off, so as not to add to an overload.
             wait_s = max(backoff.next_s(), last.retry_after_s or 0.0)
             await asyncio.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
+
+
+async def _pieces(responses: Iterable[bytes]) -> AsyncIterator[named_pb2.GetNamedResponse]:
+    for data in responses:
+        yield parse_response(data, named_pb2.GetNamedResponse.FromString)
 
 
 def _replicas(meta: ClusterMetadata, name: str) -> tuple[Member, ...]:

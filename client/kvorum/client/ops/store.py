@@ -28,7 +28,7 @@ from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.exceptions import clear_tracebacks
-from kvorum.client.transport.grpc_blocks import put_grpc
+from kvorum.client.transport.grpc_blocks import batch_for_put, put_grpc
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
@@ -267,6 +267,11 @@ class StoreRunner:
         self, member: Member, indices: Sequence[int], job: _Job
     ) -> Sequence[PutResult] | None:
         """Store over the bulk protocol; None to fall back to gRPC."""
+        if job.context.meta.strong:
+            first = job.context.first_block
+            size_bytes = sum(sum(job.source.frame_sizes(index - first)) for index in indices)
+            if batch_for_put(self._rpc, member, size_bytes):
+                return None  # concurrent small stores share a gRPC message
         bulk, health = self._bulk, self._planner.health
         is_hung = self._hangs.checker(member, job.candidates, strong=job.context.meta.strong)
         put = open_put(bulk, member, job.context, job.deadline, is_hung)

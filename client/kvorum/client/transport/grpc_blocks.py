@@ -18,6 +18,7 @@ import grpc.aio
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.errors import grpc_write_error, parse_miss_reason
+from kvorum.client.transport.batch import BatchStream, only_response
 from kvorum.client.transport.exceptions import raise_if_cancelled
 from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient
 from kvorum.core.checksum import FrameSums
@@ -32,12 +33,14 @@ from kvorum.core.errors import (
 from kvorum.core.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import bulk, cache_pb2
+from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
 from kvorum.v1.bulk import PutResult
-from kvorum.v1.frames import Frame
+from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import from_detail, from_rpc_error
 from kvorum.v1.stream_status import prefer_server_status
 
 _RESPONSE_STALLS: Final = 2
+_PUT: Final = "/kvorum.v1.CacheService/Put"
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +192,13 @@ class GetAssembler:
         self._done(item.expected.position, reason)
 
 
+def batch_for_put(rpc: RpcClient, member: Member, size_bytes: int) -> BatchStream | None:
+    """Return the stream on which `put_grpc` would send a strong-tier put of this size, if any."""
+    if size_bytes > PAYLOAD_BYTES_MAX:
+        return None
+    return rpc.link(member).batches.stream_for(_PUT, rpc.metadata)
+
+
 async def put_grpc(  # noqa: PLR0913  # `strong` is keyword-only
     rpc: RpcClient,
     member: Member,
@@ -281,6 +291,15 @@ async def _send(
     payload: Iterable[Frame[cache_pb2.PutRequest]],
     state: _PutState,
 ) -> cache_pb2.PutResponse:
+    size_bytes = sum([sum(item.frame_sizes) for item in opening.head.open.items])
+    if state.strong and (batch := batch_for_put(rpc, member, size_bytes)):
+        payload = list(payload)
+        requests = [encode(frame) for frame in (opening, *payload)]
+        if sum(map(len, requests)) <= CALL_BYTES_MAX:
+            state.may_take_effect = True
+            timeout_s = max(state.deadline - time.monotonic(), CALL_S_MIN)
+            responses = await batch.call(_PUT, requests, timeout_s)
+            return only_response(responses, cache_pb2.PutResponse.FromString)
     frames = itertools.chain((opening,), payload)
     call = rpc.link(member).put()(
         timeout=max(state.deadline - time.monotonic(), CALL_S_MIN), metadata=rpc.metadata

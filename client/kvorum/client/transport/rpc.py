@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
 from kvorum.client.options import Tls, call_metadata
+from kvorum.client.transport.batch import BatchChannel
 from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
@@ -75,6 +76,10 @@ class NodeStubs:
     """The channels and stubs of one node.
 
     Small calls have a channel of their own, so that they never queue behind payload.
+
+    Attributes:
+        batches: carries the strong tier's small calls.
+        strong_cache, strong_named: like `cache` and `named`, but their unary calls use `batches`.
     """
 
     def __init__(self, address: str, tls: Tls | None, payload_channels: int) -> None:
@@ -95,6 +100,9 @@ class NodeStubs:
         self.filters = bulk_pb2_grpc.BulkServiceStub(payload[0])
         self.backups = backup_pb2_grpc.BackupServiceStub(payload[0])
         self.named = named_pb2_grpc.NamedServiceStub(payload[0])
+        self.batches = BatchChannel(payload[0])
+        self.strong_cache = cache_pb2_grpc.CacheServiceStub(self.batches.channel)
+        self.strong_named = named_pb2_grpc.NamedServiceStub(self.batches.channel)
         self._gets = cycle([get_frames(channel) for channel in payload])
         self._puts = cycle([put_frames(channel) for channel in payload])
 
@@ -128,6 +136,7 @@ class NodeStubs:
         """Close the channels, cancelling their calls."""
         for channel in self._channels:
             await channel.close(grace=None)
+        await self.batches.close()
 
 
 def _open(address: str, tls: Tls | None) -> grpc.aio.Channel:

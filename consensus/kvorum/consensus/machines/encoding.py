@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
 _U8: Final = struct.Struct("<B")
 _U16: Final = struct.Struct("<H")
@@ -107,6 +107,10 @@ class Reader:
     def u64(self) -> int:
         """Read eight bytes."""
         return int.from_bytes(self.raw(8), "little")
+
+    def fields(self, layout: struct.Struct) -> tuple[Any, ...]:
+        """Read several fields of fixed size."""
+        return layout.unpack(self.raw(layout.size))
 
     def flag(self) -> bool:
         """Read a byte that must be 0 or 1."""

@@ -11,6 +11,7 @@ import grpc
 import grpc.aio
 
 from kvorum.client.options import Tls
+from kvorum.client.transport.batch import BatchChannel
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
@@ -70,6 +71,7 @@ class PeerChannels:
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
         self.traffic = Counter({BULK: 0, GRPC: 0})
         self._bulk: dict[str, PeerBulk] = {}
+        self._batches: dict[str, BatchChannel] = {}
         self._uses_bulk = config.bulk
         self._closed = False
 
@@ -80,6 +82,12 @@ class PeerChannels:
         )
         self._open[member.name].append(channel)
         return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
+
+    def batches(self, member: Member) -> BatchChannel:
+        """Return the channel that all small calls to `member` share."""
+        if member.name not in self._batches:
+            self._batches[member.name] = BatchChannel(self.open(member))
+        return self._batches[member.name]
 
     def bulk(self, member: Member) -> PeerBulk | None:
         """Return the bulk connections to `member`; None if this node uses only gRPC."""
@@ -112,6 +120,8 @@ class PeerChannels:
             channel.reopen(self.addresses.get(name))
         if name in self._bulk:
             self._bulk[name].forget()
+        if name in self._batches:
+            self._batches[name].retire()
 
     async def close(self) -> None:
         """Close every channel, cancelling in-flight RPCs."""
@@ -120,6 +130,8 @@ class PeerChannels:
             bulk.close()
         for channel in self._all():
             await channel.close()
+        for batches in list(self._batches.values()):
+            await batches.close()
         await self.compressor.close()
 
     def _all(self) -> list[ReopeningChannel]:

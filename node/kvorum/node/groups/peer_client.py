@@ -140,7 +140,7 @@ class GroupClient:
         stub = self._stubs.get(name)
         if stub is None:
             member = self._map_store.map.member(name)
-            stub = group_pb2_grpc.GroupServiceStub(self._channels.open(member))
+            stub = group_pb2_grpc.GroupServiceStub(self._channels.batches(member).channel)
             self._stubs[name] = stub
         return stub
 

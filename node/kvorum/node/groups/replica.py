@@ -7,11 +7,11 @@ read barriers on a follower share one request to the leader.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import replace
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from kvorum.consensus import AppliedThrough, Consensus, Event, LeaderChanged, Status, Subscriber
@@ -127,7 +127,7 @@ class Session:
         if until_ms is None:
             left_s = ends_s - asyncio.get_running_loop().time()
             until_ms = self._now_ms() + min(max(round(left_s * 1000), 1), DEADLINE_MS_MAX)
-        command = replace(proposal, deadline_ms=until_ms).command(*request)
+        command = restamped(proposal.command(*request), proposal.stamp_ms, until_ms)
         check_command(command)
         attempts = ProposalRetrier(self._propose)
         result = Result.decode(await attempts.run(command, ends_s))
@@ -460,11 +460,10 @@ class ReplicaGroup(Generic[M]):
         index, result = await self._client.propose(
             self._require_leader(leader), self.name, command, attempt_s
         )
-        try:
-            async with asyncio.timeout_at(ends_s):
-                await self._applied.wait_applied(index)
-        except TimeoutError:
-            pass  # committed, although this replica has not applied it yet
+        if index > self._applied.index:
+            with contextlib.suppress(TimeoutError):  # committed, although not applied here yet
+                async with asyncio.timeout_at(ends_s):
+                    await self._applied.wait_applied(index)
         return result
 
     def _require_leader(self, leader: str | None) -> str:

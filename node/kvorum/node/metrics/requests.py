@@ -51,6 +51,8 @@ class CallStats:
     Attributes:
         durations: of clients' data requests, by operation.
         errors: of all calls, by error code.
+        batches: messages of `BatchService` that carried calls.
+        batched_calls: the calls in them.
         sent_bytes: responses to data requests.
         received_bytes: data requests.
         zone_bytes: the messages of all calls from other zones, by the name of their counter.
@@ -65,6 +67,8 @@ class CallStats:
 
     durations: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     errors: Counter[str] = field(default_factory=Counter)
+    batches: int = 0
+    batched_calls: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
     strong_hits: Counter[NamespaceId] = field(default_factory=Counter)

@@ -99,7 +99,7 @@ class MetricsEndpoint:
         node, disk_bytes = self._node, await self._disk_bytes()
         timings, status = await node.driver.apply(GetTimings()), await self._status()
         status.activity.CopyFrom(self._monitor.activity())
-        status.counters["open_calls"] = node.admission.calls.active
+        status.counters["open_calls"] = int(node.admission.calls.active)
         cluster_map = node.map_store.map
         return Snapshot(
             status=status,

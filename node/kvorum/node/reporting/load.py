@@ -65,6 +65,6 @@ class LoadMeter:
             counters=counters,
             durations=Histogram.merged((grpc, *timings.requests.values())).counts,
             arena_bytes=status.arena_bytes,
-            in_progress=admission.calls.active - 1 + status.open_reads + status.open_writes,
+            in_progress=int(admission.calls.active) - 1 + status.open_reads + status.open_writes,
             reuse=load_pb2.ReuseSample(**asdict(reuse)),
         )

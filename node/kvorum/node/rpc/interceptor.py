@@ -19,7 +19,7 @@ import re
 import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -52,6 +52,7 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 _Serve: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
 _Abort: TypeAlias = Callable[[Context, KvorumError], Awaitable[NoReturn]]
 
+_Slots: TypeAlias = "list[tuple[ConcurrencyLimit, float]]"
 _Read: TypeAlias = Callable[[bytes], Any]
 _Write: TypeAlias = Callable[[Any], bytes]
 
@@ -64,6 +65,7 @@ _PUT: Final = "/kvorum.v1.CacheService/Put"
 _TIMED: Final = ("/kvorum.v1.CacheService/", "/kvorum.v1.NamedService/")
 _LONG_LIVED: Final = frozenset(
     {
+        "/kvorum.v1.BatchService/Batch",
         "/kvorum.v1.ClusterService/WatchTopology",
         "/kvorum.v1.GroupService/Follow",
         "/kvorum.v1.NamedService/WatchNamed",
@@ -75,7 +77,9 @@ _LONG_LIVED: Final = frozenset(
     }
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
-_FOR_CLIENTS: Final = re.compile(r"\.(Cache|Named|Bulk|Namespace)Service/|/(Get|Watch)Topology$")
+_FOR_CLIENTS: Final = re.compile(
+    r"\.(Batch|Cache|Named|Bulk|Namespace)Service/|/(Get|Watch)Topology$"
+)
 _FOR_OPERATORS: Final = re.compile(r"\.(NodeHealth|Membership)Service/|/GetNodeStatus$")
 _PROTECTED_MAX: Final = 4_096
 
@@ -92,32 +96,36 @@ class ConcurrencyLimit:
 
     Attributes:
         name: the setting to name in errors.
-        active: calls in progress.
+        active: slots in use.
         refused: calls rejected since startup.
     """
 
     def __init__(self, name: str, limit: int) -> None:
         self.name = name
         self.limit = limit
-        self.active = 0
+        self.active: float = 0
         self.refused = 0
 
     @contextmanager
-    def enter(self) -> Iterator[None]:
-        """Hold one slot for the duration of the context."""
-        if self.active >= self.limit:
+    def enter(self, share: float = 1) -> Iterator[None]:
+        """Hold one slot, or the `share` of one, for the duration of the context."""
+        self.acquire(share)
+        try:
+            yield
+        finally:
+            self.active -= share
+
+    def acquire(self, share: float) -> None:
+        """Add to `active`, from which the caller must subtract it again."""
+        if self.active + share > self.limit:
             self.refused += 1
             raise OverloadedError(
-                f"too many concurrent calls: {self.active} in progress",
+                f"too many concurrent calls: {self.active:g} in progress",
                 field=self.name,
                 limit=f"{self.limit} at once",
                 retry_after_s=RETRY_AFTER_S,
             )
-        self.active += 1
-        try:
-            yield
-        finally:
-            self.active -= 1
+        self.active += share
 
 
 class Admission:
@@ -195,42 +203,46 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             guarded = self._wrapped[method, zone] = self.wrap(handler, method, _abort, zone)
         return guarded
 
-    def wrap(self, handler: Handler, method: str, abort: _Abort, zone: str = "") -> Handler:
+    def wrap(
+        self, handler: Handler, method: str, abort: _Abort, zone: str = "", *, share: float = 1
+    ) -> Handler:
         """Return a method's handler with admission and a deadline; `abort` ends a failed call.
 
-        With a `zone`, its messages count as traffic with that zone.
+        With a `zone`, its messages count as traffic with that zone. A get or put takes the `share`
+        of a slot of its own limit.
         """
         serve = behavior_of(handler)
-        limits, operation = self._limits(method), _operation(method)
+        limits, operation = self._limits(method, share), _operation(method)
         fail = partial(self._fail, abort)
         protects = abort is _abort and not _FOR_CLIENTS.search(method)
         protect = self._admission.protect if protects else lambda _: None
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
             protect(context)
-            with ExitStack() as stack:
-                if operation:
-                    stack.callback(self._record_duration, operation, time.perf_counter())
-                try:
-                    for concurrency in limits:
-                        stack.enter_context(concurrency.enter())
-                    async with asyncio.timeout(self._timeout_s(method, context)) as limit:
-                        ENDS_S.set(limit.when())
-                        _check_readable(request)
-                        return await serve(request, context)
-                except KvorumError as error:
-                    await fail(context, self._client_error(error))
-                except TimeoutError:
-                    await fail(context, DeadlineError("deadline exceeded"))
-                except grpc.aio.InternalError as error:
-                    # The caller disconnected during a send. Treat it as a cancellation, or gRPC
-                    # logs a traceback for every such call.
-                    raise asyncio.CancelledError from error
-                except grpc.aio.BaseError:
-                    raise  # the call was aborted, or gRPC was misused
-                except Exception:  # noqa: BLE001  # a bug fails the call, not the node
-                    _LOG.exception("call failed: method=%s", method)
-                    await fail(context, InternalError("internal error; see the node's log"))
+            started_s, held = time.perf_counter(), []
+            try:
+                for concurrency, slots in limits:
+                    concurrency.acquire(slots)
+                    held.append((concurrency, slots))
+                async with asyncio.timeout(self._timeout_s(method, context)) as limit:
+                    ENDS_S.set(limit.when())
+                    _check_readable(request)
+                    return await serve(request, context)
+            except KvorumError as error:
+                await fail(context, self._client_error(error))
+            except TimeoutError:
+                await fail(context, DeadlineError("deadline exceeded"))
+            except grpc.aio.InternalError as error:
+                # The caller disconnected during a send. Treat it as a cancellation, or gRPC
+                # logs a traceback for every such call.
+                raise asyncio.CancelledError from error
+            except grpc.aio.BaseError:
+                raise  # the call was aborted, or gRPC was misused
+            except Exception:  # noqa: BLE001  # a bug fails the call, not the node
+                _LOG.exception("call failed: method=%s", method)
+                await fail(context, InternalError("internal error; see the node's log"))
+            finally:
+                self._end_call(operation, started_s, held)
 
         build = getattr(grpc, f"{_kind(handler)}_rpc_method_handler")
         read = _strict if handler.request_streaming else _lenient
@@ -266,8 +278,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
         return counted_parse, counted_serialize
 
-    def _record_duration(self, operation: str, started_s: float) -> None:
-        self._admission.stats.durations[operation].observe(time.perf_counter() - started_s)
+    def _end_call(self, operation: str, started_s: float, held: _Slots) -> None:
+        for concurrency, slots in held:
+            concurrency.active -= slots
+        if operation:
+            self._admission.stats.durations[operation].observe(time.perf_counter() - started_s)
 
     async def _fail(self, abort: _Abort, context: Context, error: KvorumError) -> NoReturn:
         self._admission.stats.errors[error.code.name] += 1
@@ -279,14 +294,15 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             return error
         return not_synced(error)
 
-    def _limits(self, method: str) -> tuple[ConcurrencyLimit, ...]:
+    def _limits(self, method: str, share: float) -> _Slots:
+        """Return the limits of a method, each with the slots that a call takes."""
         admission = self._admission
         if method in _LONG_LIVED:
-            return ()
+            return []
         if _FOR_OPERATORS.search(method):
-            return (admission.control,)
+            return [(admission.control, 1)]
         own = {_GET: admission.gets, _PUT: admission.puts}.get(method)
-        return (admission.calls,) if own is None else (admission.calls, own)
+        return [(admission.calls, 1)] if own is None else [(admission.calls, 1), (own, share)]
 
     def _timeout_s(self, method: str, context: Context) -> float | None:
         remaining: float | None = context.time_remaining()
@@ -324,6 +340,11 @@ async def _abort(context: Context, error: KvorumError) -> NoReturn:
         await status.abort(context, error)
     except grpc.aio.InternalError as failure:
         raise asyncio.CancelledError from failure
+
+
+async def raise_error(_: Context, error: KvorumError) -> NoReturn:
+    """End a call that is not an RPC of its own, for `CallInterceptor.wrap`."""
+    raise error
 
 
 def _check_readable(request: object) -> None:

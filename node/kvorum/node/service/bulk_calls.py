@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, cast
 
 import grpc.aio
 
@@ -31,7 +31,7 @@ from kvorum.node.ipc.calls import (
     uses_slot,
 )
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.node.rpc.interceptor import CallInterceptor, Context, Handler, behavior_of
+from kvorum.node.rpc.interceptor import CallInterceptor, Context, Handler, behavior_of, raise_error
 from kvorum.v1.bulk.calls import PATHS, WINDOW, Method
 
 _LOG: Final = logging.getLogger(__name__)
@@ -140,7 +140,8 @@ class BulkCalls:
         self._driver = driver
         self._area = driver.areas.find(AREA_NUMBER)
         self._handlers: dict[int, Handler] = {
-            method: interceptor.wrap(handlers[path], path, _raise) for method, path in PATHS.items()
+            method: interceptor.wrap(handlers[path], path, raise_error)
+            for method, path in PATHS.items()
         }
         self._calls: dict[int, tuple[_CallContext, asyncio.Task[None]]] = {}
         self._ended = False
@@ -200,10 +201,6 @@ async def _run(handler: Handler, context: _CallContext) -> None:
     response = await behavior_of(handler)(request, cast("Context", context))
     if not handler.response_streaming:
         await context.write(response)
-
-
-async def _raise(_: Context, error: KvorumError) -> NoReturn:
-    raise error
 
 
 def _shutting_down() -> DrainingError:

@@ -238,6 +238,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         queued = sum(peer.lag_entries for peer in peers)
         lost = sum(peer.overflowed_entries + peer.refused_entries for peer in peers)
         return {
+            "batches": admission.stats.batches,
+            "batched_calls": admission.stats.batched_calls,
             "refused_calls": admission.calls.refused,
             "refused_gets": admission.gets.refused,
             "refused_puts": admission.puts.refused,

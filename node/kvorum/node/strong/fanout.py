@@ -64,6 +64,15 @@ class _OnDisk(NamedTuple):
     size_bytes: int
 
 
+class _Whole(NamedTuple):
+    """The only message of a staging."""
+
+    message: _Message
+
+
+_Input: TypeAlias = "_Message | _Whole | _OnDisk | None"
+
+
 class _Remote:
     """Stages payloads on one peer.
 
@@ -77,7 +86,7 @@ class _Remote:
         self.results: dict[int, KvorumError | None] = {}
         self._payloads = payloads
         self._deadline_s = deadline_s
-        self._queue: asyncio.Queue[_Message | _OnDisk | None] = asyncio.Queue(QUEUE_FRAMES)
+        self._queue: asyncio.Queue[_Input] = asyncio.Queue(QUEUE_FRAMES)
         self.task = asyncio.ensure_future(self._run())
 
     async def push(self, message: _Message | None) -> None:
@@ -90,7 +99,7 @@ class _Remote:
         finally:
             waiting.cancel()
 
-    def try_push(self, message: _Message | _OnDisk | None) -> bool:
+    def try_push(self, message: _Input) -> bool:
         """Queue a message without waiting; return whether there was room."""
         if self._queue.full():
             return False
@@ -103,6 +112,8 @@ class _Remote:
                 first = await self._queue.get()
                 if isinstance(first, _OnDisk):
                     await self._stage_from_disk(first)
+                elif isinstance(first, _Whole):
+                    await self._stage_whole(first.message)
                 else:
                     await self._stage(self._queued(first))
         except (KvorumError, TimeoutError) as error:
@@ -112,14 +123,21 @@ class _Remote:
             for index in range(self._payloads):
                 self.results.setdefault(index, failure)
 
-    async def _queued(self, message: _Message | _OnDisk | None) -> _Messages:
+    async def _queued(self, message: _Input) -> _Messages:
         while isinstance(message, Frame):
             yield message
             message = await self._queue.get()
 
+    async def _stage_whole(self, message: _Message) -> None:
+        response = await self.peer.stage_in_batch(message, self._deadline_s)
+        if response is None:
+            await self._stage(_only(message))
+        else:
+            self._take_results(response)
+
     async def _stage_from_disk(self, written: _OnDisk) -> None:
         if self.peer.pulls:
-            await self._stage(self._queued(written.locations))
+            await self._stage(_only(written.locations))
             if not any(self.results.values()):
                 self.peer.traffic[BULK] += written.size_bytes
                 return
@@ -152,7 +170,12 @@ class _Remote:
             raise channel_closed(name, error) from error
         finally:
             pending_response.cancel()
-        if response is grpc.aio.EOF or len(response.results) != self._payloads:
+        self._take_results(strong_pb2.StageResponse() if response is grpc.aio.EOF else response)
+        return ends == self._payloads and not any(self.results.values())
+
+    def _take_results(self, response: strong_pb2.StageResponse) -> None:
+        name = self.peer.member.name
+        if len(response.results) != self._payloads:
             raise UnavailableError(
                 f"invalid stage response from {name}: expected {self._payloads} results",
                 field="results",
@@ -164,7 +187,6 @@ class _Remote:
         self.peer.pulls = response.pulls
         for index, result in enumerate(response.results):
             self.results[index] = None if result.durable else _rejection(name, result)
-        return ends == self._payloads and not any(self.results.values())
 
     async def _send(
         self, call: PeerCall, messages: _Messages, pending_response: asyncio.Future[Any]
@@ -183,6 +205,10 @@ class _Remote:
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError, grpc.aio.InternalError):
             pass  # the pending read reports the error
         return ends
+
+
+async def _only(message: _Message) -> _Messages:
+    yield message
 
 
 def _timeout_error(name: str) -> KvorumError:
@@ -226,7 +252,7 @@ class Fanout:
         self._remotes = [_Remote(peer, len(payloads), left_s) for peer in peers]
         self._finishing: set[asyncio.Task[None]] = set()
         self._ends: list[strong_pb2.StageEnd] = []
-        self._is_open = False
+        self._is_open = self._is_sent = False
 
     async def write(self, chunks: Sequence[PayloadChunk]) -> dict[int, KvorumError]:
         """Stage up to 1 MiB of chunks, which must not be modified afterwards.
@@ -245,7 +271,12 @@ class Fanout:
             bad = await self._write_all(chunks)
             head.ends.extend(self._ends)
             self._ends.clear()
-            await self._push(self._message(head, pieces))
+            is_whole = not self._is_open and len(head.ends) == len(self._items)
+            message = self._message(head, pieces)
+            if message is not None and is_whole:
+                self._send_all(_Whole(message))
+            else:
+                await self._push(message)
             return bad
         pushing = asyncio.ensure_future(self._push(self._message(head, pieces)))
         try:
@@ -272,8 +303,13 @@ class Fanout:
         for segment, offset, _ in copied.ranges:
             head.open.locations.add(segment=segment, offset=offset)
         size = sum([one.size for one in copied.ranges])
+        self._send_all(_OnDisk(Frame(head), partial(self._read_back, copied), size))
+
+    def _send_all(self, staging: _Whole | _OnDisk) -> None:
+        """Give every zone its whole input. The queues are still empty."""
+        self._is_sent = True
         for remote in self._remotes:
-            remote.try_push(_OnDisk(Frame(head), partial(self._read_back, copied), size))
+            remote.try_push(staging)
 
     async def _await_sync(self, copied: CopiedPayloads) -> None:
         for item, error in zip(self._items, await copied.durable, strict=True):
@@ -390,6 +426,8 @@ class Fanout:
 
     async def _push(self, message: _Message | None) -> None:
         """Queue a message for every zone, waiting for slow ones only if the quorum needs them."""
+        if self._is_sent:
+            return
         full = [r for r in self._remotes if not (r.task.done() or r.try_push(message))]
         pushes = {asyncio.ensure_future(r.push(message)): r for r in full}
         if not pushes:
@@ -448,6 +486,11 @@ class Fanout:
         return failure or DeadlineError(
             "the payload did not become durable in enough zones in time", field="payload"
         )
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every zone has its result."""
+        return all(task.done() for task in (*self._finishing, *[r.task for r in self._remotes]))
 
     async def wait_all(self, wait_s: float = float("inf")) -> None:
         """Wait for the result from every zone, up to `wait_s` or the deadline."""

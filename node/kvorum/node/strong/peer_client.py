@@ -12,16 +12,18 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
+from kvorum.client.transport.batch import only_response
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
-from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
+from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMethod
 from kvorum.node.ipc.messages import PullSource
 from kvorum.node.strong.payload import Payload, PayloadId
 from kvorum.node.strong.store.payload_store import PayloadStore
 from kvorum.placement import Member
 from kvorum.v1 import strong_pb2, strong_pb2_grpc
-from kvorum.v1.bulk.calls import Method
-from kvorum.v1.frames import Frame, decode_fetch_response, stage_frames, strong_fetch_frames
+from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
+from kvorum.v1.bulk.calls import PATHS, Method
+from kvorum.v1.frames import Frame, decode_fetch_response, encode, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
 
 _LOG: Final = logging.getLogger(__name__)
@@ -54,6 +56,7 @@ class PeerClient:
         self._stub: strong_pb2_grpc.StrongServiceAsyncStub = strong_pb2_grpc.StrongServiceStub(
             channel
         )
+        self._batches = channels.batches(member)
         self._idle: list[tuple[StageStream, float]] = []
         self._fetch = strong_fetch_frames(channels.open(member))
         bulk = self._bulk = channels.bulk(member)
@@ -65,6 +68,29 @@ class PeerClient:
     def stage(self) -> PeerCall:
         """Start a staging. The caller must release or cancel it."""
         return PeerCall(self._stage_method, self._grpc_stream)
+
+    async def stage_in_batch(
+        self, request: Frame[strong_pb2.StageRequest], timeout_s: float
+    ) -> strong_pb2.StageResponse | None:
+        """Send the only message of a small staging in a batch; None if it needs `stage`.
+
+        Raises:
+            KvorumError: the call failed.
+        """
+        path, size_bytes = PATHS[Method.STAGE], request.payload_bytes
+        if size_bytes > PAYLOAD_BYTES_MAX:
+            return None
+        batch, data = self._batches.stream_for(path, self._metadata), encode(request)
+        if batch is None or len(data) > CALL_BYTES_MAX:
+            return None
+        self.traffic[GRPC] += size_bytes
+        try:
+            responses = await batch.call(path, (data,), timeout_s)
+            return only_response(responses, strong_pb2.StageResponse.FromString)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error, self.member.name) from error
+        except asyncio.CancelledError as error:
+            raise channel_closed(self.member.name, error) from error
 
     def _grpc_stream(self) -> StageStream:
         while self._idle:

@@ -21,10 +21,11 @@ from kvorum.node.strong.peer_client import PeerClient
 from kvorum.node.strong.store.payload_store import IncomingPayload, PayloadStore
 from kvorum.node.strong.store.segments import PayloadVerifier
 from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
+from kvorum.v1.batching import CALL_SHARE, PAYLOAD_BYTES_MAX
 from kvorum.v1.frames import Frame
 
 STAGES_MAX: Final = 64
-"""Concurrent stagings; each uses up to 3 MB of memory."""
+"""Concurrent stagings; each uses up to 3 MB of memory, and a small one counts as a fraction."""
 FETCHES_MAX: Final = 32
 """Concurrent fetches; each uses up to 3 MB of memory."""
 SILENCE_S_MAX: Final = 10.0
@@ -100,7 +101,9 @@ class StrongService(strong_pb2_grpc.StrongServiceServicer):
         Raises:
             KvorumError: it is malformed, or the caller is not a member.
         """
-        with self._stages.enter():
+        is_whole = len(first.head.ends) == len(first.head.open.payloads)
+        is_small = is_whole and first.payload.nbytes <= PAYLOAD_BYTES_MAX
+        with self._stages.enter(CALL_SHARE if is_small else 1):
             opening = _opening(first)
             self._node.authorizer.peer(opening.context, context)
             check_count(opening.payloads, limits.BATCH_ITEMS_MAX, "open.payloads")

@@ -469,9 +469,8 @@ class StrongPut:
                     "the block was removed during the store", field=f"open.items[{index}]"
                 )
 
-    async def late_confirmations(self) -> list[ConfirmItem]:
-        """Wait for the zones outside the quorum and return the confirmations for them."""
-        await self.fanout.wait_all()
+    def late_confirmations(self) -> list[ConfirmItem]:
+        """Return the confirmations for the zones that finished after the commit was proposed."""
         gained = []
         for item, at in self.confirmed:
             stored = self.results[list(self._staging)[at]]

@@ -215,7 +215,9 @@ class StrongTier:
                     del frame  # release it before the next one is read
             await put.finish()
             results = [put.results[index] for index in range(len(opening.items))]
-            if len(self._background_puts) < BACKGROUND_PUTS_MAX:
+            if put.fanout.is_settled or len(self._background_puts) >= BACKGROUND_PUTS_MAX:
+                self._confirmer.add(put.late_confirmations())
+            else:
                 task = asyncio.ensure_future(self._confirm_late_zones(put))
                 self._background_puts.add(task)
                 task.add_done_callback(self._background_puts.discard)
@@ -228,7 +230,8 @@ class StrongTier:
     async def _confirm_late_zones(self, put: StrongPut) -> None:
         """Confirm the zones that finish after the response was sent."""
         try:
-            self._confirmer.add(await put.late_confirmations())
+            await put.fanout.wait_all()
+            self._confirmer.add(put.late_confirmations())
         finally:
             put.close()
 

@@ -72,7 +72,7 @@ class FakeNodes:
                 raise self._errors[member.name]
             return cache_pb2.DeleteResponse(answerer={"node": member.name}, deleted_blocks=[1])
 
-        return SimpleNamespace(cache=SimpleNamespace(Delete=delete))
+        return SimpleNamespace(strong_cache=SimpleNamespace(Delete=delete))
 
 
 def rpc_error(code: grpc.StatusCode, details: str, *, typed: bool = False) -> grpc.aio.AioRpcError:

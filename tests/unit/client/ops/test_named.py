@@ -56,7 +56,7 @@ def test_retries_back_off_when_all_nodes_refuse_connections() -> None:
             grpc.StatusCode.UNAVAILABLE, nothing, nothing, "Connection refused"
         )
 
-    link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=refuse))
+    link = SimpleNamespace(strong_named=SimpleNamespace(DeleteNamed=refuse))
     rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(
@@ -102,7 +102,8 @@ def test_failed_read_is_retried_at_the_next_replica(
 ) -> None:
     answers = iter([first, b"right"])
     link = SimpleNamespace(
-        named=SimpleNamespace(GetNamed=lambda *_, **__: FakeReadStream(next(answers)))
+        named=SimpleNamespace(GetNamed=lambda *_, **__: FakeReadStream(next(answers))),
+        batches=SimpleNamespace(stream_for=lambda *_: None),
     )
     rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
     meta = SimpleNamespace(
@@ -189,7 +190,7 @@ def test_a_write_that_ends_in_an_internal_error_has_an_unknown_outcome():
     async def fail(_request, **_):
         await fail_with(InternalError("handler failed"))
 
-    link = SimpleNamespace(named=SimpleNamespace(DeleteNamed=fail))
+    link = SimpleNamespace(strong_named=SimpleNamespace(DeleteNamed=fail))
     ops = named_ops(SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=()))
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(

@@ -65,7 +65,9 @@ async def test_broken_strong_put_has_an_unknown_outcome_from_its_last_message_on
 ) -> None:
     call = BreakingCall(breaks_at, error)
     rpc: Any = SimpleNamespace(
-        link=lambda _: SimpleNamespace(put=lambda: lambda **_: call),
+        link=lambda _: SimpleNamespace(
+            put=lambda: lambda **_: call, batches=SimpleNamespace(stream_for=lambda *_: None)
+        ),
         metadata=(),
         record_failure=lambda _, error: error,
     )

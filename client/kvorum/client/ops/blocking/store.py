@@ -21,6 +21,7 @@ from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError, OutcomeUnknownError
 from kvorum.placement import Member
+from kvorum.v1.batching import PAYLOAD_BYTES_MAX
 from kvorum.v1.bulk import REFUSED, PutResult
 
 
@@ -44,8 +45,12 @@ class BlockingStores:
         planner = self._planner
         replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
         sizes = (sum(source.frame_sizes(index - call.first_block)) for index in indices)
-        if not replicas or (meta.strong and sum(sizes) > planner.settings.put_batch_bytes):
-            return None  # on the event loop, each batch gets its own share of the deadline
+        if not replicas:
+            return None
+        # On the event loop, small stores share messages, and each batch of a large one gets its
+        # own share of the deadline.
+        if meta.strong and not PAYLOAD_BYTES_MAX < sum(sizes) <= planner.settings.put_batch_bytes:
+            return None
         is_striped = is_large_store(source, indices, call.first_block)
         if requests := planner.announcements(meta, chain, is_striped=is_striped):
             lookup_all(self._bulk, requests, call.deadline, QUIET_S)

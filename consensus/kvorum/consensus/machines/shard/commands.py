@@ -27,6 +27,8 @@ _COMMIT: Final = struct.Struct("<I64sBQ32sQHHHIQ16s")
 _DELETE: Final = struct.Struct("<I64sHBQ")
 _CONFIRM: Final = struct.Struct("<I64sQHH")
 _ITEM_RESULT: Final = struct.Struct("<BQH")
+_NAMED_HEAD: Final = struct.Struct("<QIIH")  # epoch, namespace, generation, slot
+_NAMED_OPTIONS: Final = struct.Struct("<BQQ")  # condition, if_version, ttl_ms
 _TTL_MS_MAX: Final = 2**62
 SLOT_BITS_BYTES: Final = limits.SLOTS // 8
 
@@ -111,18 +113,19 @@ class NamedPut(NamedTuple):
                 field="value",
                 limit=f"{INLINE_BYTES_MAX} bytes",
             )
-        head = Writer().u64(self.epoch).u32(self.namespace).u32(self.generation).u16(self.slot)
-        head.text(self.name).u8(self.condition).u64(self.if_version).u64(self.ttl_ms)
-        return head.u8(is_reference).data(data).finish()
+        head = _NAMED_HEAD.pack(self.epoch, self.namespace, self.generation, self.slot)
+        options = _NAMED_OPTIONS.pack(self.condition, self.if_version, self.ttl_ms)
+        return head + Writer().text(self.name).raw(options).u8(is_reference).data(data).finish()
 
     @classmethod
     def decode(cls, body: bytes) -> NamedPut:
         """Decode the body of a `PUT_NAMED`."""
         reader = Reader(body)
-        epoch, namespace, generation = reader.u64(), reader.u32(), reader.u32()
-        slot, name = _slot(reader.u16()), reader.text(NAME_BYTES_MAX)
-        condition, if_version = _condition(reader.u8()), reader.u64()
-        ttl_ms, is_reference = reader.u64(), reader.flag()
+        epoch, namespace, generation, slot = reader.fields(_NAMED_HEAD)
+        name = reader.text(NAME_BYTES_MAX)
+        condition, if_version, ttl_ms = reader.fields(_NAMED_OPTIONS)
+        slot, condition = _slot(slot), _condition(condition)
+        is_reference = reader.flag()
         raw = reader.data(REFERENCE_BYTES if is_reference else INLINE_BYTES_MAX)
         reader.end()
         data: bytes | Reference = Reference.decode(raw) if is_reference else raw

@@ -133,9 +133,10 @@ class NamedValues:
         return self._usage.get((namespace, generation), 0)
 
     def _count(self, key: bytes, record: bytes, sign: int) -> None:
-        value = named_of(record)
-        owner = int.from_bytes(key[:4], "big"), value.generation
-        total = self._usage.pop(owner, 0) + sign * (len(key) - 4 + value.size_bytes)
+        _, _, _, generation, _, is_reference = _RECORD.unpack_from(record)
+        size_bytes = named_of(record).size_bytes if is_reference else len(record) - _RECORD.size
+        owner = int.from_bytes(key[:4], "big"), generation
+        total = self._usage.pop(owner, 0) + sign * (len(key) - 4 + size_bytes)
         if total:
             self._usage[owner] = total
 
