@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.release]
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 OLDEST_PYTHON = PROJECT["requires-python"].removeprefix(">=")
-NEWEST_PYTHON = "3.14"
+NEWEST_PYTHON = "3.15"
 EXTRAS = ("etcd", "isal", "object-store", "redis")
 TOOLS = (
     *("hypothesis", "psutil", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "trustme"),

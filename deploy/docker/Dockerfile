@@ -1,12 +1,17 @@
 # The image of every pod of the Helm chart. From the repository's root:
 #   docker build -f deploy/docker/Dockerfile -t REGISTRY/kvorum:TAG .
 
-# Debian 13 has OpenSSL 3.5, whose AES-GCM is much faster than that of 3.0 on CPUs with VAES.
-ARG BASE=python:3.11-slim-trixie
+# The official images are built with PGO and LTO. Debian 13 has OpenSSL 3.5, whose AES-GCM is much
+# faster than that of 3.0 on CPUs with VAES and AVX-512.
+ARG BASE=python:3.15-slim-trixie
 
 FROM ${BASE} AS build
+# Another base must not make the nodes slower unnoticed.
+COPY deploy/docker/check_base.py /
+RUN python /check_base.py
 # Extras of pyproject.toml. Those with torch are for workers.
 ARG EXTRAS=kubernetes,etcd,isal,object-store,redis
+# zstandard is compiled too, while it has no wheel for this Python.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev libssl-dev
 # Fail if the C module does not compile. At run time it needs only the base's libssl.
 ENV KVORUM_NATIVE=required

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import runpy
+import ssl
+import sysconfig
 import tomllib
 
 import pytest
@@ -11,6 +14,7 @@ import yaml
 from deploy.helm import generate
 
 ROOT = generate.DEPLOY.parent
+CHECK_BASE = "deploy/docker/check_base.py"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
@@ -33,7 +37,22 @@ def test_the_image_is_built_from_every_source_root_and_nothing_else():
     included = re.findall(r"^!(.+)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
     packages = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
     files = ["LICENSE", "README.md", "pyproject.toml", "requirements.lock"]
-    assert included == [*files, *packages, "native/build.py", "native/src"]
+    assert included == [*files, *packages, "native/build.py", "native/src", CHECK_BASE]
+
+
+def test_the_image_is_not_built_on_an_old_openssl_or_an_unoptimized_python(monkeypatch):
+    def check(openssl, flags):
+        monkeypatch.setattr(ssl, "OPENSSL_VERSION_INFO", openssl)
+        monkeypatch.setattr(sysconfig, "get_config_var", lambda _: flags)
+        runpy.run_path(str(ROOT / CHECK_BASE))
+
+    optimized = "'--enable-optimizations' '--with-lto'"
+    check((3, 5, 0, 1, 0), optimized)
+    check((4, 0, 0, 0, 0), optimized)
+    with pytest.raises(SystemExit, match=r"expected OpenSSL 3\.5"):
+        check((3, 0, 0, 19, 0), optimized)
+    with pytest.raises(SystemExit, match="without --with-lto"):
+        check((3, 5, 0, 1, 0), "'--enable-optimizations'")
 
 
 def test_the_extras_of_the_image_are_pinned_and_have_no_torch():
