@@ -1,9 +1,9 @@
-"""Subprocess of `bench.consensus`: one replica, or one client of either system, driven over stdin.
+"""Subprocess of `bench.consensus`: one replica, or one client of any system, driven over stdin.
 
     python -m bench.consensus_member '<task as JSON>'
 
-Each input line is `{"op": "commit" | "read" | "status", "outstanding": n, "seconds": s}`, and each
-output line is its result.
+Each input line is `{"op": OP, "outstanding": n, "seconds": s}`, and each output line is its result.
+It also runs with the Kvorum of `--baseline`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ import grpc
 import grpc.aio
 import uvloop
 
+from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
+from kvorum.client import AsyncClient, AsyncNamedValues, ClientSettings, NamespacePolicy, Tls
 from kvorum.consensus import Role
 from kvorum.consensus.embedded.backend import start
 from kvorum.consensus.embedded.settings import EmbeddedSettings
@@ -31,8 +33,11 @@ from kvorum.core.errors import KvorumError
 from kvorum.v1 import raft_pb2_grpc
 
 VALUE_BYTES: Final = 300
+BLOCK_BYTES: Final = 4 << 10
 KEYS: Final = 10_000
 _DEADLINE_S: Final = 10.0
+_CALL_S: Final = 60.0
+"""An overloaded system is to be slow, not to fail."""
 _METHODS: Final = {
     "embedded": ("/bench.KV/Put", "/bench.KV/Range"),
     "etcd": ("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"),
@@ -186,6 +191,38 @@ async def client(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]
     return do, lambda: {"leads": True}
 
 
+async def public_client(task: dict[str, Any]) -> tuple[Operation, Callable[[], object]]:
+    """Connect to a cluster with `AsyncClient`; return the operation and status functions."""
+    client = AsyncClient(
+        task["endpoints"],
+        namespace="bench",
+        fingerprint=FINGERPRINT,
+        policy=NamespacePolicy(tier="strong"),
+        zone=task["zone"],
+        tls=Tls.from_files(**task["tls"]),
+        settings=ClientSettings(transport="tcp", call_deadline_s=_CALL_S),
+    )
+    await client.connect(_CALL_S)
+    values, numbers = AsyncNamedValues(client), itertools.count()
+    value, block = os.urandom(VALUE_BYTES), os.urandom(BLOCK_BYTES)
+    written = 1
+
+    async def do(op: str) -> None:
+        nonlocal written
+        if op == "commit":
+            written += 1
+            await values.put(f"{task['zone']}/{written % KEYS}", value)
+        elif op == "read":
+            await values.get(f"{task['zone']}/{random.randrange(min(written, KEYS))}")
+        else:
+            tokens = [next(numbers) % KEYS] * BLOCK_TOKENS
+            result = await client.store(tokens, [block], overwrite=True, deadline_s=_CALL_S)
+            for error in result.errors:
+                raise error
+
+    return do, lambda: {"leads": False}
+
+
 async def measure(do: Operation, op: str, outstanding: int, seconds: float) -> dict[str, object]:
     """Keep `outstanding` operations in flight for `seconds`; return rate, latency and CPU time."""
     took_s: list[float] = []
@@ -215,7 +252,10 @@ async def measure(do: Operation, op: str, outstanding: int, seconds: float) -> d
 async def main() -> None:
     """Run the commands from stdin."""
     task = json.loads(sys.argv[1])
-    do, status = await (client(task) if "address" in task else replica(task))
+    if "endpoints" in task:
+        do, status = await public_client(task)
+    else:
+        do, status = await (client(task) if "address" in task else replica(task))
     print(json.dumps({"ready": True}), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         command = json.loads(line)

@@ -84,6 +84,7 @@ def test_bench_reports_results_and_skipped_systems(tmp_path: Path) -> None:
     for system in ("kvorum", "socket"):
         for op, load in (("get", "none"), ("put", "none"), ("lookup", "none"), ("lookup", "bulk")):
             assert (system, op, load) in measured
+    assert {system for system, op, _ in measured if op == "put_full"} == {"kvorum"}
     views = {(row["op"], row["load"]) for row in value["rows"] if row["path"] == "shm_view"}
     assert views == {("get", "none"), ("lookup", "none"), ("lookup", "bulk")}
     for row in value["rows"]:
@@ -117,6 +118,8 @@ def test_bench_measures_tls_with_many_clients_and_a_baseline(tmp_path: Path) -> 
     skipped = {each["system"] for each in value["skipped"] if "not installed" in each["reason"]}
     systems = {"kvorum", "baseline", "socket", "redis", "memcached"}
     assert {row["system"] for row in rates} == systems - skipped
+    ratios = value["over_baseline"]["rows"]
+    assert {row["op"] for row in ratios if row["ratio"] > 0} == {"get", "put", "lookup"}
     assert [line.split()[0] for line in calls.read_text().splitlines()] == ["-m", "-c", "-c", "-c"]
 
 
@@ -187,7 +190,21 @@ def test_consensus_measures_through_a_client() -> None:
     value = bench("consensus", "--rounds=1", "--seconds=0.1")
     assert value["errors"] == []
     systems = {"embedded", "embedded-in-process", *(["etcd"] if shutil.which("etcd") else [])}
-    assert {row["system"] for row in value["rows"] if row["ops_s"] > 0} == systems
+    systems |= {"kvorum-at-leader", "kvorum-at-follower"}
+    assert {row["system"] for row in value["rows"] if row.get("ops_s", 0) > 0} == systems
+
+
+def test_consensus_compares_the_public_client_with_a_baseline() -> None:
+    flags = ("--rounds=1", "--seconds=0.1", "--ops=commit", "--etcd=")
+    value = bench("consensus", *flags, f"--baseline={sys.prefix}")
+    assert value["errors"] == []
+    assert {
+        (row["system"], row["outstanding"]) for row in value["rows"] if "over_baseline" in row
+    } == {
+        (f"kvorum-at-{role}", outstanding)
+        for role in ("leader", "follower")
+        for outstanding in (1, 16, 128)
+    }
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
@@ -203,7 +220,7 @@ def test_bench_check_fails_if_a_target_was_not_measured() -> None:
         "--rounds", "1", "--clients", "1", "--size", "64KiB", "--system", "memcpy", "--check"
     )
     assert status == 1
-    assert len(value["check"]) == 20
+    assert len(value["check"]) == 3
     assert not any(verdict["holds"] for verdict in value["check"])
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import click
 from click.core import ParameterSource
 
+from kvorum.cli.bench import ratios
 from kvorum.cli.bench.installation import Installation
 from kvorum.cli.bench.results import (
     CLIENTS_DEFAULT,
@@ -38,8 +39,10 @@ SYSTEMS: Final = ("kvorum", "socket", "redis", "memcached", "mooncake", "memcpy"
 PATHS: Final = ("grpc", "tcp", "tls", "unix", "shm_copy", "shm_view", "memory")
 _SIZE_NAMES: Final = {block_label(size, 1).replace(" ", ""): size for size in SIZES}
 _PROMPT_TOKENS: Final = 4_096
-_BLOCK_FLAGS: Final = ("sizes", "clients", "crc", "control_load", "check", "plot")
-_LOCAL_FLAGS: Final = (*_BLOCK_FLAGS, "systems", "paths", "baseline", "shared_cores", "prompts")
+_BLOCK_FLAGS: Final = ("sizes", "clients", "crc", "control_load", "plot")
+_LOCAL_FLAGS: Final = (
+    *_BLOCK_FLAGS, "systems", "paths", "baseline", "shared_cores", "prompts", "check",
+)  # fmt: skip
 _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 
 
@@ -81,7 +84,7 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
     "--baseline",
     type=click.Path(path_type=Path),
     metavar="PYTHON",
-    help="Also measure the Kvorum of this interpreter or virtual environment.",
+    help="Also measure the Kvorum of this interpreter or virtual environment, and show the ratios.",
 )
 @click.option(
     "--quick", is_flag=True, help="Make a quarter of the calls, or use a quarter of the tokens."
@@ -115,7 +118,7 @@ def command(  # noqa: PLR0913  # one per flag
 
     Starts each system on loopback: Kvorum with each transport, a raw socket, Redis, memcached,
     Mooncake and memcpy. The path `tls` is TCP with mutual TLS 1.3. Rounds are interleaved and
-    medians are shown. See docs/testing/benchmarks.md.
+    medians are shown. `put_full` is a put into a full arena. See docs/testing/benchmarks.md.
 
     With `--endpoints`, measures a running cluster from this host instead: whole prompts with one
     and two copies, in temporary namespaces. This can evict up to 512 MiB from each node. It
@@ -136,7 +139,7 @@ def command(  # noqa: PLR0913  # one per flag
     if prompts:
         with_paths = partial(create, paths=paths or ("tcp", "tls"))
         return _compare_prompts(
-            with_paths, systems or SYSTEMS, rounds, quick=quick, as_json=as_json
+            with_paths, systems or SYSTEMS, rounds, quick=quick, check=check, as_json=as_json
         )
     wanted = sorted(set(clients)) or list(CLIENTS_DEFAULT)
     plan = BenchPlan(
@@ -145,11 +148,12 @@ def command(  # noqa: PLR0913  # one per flag
         rounds=rounds,
         quick=quick,
         load=Load.CONTROL if control_load else Load.NONE,
+        evicts=True,
     )
     run = create(systems or SYSTEMS, paths).run(plan)
     if not run.subjects:
         raise UsageError(_skip_reasons(run), field="--system")
-    judged = check_targets(run.rows, run.absent) if check else []
+    judged = check_targets(run.rows, run.absent, has_baseline=run.has_baseline) if check else []
     if plot is not None:
         plots.draw(run.rows, run.subjects, plot)
     if as_json:
@@ -160,6 +164,7 @@ def command(  # noqa: PLR0913  # one per flag
                 "rows": [row.to_json() for row in run.rows],
                 "skipped": [asdict(each) for each in run.skipped],
                 "check": [verdict.to_json() for verdict in judged],
+                "over_baseline": ratios.to_json(ratios.speedups(run.rows, ratios.BASELINE)),
             }
         )
     else:
@@ -182,29 +187,43 @@ def _compare_prompts(
     rounds: int,
     *,
     quick: bool,
+    check: bool,
     as_json: bool,
 ) -> int:
-    from kvorum.cli.bench import prompts  # noqa: PLC0415  # only this form needs it
+    from kvorum.cli.bench import prompts, report  # noqa: PLC0415  # only this form needs it
     from kvorum.cli.bench.runner import BenchPlan  # noqa: PLC0415  # as above
     from kvorum.cli.bench.servers.launch import REPLICATED  # noqa: PLC0415  # as above
+    from kvorum.cli.bench.targets import check_prompt_targets  # noqa: PLC0415  # as above
 
     _reject_flags(_BLOCK_FLAGS, "--prompts")
-    plan = partial(BenchPlan, cells=prompts.cells(quick=quick), lookups=(), rounds=rounds)
+    plan = partial(
+        BenchPlan, cells=prompts.cells(quick=quick), lookups=(), rounds=rounds, evicts=True
+    )
     one = create(systems).run(plan())
     if not one.subjects:
         raise UsageError(_skip_reasons(one), field="--system")
     two = create([name for name in systems if name in REPLICATED]).run(plan(copies=2))
     rows = sorted(prompts.row_of(row, n) for n, run in ((1, one), (2, two)) for row in run.rows)
-    skipped, table = dict.fromkeys(one.skipped + two.skipped), prompts.table(rows)
+    skipped = dict.fromkeys(one.skipped + two.skipped)
+    over_baseline = prompts.speedups(rows, ratios.BASELINE)
+    absent = one.absent + two.absent
+    judged = check_prompt_targets(rows, absent, has_baseline=one.has_baseline) if check else []
     value = {
         "rounds": rounds,
         "machine": one.machine,
         "prompts": [row._asdict() for row in rows],
         "skipped": list(map(asdict, skipped)),
+        "check": [verdict.to_json() for verdict in judged],
+        "over_baseline": prompts.ratios_to_json(over_baseline),
     }
+    tables = _filled(
+        [prompts.table(rows), prompts.ratio_table(over_baseline), report.verdicts(judged)]
+    )
+    texts = [f"{table.title}\n{table.plain()}" for table in tables]
     notes = [f"skipped {each.system} {each.path}: {each.reason}" for each in skipped]
-    print_result(as_json, value, "\n".join((table.title, table.plain(), *notes)))
-    return ExitCode.FAILURE if one.failed or two.failed else ExitCode.OK
+    print_result(as_json, value, "\n".join(("\n\n".join(texts), *notes)))
+    is_missed = any(verdict.holds is False for verdict in judged)
+    return ExitCode.FAILURE if one.failed or two.failed or is_missed else ExitCode.OK
 
 
 def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
@@ -245,7 +264,7 @@ def _skip_reasons(run: BenchResult) -> str:
 def _show(run: BenchResult, judged: Sequence[TargetResult]) -> None:
     from kvorum.cli.bench import report  # noqa: PLC0415  # not needed for JSON
 
-    others = [report.lookups(run.rows), *([report.verdicts(judged)] if judged else [])]
+    others = [report.lookups(run.rows), report.over_baseline(run.rows), report.verdicts(judged)]
     if is_terminal():
         from rich.console import Console  # noqa: PLC0415  # only a terminal needs rich
 

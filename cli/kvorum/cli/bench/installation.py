@@ -44,14 +44,15 @@ class Installation:
 
     def node(self, _name: str, command: list[str]) -> list[str]:
         """Return the command of a node; a `LocalSettings.wrap`."""
-        return [*self._interpreter(), *command[1:]]
+        return [*self.interpreter(), *command[1:]]
 
     def script(self, path: Path) -> list[str]:
         """Return the command that runs a worker's script."""
         package = str(Path(__file__).parent)
-        return [*self._interpreter(), "-c", _WITH_THIS_PACKAGE, package, str(path)]
+        return [*self.interpreter(), "-c", _WITH_THIS_PACKAGE, package, str(path)]
 
-    def _interpreter(self) -> list[str]:
+    def interpreter(self) -> list[str]:
+        """Return the command that starts the installation's Python."""
         if self.python is None:
             return [sys.executable]
         return ["env", "-u", "PYTHONPATH", str(self.python)]

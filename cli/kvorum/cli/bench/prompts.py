@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from kvorum.cli.bench.cluster import MODELS
+from kvorum.cli.bench.ratios import OWN
 from kvorum.cli.bench.results import PROMPT_BYTES_MAX, Cell, ResultRow
 from kvorum.cli.output import Table
 from kvorum.core.layout import BlockLayout
@@ -25,6 +26,11 @@ class ComparisonRow(NamedTuple):
     client_cpu_s_gb: float
     server_cpu_s_gb: float
 
+    @property
+    def label(self) -> str:
+        """Display name of the cell, such as "tcp get llama-3-8b x 1"."""
+        return f"{self.path} {self.op} {self.model} x {self.copies}"
+
 
 def cells(*, quick: bool) -> list[Cell]:
     """Return one prompt of each model."""
@@ -39,6 +45,29 @@ def row_of(row: ResultRow, copies: int) -> ComparisonRow:
     figures = (sample.gb_s or 0.0, sample.client_cpu_us / size_kb, sample.server_cpu_us / size_kb)
     names = (_MODELS[key.size_bytes], copies, key.op.value, key.path, key.system)
     return ComparisonRow(*names, *figures)
+
+
+def speedups(rows: Sequence[ComparisonRow], other: str) -> dict[ComparisonRow, float]:
+    """Return the ratio of the rates for each row of Kvorum that the system `other` has too."""
+    rates = {row.label: row.gb_s for row in rows if row.system == other}
+    own = [row for row in rows if row.system == OWN and row.label in rates]
+    return {row: row.gb_s / rates[row.label] for row in own}
+
+
+def ratios_to_json(ratios: Mapping[ComparisonRow, float]) -> dict[str, Any]:
+    """Return the result of `speedups`."""
+    rows = [
+        {"model": row.model, "copies": row.copies, "op": row.op, "path": row.path, "ratio": ratio}
+        for row, ratio in ratios.items()
+    ]
+    return {"rows": rows}
+
+
+def ratio_table(ratios: Mapping[ComparisonRow, float]) -> Table:
+    """Return the ratios to the baseline for a terminal."""
+    names = ComparisonRow._fields[:4]
+    lines = [(*map(str, row[:4]), f"{ratio:.2f}") for row, ratio in ratios.items()]
+    return Table("Speed over the baseline's", (*names, "ratio"), lines, names)
 
 
 def table(rows: Sequence[ComparisonRow]) -> Table:

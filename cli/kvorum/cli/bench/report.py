@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvorum.cli.bench.ratios import BASELINE, mean_of, speedups, transfer_keys
 from kvorum.cli.bench.results import SHAPES, Load, Op, ResultRow, RowKey, block_label
 from kvorum.cli.bench.targets import TargetResult
 from kvorum.cli.output import Table
@@ -65,6 +66,21 @@ def lookups(rows: Sequence[ResultRow]) -> Table:
     ]
     columns = ("subject", "clients", "beside", "p50", "p99")
     return Table("lookups, us, medians", columns, lines, left=("subject", "beside"))
+
+
+def over_baseline(rows: Sequence[ResultRow]) -> Table:
+    """Return Kvorum's speed over the baseline's for each cell, and the means of eight cells."""
+    ratios = speedups(rows, BASELINE)
+    lines: list[tuple[str, ...]] = [
+        (key.label, "yes" if key.crc else "no", _LOADS[key.load], f"{ratios[key]:.2f}")
+        for key in sorted(ratios, key=lambda key: (key.path, *_cell(key)))
+    ]
+    for path in ("tcp", "tls"):
+        mean = mean_of(ratios, transfer_keys(path))
+        if mean is not None:
+            lines.append((f"{path}, geometric mean of eight cells", "yes", "", f"{mean:.2f}"))
+    columns = ("cell", "crc", "beside", "ratio")
+    return Table("speed over the baseline's", columns, lines, left=("cell", "beside"))
 
 
 def verdicts(judged: Sequence[TargetResult]) -> Table:

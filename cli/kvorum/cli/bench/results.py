@@ -35,6 +35,8 @@ class Op(enum.StrEnum):
 
     GET = "get"
     PUT = "put"
+    PUT_FULL = "put_full"
+    """A put into a full arena, which has to evict."""
     LOOKUP = "lookup"
 
 
@@ -119,6 +121,16 @@ class RowKey:
         """System and path."""
         return f"{self.system} {self.path}"
 
+    @property
+    def label(self) -> str:
+        """Display name of the cell, such as "tcp get 1 MiB"."""
+        name = f"{self.path} {self.op} {block_label(self.size_bytes, self.count)}"
+        return name if self.clients == 1 else f"{name}, {self.clients} clients"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields."""
+        return {**asdict(self), "op": self.op.value, "load": self.load.value}
+
 
 @dataclass(frozen=True, slots=True)
 class Sample:
@@ -149,22 +161,7 @@ class ResultRow:
 
     def to_json(self) -> dict[str, Any]:
         """Return the row as documented."""
-        key, sample = self.key, self.sample
-        return {
-            "system": key.system,
-            "path": key.path,
-            "op": key.op.value,
-            "size_bytes": key.size_bytes,
-            "count": key.count,
-            "clients": key.clients,
-            "crc": key.crc,
-            "load": key.load.value,
-            "gb_s": sample.gb_s,
-            "p50_us": sample.p50_us,
-            "p99_us": sample.p99_us,
-            "client_cpu_us": sample.client_cpu_us,
-            "server_cpu_us": sample.server_cpu_us,
-        }
+        return {**self.key.to_json(), **asdict(self.sample)}
 
 
 def sample_of(answers: Sequence[dict[str, Any]], call_bytes: int, server_ns: int = 0) -> Sample:
@@ -194,10 +191,6 @@ class Samples:
     def add(self, key: RowKey, sample: Sample) -> None:
         """Keep one more round of a key."""
         self.by_key[key].append(sample)
-
-    def clear(self) -> None:
-        """Discard all samples, after the warm-up round."""
-        self.by_key.clear()
 
     def drop(self, system: str, path: str) -> None:
         """Forget a subject."""

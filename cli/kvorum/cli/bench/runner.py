@@ -12,6 +12,7 @@ import platform
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ import numpy as np
 
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.cli.bench.installation import CURRENT, Installation
+from kvorum.cli.bench.ratios import OWN
 from kvorum.cli.bench.results import (
     LOOKUPS,
     MIB,
@@ -51,8 +53,8 @@ _LOADED_LOOKUPS_SHARE = 4
 _MEMORY_BYTES: Final = 1_024 * MIB
 
 Progress = Callable[[str], None]
-
-_OWN: Final = "kvorum"
+_Step = Callable[[Subject, int, Samples], None]
+"""Measures one subject in the round of that number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +68,7 @@ class BenchPlan:
         quick: whether to make a quarter of the calls.
         load: the constant background load.
         copies: a put ends when this many servers have its blocks.
+        evicts: whether to measure the `full_cells` too.
     """
 
     cells: Sequence[Cell]
@@ -74,6 +77,18 @@ class BenchPlan:
     quick: bool = False
     load: Load = Load.NONE
     copies: int = 1
+    evicts: bool = False
+
+    @property
+    def full_cells(self) -> list[Cell]:
+        """The cells whose puts are repeated in a full arena: one client, calls of 1 MiB or more."""
+        cells = self.cells if self.evicts else ()
+        return [cell for cell in cells if cell.clients == 1 and cell.crc and cell.call_bytes >= MIB]
+
+    @property
+    def memory_bytes(self) -> int:
+        """The size of each server. Leases keep the blocks of views after they are deleted."""
+        return _MEMORY_BYTES * (2 if self.workers > WORKERS_MIN else 1)
 
     @property
     def workers(self) -> int:
@@ -95,25 +110,33 @@ def measure(
 ) -> Samples:
     """Run the plan. A subject that fails is passed to `failed` and removed from `subjects`."""
     samples = Samples()
+
+    def take_turns(step: _Step, number: int, among: Sequence[Subject]) -> None:
+        turn = number % max(len(among), 1)
+        for subject in [*among[turn:], *among[:turn]]:
+            try:
+                step(subject, number, samples if number else Samples())  # round 0 only warms up
+            except SubjectError as error:
+                failed(subject, error)
+                subjects.remove(subject)
+                samples.drop(subject.system, subject.path)
+
     for number in range(plan.rounds + 1):
         for step in _steps(plan):
-            turn = number % max(len(subjects), 1)
-            for subject in [*subjects[turn:], *subjects[:turn]]:
-                try:
-                    step(subject, number, samples)
-                except SubjectError as error:
-                    failed(subject, error)
-                    subjects.remove(subject)
-                    samples.drop(subject.system, subject.path)
-        if not number:
-            samples.clear()
+            take_turns(step, number, subjects)
         progress(f"round {number} of {plan.rounds}")
+    # Last, because the other cells need an arena that evicts nothing.
+    for cell in plan.full_cells if any(one.evicts for one in subjects) else ():
+        for number in range(plan.rounds + 1):
+            step = partial(_put_full, plan, cell)
+            take_turns(step, number, [one for one in subjects if one.evicts])
+        progress(f"full arena: {cell.label}")
     return samples
 
 
-def _steps(plan: BenchPlan) -> list[Callable[[Subject, int, Samples], None]]:
+def _steps(plan: BenchPlan) -> list[_Step]:
     lookups = LOOKUPS // _LOADED_LOOKUPS_SHARE if plan.quick else LOOKUPS
-    steps: list[Callable[[Subject, int, Samples], None]] = [
+    steps: list[_Step] = [
         lambda subject, number, samples, cell=cell: _transfer(  # type: ignore[misc]
             subject, cell, number, samples, plan.load
         )
@@ -164,6 +187,19 @@ def _transfer(subject: Subject, cell: Cell, number: int, samples: Samples, load:
     samples.add(_key(subject, Op.GET, cell, load), sample_of(answers, cell.call_bytes, cpu))
     subject.call(clients, "check", slots=1 if number else cell.calls)
     subject.call(clients, "release")
+
+
+def _put_full(plan: BenchPlan, cell: Cell, subject: Subject, number: int, samples: Samples) -> None:
+    """Put new blocks, each of which evicts one of its size. Round 0 fills the arena with those."""
+    if not number:
+        subject.call(1, "open", cell=cell.to_json(), turn=0)
+        for _ in range(plan.memory_bytes // (cell.calls * cell.call_bytes) + 1):
+            subject.call(1, "put")
+            subject.call(1, "renew")
+    answers, cpu = subject.timed(1, "put")
+    subject.call(1, "renew")
+    sample = sample_of(answers, cell.call_bytes, cpu)
+    samples.add(_key(subject, Op.PUT_FULL, cell, plan.load), sample)
 
 
 def _lookup(
@@ -217,6 +253,7 @@ class BenchResult:
         absent: servers that are not installed or did not start, such as "redis" or "redis-tls".
         failed: skipped Kvorum transports that failed during the run.
         machine: a description of the host.
+        has_baseline: whether a baseline was requested.
     """
 
     rows: list[ResultRow] = field(default_factory=list)
@@ -225,6 +262,7 @@ class BenchResult:
     absent: list[str] = field(default_factory=list)
     failed: list[Skipped] = field(default_factory=list)
     machine: dict[str, Any] = field(default_factory=dict)
+    has_baseline: bool = False
 
 
 @contextlib.contextmanager
@@ -259,7 +297,7 @@ class Benchmark:
         self._paths = paths
         self._is_separated = is_separated
         self._progress = progress
-        self._run = BenchResult()
+        self._run = BenchResult(has_baseline=baseline is not None)
 
     def run(self, plan: BenchPlan) -> BenchResult:
         """Start everything, measure, and stop it.
@@ -291,15 +329,13 @@ class Benchmark:
             np.random.default_rng(1).bytes(PROMPT_BYTES_MAX if has_prompts else SOURCE_BYTES)
         )
         certificates = Certificates(scratch)
-        # Leases keep the blocks of views after they are deleted.
-        memory_bytes = _MEMORY_BYTES * (2 if workers > WORKERS_MIN else 1)
         subjects: list[Subject] = []
         servers: dict[str, Server] = {}
         for name, system, paths in self._instances():
             self._progress(f"starting {name}")
             (scratch / name).mkdir()
             tls = certificates.paths if TLS in paths else {}
-            setup = Setup(scratch / name, memory_bytes, tls, self._baseline, plan.copies)
+            setup = Setup(scratch / name, plan.memory_bytes, tls, self._baseline, plan.copies)
             try:
                 server = servers[name] = stack.enter_context(START[system](setup))
             except SkippedError as error:
@@ -328,12 +364,12 @@ class Benchmark:
         self, load: Load, servers: dict[str, Server], scratch: Path
     ) -> Iterator[list[WorkerProcess]]:
         """Load the control plane of each Kvorum node from a separate process, if requested."""
-        names = [name for name in servers if name.partition("-")[0] in (_OWN, "baseline")]
+        names = [name for name in servers if name.partition("-")[0] in (OWN, "baseline")]
         with contextlib.ExitStack() as stack:
             loading: list[WorkerProcess] = []
             for name in names if load is Load.CONTROL else ():
                 started = start_workers(
-                    _OWN, "grpc", servers[name], scratch / "source", scratch / name, 1
+                    OWN, "grpc", servers[name], scratch / "source", scratch / name, 1
                 )
                 loading += stack.enter_context(started).workers
                 loading[-1].call("load", kind="control")
@@ -362,5 +398,5 @@ class Benchmark:
         if error.is_wrong:
             raise CommandError(f"{subject.name}: {error}") from error
         self._run.skipped.append(Skipped(subject.system, subject.path, str(error)))
-        if subject.system == _OWN:
+        if subject.system == OWN:
             self._run.failed.append(self._run.skipped[-1])

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
-from kvorum.cli.bench.results import KIB, MIB, PROBE, Load, Op, ResultRow, RowKey, block_label
+from kvorum.cli.bench import prompts
+from kvorum.cli.bench.prompts import ComparisonRow
+from kvorum.cli.bench.ratios import BASELINE, LOOKUP, mean_of, speedups, transfer_keys
+from kvorum.cli.bench.results import Load, Op, ResultRow
 
-Shape = tuple[int, int]
-
-TRANSFERS: Final[tuple[Shape, ...]] = ((MIB, 1), (4 * MIB, 1), (16 * MIB, 1), (64 * KIB, 256))
-"""The call shapes that targets apply to, with one client and verified reads."""
-LARGE: Final[tuple[Shape, ...]] = ((4 * MIB, 1), (16 * MIB, 1))
-_BOTH: Final = (Op.GET, Op.PUT)
-_LIMIT_RATIO: Final = 0.9
-"""The raw socket is a limit, so a system may exceed it only by noise."""
+_PEERS: Final = (
+    ("memcached", "tcp", 1),
+    ("memcached", "tls", 1),
+    ("redis", "tcp", 1),
+    ("redis", "tls", 1),
+    ("redis", "tcp", 2),
+    ("redis", "tls", 2),
+    ("mooncake", "tcp", 1),
+    ("mooncake", "tcp", 2),
+)
+"""The systems that Kvorum must beat on whole prompts, each with a path and a number of copies."""
+_REGRESSION: Final = 0.9
+"""No cell may be slower than this share of the baseline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,164 +52,69 @@ class TargetResult:
         return asdict(self)
 
 
-class Rates:
-    """The rows of one run, indexed by key."""
-
-    def __init__(self, rows: Iterable[ResultRow]) -> None:
-        self._rows = {row.key: row for row in rows}
-
-    def rate(
-        self, system: str, path: str, op: Op, shape: Shape, *, crc: bool = True
-    ) -> float | None:
-        """Return GB/s of one client; None if it was not measured."""
-        row = self._rows.get(RowKey(system, path, op, *shape, 1, crc))
-        return row.sample.gb_s if row else None
-
-    def lookup(self, system: str, path: str, load: Load = Load.NONE) -> ResultRow | None:
-        """Return the row of one client's lookups."""
-        return self._rows.get(
-            RowKey(system, path, Op.LOOKUP, PROBE.size_bytes, PROBE.count, 1, PROBE.crc, load)
-        )
-
-    def ratios(
-        self,
-        path: str,
-        other: tuple[str, str],
-        cells: Iterable[tuple[Op, Shape]],
-        *,
-        crc: bool = True,
-        other_crc: bool = True,
-    ) -> dict[str, float | None]:
-        """Return Kvorum's rate over another's for each cell, by the cell's name."""
-        result: dict[str, float | None] = {}
-        for op, shape in cells:
-            own = self.rate("kvorum", path, op, shape, crc=crc)
-            others = self.rate(*other, op, shape, crc=other_crc)
-            result[f"{op} {block_label(*shape)}"] = own / others if own and others else None
-        return result
-
-    def limit_ratios(self, path: str, cells: Iterable[tuple[Op, Shape]]) -> dict[str, float | None]:
-        """Return the raw socket's rate over the fastest system's for each cell."""
-        systems = {key.system for key in self._rows} - {"socket"}
-        result: dict[str, float | None] = {}
-        for op, shape in cells:
-            limit = self.rate("socket", path, op, shape)
-            best = max((self.rate(system, path, op, shape) or 0.0 for system in systems), default=0)
-            result[f"{op} {block_label(*shape)}"] = limit / best if limit and best else None
-        return result
-
-
-def check_targets(rows: Sequence[ResultRow], absent: Collection[str] = ()) -> list[TargetResult]:
-    """Evaluate every target; those that compare with an `absent` system stay undecided."""
-    return [
-        replace(verdict, holds=None) if verdict.against in absent else verdict
-        for verdict in _verdicts(rows)
+def check_targets(
+    rows: Sequence[ResultRow], absent: Collection[str] = (), *, has_baseline: bool = False
+) -> list[TargetResult]:
+    """Evaluate the targets for blocks; those that compare with an `absent` server stay open."""
+    memcached = speedups(rows, "memcached")
+    tcp, tls = transfer_keys("tcp"), transfer_keys("tls")
+    verdicts = [
+        _at_least("TCP / memcached, geometric mean", "memcached", mean_of(memcached, tcp), 1.0),
+        _at_least("TLS / memcached, geometric mean", "memcached-tls", mean_of(memcached, tls), 1.2),
+        _time_at_most("p50 of a lookup, TCP / memcached", "memcached", memcached.get(LOOKUP), 2.0),
     ]
+    if has_baseline:
+        baseline = speedups(rows, BASELINE)
+        cells = {
+            key.label: ratio
+            for key, ratio in baseline.items()
+            if key.op is not Op.LOOKUP and key.load is Load.NONE
+        }
+        verdicts += [
+            _at_least("TCP / baseline, geometric mean", BASELINE, mean_of(baseline, tcp), 1.3),
+            _worst("every cell / baseline", BASELINE, cells, _REGRESSION),
+            _time_at_most("p50 of a lookup, TCP / baseline", BASELINE, baseline.get(LOOKUP), 0.6),
+        ]
+    return _open_if_absent(verdicts, absent)
 
 
-def _verdicts(rows: Sequence[ResultRow]) -> list[TargetResult]:
-    rates = Rates(rows)
-    all_cells = [(op, shape) for op in _BOTH for shape in TRANSFERS]
-    gets = [(Op.GET, shape) for shape in TRANSFERS]
-    large = [(op, shape) for op in _BOTH for shape in LARGE]
-    redis, mooncake = ("redis", "tcp"), ("mooncake", "tcp")
-    against_redis = rates.ratios("tcp", redis, all_cells)
-    against_mooncake = rates.ratios("tcp", mooncake, all_cells)
-    against_memcached = rates.ratios("tcp", ("memcached", "tcp"), all_cells)
-    views = {"crc": False, "other_crc": False}
-    return [
-        _least(
-            "TCP / raw socket", "socket", rates.ratios("tcp", ("socket", "tcp"), all_cells), 0.80
-        ),
-        _mean("TCP / Redis, geometric mean", "redis", against_redis, 2.2),
-        _mean("TCP / Mooncake, geometric mean", "mooncake", against_mooncake, 1.7),
-        _least("TCP / Redis, every cell", "redis", against_redis, 1.3),
-        _least("TCP / Mooncake, every cell", "mooncake", against_mooncake, 1.3),
-        _least(
-            "one copy / memcpy",
-            "memcpy",
-            rates.ratios("shm_copy", ("memcpy", "memory"), gets, other_crc=False),
-            0.5,
-        ),
-        _least("one copy / Redis", "redis", rates.ratios("shm_copy", redis, gets), 2.2),
-        _least("view / Redis", "redis", rates.ratios("shm_view", redis, gets), 5.0),
-        _least(
-            "view, unverified / Redis, 1 MiB",
-            "redis",
-            rates.ratios("shm_view", redis, [(Op.GET, (MIB, 1))], **views),
-            12.0,
-        ),
-        _least(
-            "view, unverified / Redis, 4 MiB",
-            "redis",
-            rates.ratios("shm_view", redis, [(Op.GET, (4 * MIB, 1))], **views),
-            40.0,
-        ),
-        _lookup(rates, Load.NONE, "p50 of a lookup", 60.0, lambda row: row.sample.p50_us),
-        _lookup(
-            rates,
-            Load.BULK,
-            "p99 of a lookup beside a bulk load",
-            5_000.0,
-            lambda row: row.sample.p99_us,
-        ),
-        _least(
-            "gRPC / Mooncake, 4 and 16 MiB", "mooncake", rates.ratios("grpc", mooncake, large), 0.65
-        ),
-        _mean("TCP / memcached, geometric mean", "memcached", against_memcached, 1.15),
-        _least("TCP / memcached, every cell", "memcached", against_memcached, 0.9),
-        _lookup_ratio(rates, "p50 of a lookup, TCP / memcached", "memcached", 1.5),
-        *(
-            _least(
-                f"TLS / {name}, every cell",
-                f"{system}-tls",
-                rates.ratios("tls", (system, "tls"), all_cells),
-                1.0,
-            )
-            for system, name in (("redis", "Redis"), ("memcached", "memcached"))
-        ),
-        *(
-            _least(
-                f"raw socket / fastest system, {path.upper()}",
-                against,
-                rates.limit_ratios(path, all_cells),
-                _LIMIT_RATIO,
-            )
-            for path, against in (("tcp", "socket"), ("tls", "socket-tls"))
-        ),
-    ]
+def check_prompt_targets(
+    rows: Sequence[ComparisonRow], absent: Collection[str] = (), *, has_baseline: bool = False
+) -> list[TargetResult]:
+    """Like `check_targets`, for whole prompts."""
+    bounds = dict.fromkeys(_PEERS, 1.0) | {("socket", "tcp", 1): 0.9, ("socket", "tls", 1): 0.9}
+    verdicts = []
+    for (system, path, copies), bound in bounds.items():
+        cells = {
+            row.label: ratio
+            for row, ratio in prompts.speedups(rows, system).items()
+            if (row.path, row.copies) == (path, copies)
+        }
+        name = f"{path.upper()} / {system}, {'one copy' if copies == 1 else 'two copies'}"
+        verdicts.append(_worst(name, system if path == "tcp" else f"{system}-tls", cells, bound))
+    if has_baseline:
+        cells = {row.label: ratio for row, ratio in prompts.speedups(rows, BASELINE).items()}
+        verdicts.append(_worst("every row / baseline", BASELINE, cells, _REGRESSION))
+    return _open_if_absent(verdicts, absent)
 
 
-def _least(name: str, against: str, ratios: dict[str, float | None], bound: float) -> TargetResult:
-    known = {cell: ratio for cell, ratio in ratios.items() if ratio is not None}
-    if len(known) < len(ratios):
-        return TargetResult(name, f">= {bound:g}", None, holds=False, against=against)
-    worst = min(known, key=lambda cell: known[cell])
-    return TargetResult(name, f">= {bound:g}", known[worst], known[worst] >= bound, worst, against)
+def _open_if_absent(verdicts: list[TargetResult], absent: Collection[str]) -> list[TargetResult]:
+    """Leave the targets against absent servers undecided. A missing baseline is a failure."""
+    optional = set(absent) - {BASELINE}
+    return [replace(one, holds=None) if one.against in optional else one for one in verdicts]
 
 
-def _mean(name: str, against: str, ratios: dict[str, float | None], bound: float) -> TargetResult:
-    known = [ratio for ratio in ratios.values() if ratio is not None]
-    if len(known) < len(ratios):
-        return TargetResult(name, f">= {bound:g}", None, holds=False, against=against)
-    mean = math.exp(sum(map(math.log, known)) / len(known))
-    return TargetResult(name, f">= {bound:g}", mean, mean >= bound, against=against)
+def _at_least(name: str, against: str, ratio: float | None, bound: float) -> TargetResult:
+    holds = ratio is not None and ratio >= bound
+    return TargetResult(name, f">= {bound:g}", ratio, holds, against=against)
 
 
-def _lookup_ratio(rates: Rates, name: str, against: str, bound: float) -> TargetResult:
-    own, other = rates.lookup("kvorum", "tcp"), rates.lookup(against, "tcp")
-    if own is None or other is None:
-        return TargetResult(name, f"<= {bound:g}", None, holds=False, against=against)
-    ratio = own.sample.p50_us / other.sample.p50_us
-    return TargetResult(name, f"<= {bound:g}", ratio, ratio <= bound, against=against)
+def _worst(name: str, against: str, ratios: Mapping[str, float], bound: float) -> TargetResult:
+    worst = min(ratios, key=ratios.__getitem__, default="")
+    return replace(_at_least(name, against, ratios.get(worst), bound), worst=worst)
 
 
-def _lookup(
-    rates: Rates, load: Load, name: str, bound_us: float, measured: Callable[[ResultRow], float]
-) -> TargetResult:
-    """Evaluate the lookups of a same-host client, which uses the Unix socket."""
-    row = rates.lookup("kvorum", "shm_copy", load)
-    if row is None:
-        return TargetResult(name, f"<= {bound_us:g} us", None, holds=False)
-    value = measured(row)
-    return TargetResult(name, f"<= {bound_us:g} us", value, value <= bound_us, row.key.subject)
+def _time_at_most(name: str, against: str, speedup: float | None, bound: float) -> TargetResult:
+    ratio = None if speedup is None else 1 / speedup
+    holds = ratio is not None and ratio <= bound
+    return TargetResult(name, f"<= {bound:g}", ratio, holds, against=against)

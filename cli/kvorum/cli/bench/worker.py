@@ -16,11 +16,18 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
-from kvorum.cli.bench.clients.base import BenchClient, Buffers, WrongBytesError, create_client, cut
+from kvorum.cli.bench.clients.base import (
+    BenchClient,
+    Buffers,
+    EvictingClient,
+    WrongBytesError,
+    create_client,
+    cut,
+)
 from kvorum.cli.bench.results import SOURCE_BYTES, TARGET_BYTES, Cell
 
 _PAUSE_S: Final = 0.01
@@ -66,6 +73,10 @@ class Worker:
     def put(self, start_ns: int = 0) -> dict[str, Any]:
         """Put every slot."""
         return timed(self._client.put, range(len(self._slots)), start_ns)
+
+    def renew(self) -> None:
+        """Make the next puts add blocks instead of repeating them."""
+        cast("EvictingClient", self._client).renew()
 
     def locate(self) -> None:
         """Get ready to read what was put."""

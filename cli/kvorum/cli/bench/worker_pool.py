@@ -25,6 +25,7 @@ WORKERS_MIN: Final = 2
 _END_S: Final = 10.0
 _START_NS: Final = 1_000_000
 """The time that each worker has to receive a command before all of them start."""
+_CPUCLOCK_SCHED: Final = 2
 _SCRIPT: Final = Path(__file__).with_name("worker.py")
 
 
@@ -53,14 +54,18 @@ def family(pid: int) -> Iterator[int]:
 
 
 def cpu_ns(pids: Iterable[int]) -> int:
-    """Return the CPU time of processes and their descendants."""
+    """Return the CPU time of processes and their descendants, including threads that ended."""
     total = 0
     for pid in pids:
         for member in family(pid):
-            with contextlib.suppress(OSError):  # it, or a thread of it, has just ended
-                for task in Path(f"/proc/{member}/task").iterdir():
-                    total += int((task / "schedstat").read_text().split()[0])
+            with contextlib.suppress(OSError):  # it has just ended
+                total += time.clock_gettime_ns(_cpu_clock(member))
     return total
+
+
+def _cpu_clock(pid: int) -> int:
+    """Return the result of Linux's `clock_getcpuclockid`, which Python does not expose."""
+    return ~pid << 3 | _CPUCLOCK_SCHED
 
 
 def _place(pid: int, cores: set[int]) -> None:
@@ -170,6 +175,11 @@ class Subject:
     def puts(self) -> bool:
         """Whether puts are measured; views only read."""
         return self.path != "shm_view"
+
+    @property
+    def evicts(self) -> bool:
+        """Whether puts are also measured in a full arena."""
+        return self.system in ("kvorum", "baseline") and self.path in ("tcp", "tls")
 
     def supports(self, *, crc: bool) -> bool:
         """Return whether this mode exists; Kvorum always verifies reads, except for views."""

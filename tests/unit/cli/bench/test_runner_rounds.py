@@ -103,3 +103,19 @@ def test_control_load_is_recorded_in_every_row() -> None:
     samples = measure([subject("a")], plan, lambda _: None, never)
     assert {key.load for key in samples.by_key} == {Load.CONTROL}
     assert len(samples.by_key) == 3
+
+
+def test_a_full_arena_is_filled_after_the_other_cells_and_never_released() -> None:
+    small = Cell(size_bytes=MIB // 16, count=1)
+    plan = BenchPlan(cells=[small, CELL], lookups=[], rounds=2, evicts=True)
+    subjects = [subject("kvorum"), subject("baseline"), subject("redis")]
+    samples = measure(subjects, plan, lambda _: None, never)
+    full = {key: taken for key, taken in samples.by_key.items() if key.op is Op.PUT_FULL}
+    assert {(key.system, key.size_bytes, len(taken)) for key, taken in full.items()} == {
+        ("kvorum", MIB, 2),
+        ("baseline", MIB, 2),
+    }
+    steps = [command for source, command in COMMANDS if source == "kvorum"]
+    last = steps[steps.index("renew") - 1 :]
+    assert set(last) == {"put", "renew"}
+    assert (last.count("put") - plan.rounds) * CELL.calls * MIB > plan.memory_bytes

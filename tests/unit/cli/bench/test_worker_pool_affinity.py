@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
+import time
 
 import pytest
 
@@ -41,3 +43,17 @@ def test_exited_process_is_ignored() -> None:
     ended.wait()
     assert list(family(ended.pid)) == [ended.pid]
     separate([ended.pid], [ended.pid])
+
+
+def test_cpu_ns_includes_threads_that_have_ended() -> None:
+    spent_ns = []
+
+    def work() -> None:
+        sum(range(1_000_000))
+        spent_ns.append(time.thread_time_ns())
+
+    before = cpu_ns([os.getpid()])
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+    assert cpu_ns([os.getpid()]) - before >= spent_ns[0]

@@ -45,6 +45,13 @@ class BenchClient(Protocol):
         """Disconnect."""
 
 
+class EvictingClient(BenchClient, Protocol):
+    """A connection to a system that is also measured while it is full."""
+
+    def renew(self) -> None:
+        """Prepare new keys for the same slots, without deleting the previous ones."""
+
+
 class Checksums:
     """Client-side CRC-32Cs for systems that store none."""
 

@@ -82,9 +82,13 @@ class KvorumClient:
         for chain in self._chains:
             self._client.delete(chain)
         self._cell, self._slots = cell, slots
+        self.renew()
+
+    def renew(self) -> None:
+        """Generate new chains, and leave the previous ones to be evicted."""
+        size_bytes = 4 * BLOCK_TOKENS * self._cell.count
         self._chains = [
-            np.frombuffer(secrets.token_bytes(4 * BLOCK_TOKENS * cell.count), dtype=np.uint32)
-            for _ in slots
+            np.frombuffer(secrets.token_bytes(size_bytes), dtype=np.uint32) for _ in self._slots
         ]
         self._hits = []
 

@@ -1,0 +1,34 @@
+"""The common operations stay within their budgets of Python bytecodes.
+
+Each count is the least of several calls, so load does not raise it. The ceilings leave room for
+other versions of Python. `python -m bench.bytecodes --cases blocks --top 20` shows what grew.
+"""
+
+import pytest
+
+from bench.bytecodes.__main__ import run, totals
+from kvorum import native
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not native.ENABLED, reason="the ceilings assume the C module"),
+]
+
+CEILINGS = {
+    "put 64 KiB": (6_000, 10_000),
+    "lookup": (3_500, 4_000),
+    "get 64 KiB": (5_000, 5_000),
+    "put 1 MiB": (6_000, 11_000),
+    "get 1 MiB": (5_500, 6_000),
+    "put 256 x 64 KiB": (240_000, 370_000),
+    "get 256 x 64 KiB": (120_000, 110_000),
+}
+"""In the client, and in the node's data process."""
+
+
+def test_block_operations_stay_below_their_ceilings():
+    found = {name: totals(counts) for name, counts in run(["blocks"]).items()}
+    assert found.keys() == CEILINGS.keys()
+    for name, (client_max, data_max) in CEILINGS.items():
+        assert 0 < found[name]["client"] <= client_max, found
+        assert 0 < found[name]["data"] <= data_max, found
