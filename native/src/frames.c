@@ -254,6 +254,54 @@ static PyObject *split_found_body(PyObject *const *context, const Body *body) {
                   BYTES(body->data + end, body->size - end));
 }
 
+/* Fills `out` from the engine's columns: a row's group and first run, a run's length and next. */
+static bool fill_states(State *out, PyObject **rows, size_t count, const Py_buffer *columns,
+                        State state) {
+    const uint64_t *groups = columns[0].buf;
+    const int32_t *firsts = columns[1].buf, *nexts = columns[3].buf;
+    const uint32_t *lengths = columns[2].buf;
+    size_t rows_end = min_size((size_t)columns[0].len / 8, (size_t)columns[1].len / 4);
+    size_t runs_end = min_size((size_t)columns[2].len / 4, (size_t)columns[3].len / 4);
+    for (size_t at = 0; at < count; at++) {
+        uint32_t row;
+        if (!SET(row, rows[at]) || row >= rows_end)
+            return false;
+        out[at] = state;
+        out[at].group = groups[row];
+        for (int32_t run = state.size ? -1 : firsts[row], seen = 0; run != -1; run = nexts[run]) {
+            if ((size_t)run >= runs_end || seen++ == PARTS_MAX)
+                return false;
+            out[at].size += lengths[run];
+        }
+    }
+    return true;
+}
+
+/* The function of `kvorum.node.engine.handlers.lookups`. */
+static PyObject *pack_present(PyObject *const *context, PyObject *const *args) {
+    static const char *const formats[] = {"Q", "i", "I", "i"};
+    State state = {0};
+    Py_buffer columns[4];
+    size_t count, opened = 0;
+    PyObject **rows = items_of(args[0], &count), **objects = fields_of(args[1], 4);
+    bool ok = rows && objects && SET(state.shard, args[2]) && SET(state.parts, args[3]) &&
+              SET(state.size, args[4]);
+    while (ok && opened < 4) {
+        ok = !PyObject_GetBuffer(objects[opened], &columns[opened], PyBUF_FORMAT | PyBUF_ND);
+        if (ok) {
+            ok = !strcmp(columns[opened].format, formats[opened]);
+            opened++;
+        }
+    }
+    /* Again, because opening a buffer can run Python code. */
+    rows = ok ? items_of(args[0], &count) : NULL;
+    PyObject *states = rows ? BYTES(NULL, count * sizeof(State)) : NULL;
+    ok = states && fill_states((State *)PyBytes_AS_STRING(states), rows, count, columns, state);
+    while (opened)
+        PyBuffer_Release(&columns[--opened]);
+    return keep_if(ok, states);
+}
+
 /* The function of `kvorum.client.ops.prefix`. context: LocatedBlock */
 static PyObject *locate_blocks(PyObject *const *context, PyObject *const *args) {
     PyObject *keys = args[0], *packed = args[1], *slot = args[3], *nodes = args[4];
@@ -674,7 +722,7 @@ BODY_PARSER(parse_results, parsed_results)
 const FrameCodec frame_codecs[] = {
     CODEC(pack_plain, 0, 10),  CODEC(parse_header, 1, 1),  CODEC(check_body, 0, 2),
     CODEC(parse_lookup, 0, 2), CODEC(split_found, 0, 2),   CODEC(locate_blocks, 1, 6),
-    CODEC(hash_blocks, 0, 4),  CODEC(pack_token_ids, 0, 1),
+    CODEC(hash_blocks, 0, 4),  CODEC(pack_token_ids, 0, 1), CODEC(pack_present, 0, 5),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

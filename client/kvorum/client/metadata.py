@@ -183,7 +183,7 @@ class ClusterMetadata:
 
     def readers_of(self, slot: int) -> tuple[Member, ...]:
         """Return the nodes to read a slot from: the local node if it is hot, then its replicas."""
-        replicas = self.replicas_of(slot)
+        replicas = self._nearest.get(slot) or self.replicas_of(slot)
         if slot not in self.hot or replicas[0].zone == self.zone:
             return replicas
         members = self.map.shard_members(self.map.shard_of(slot))

@@ -215,9 +215,8 @@ class Client:
         consistency: Consistency | str = Consistency.LINEARIZABLE,
     ) -> Hit:
         """Find the longest prefix of `tokens` that the cluster holds."""
-        return self.run_lookup(
-            self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
-        )
+        call = self.core.preparation.lookup(tokens, budget_s, lease_s, consistency, extras)
+        return self.run_lookup(call)
 
     def run_lookup(self, call: LookupCall) -> Hit:
         """Internal: run a validated lookup."""

@@ -6,8 +6,7 @@ The engine writes these records and the client reads them, and no layer in betwe
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
-from itertools import repeat
+from collections.abc import Sequence
 from typing import Final
 
 STATE: Final = struct.Struct("<BxHIQQ")
@@ -15,11 +14,7 @@ STATE: Final = struct.Struct("<BxHIQQ")
 STATE_BYTES: Final = STATE.size
 MISS_REASONS: Final = slice(None, None, STATE_BYTES)
 """Selects one byte of each state: its `MissReason`, or 0 if the block is present."""
-
-
-def pack_present(shard: int, parts: int, sizes: Iterable[int], groups: Iterable[int]) -> bytes:
-    """Return the states of present blocks."""
-    return b"".join(map(STATE.pack, repeat(0), repeat(shard), repeat(parts), sizes, groups))
+_SHARD_OFFSET: Final = 2
 
 
 def pack_missing(shard: int, reasons: bytes) -> bytes:
@@ -35,11 +30,9 @@ def count_present(states: bytes) -> int:
     return len(reasons) - len(reasons.lstrip(b"\0"))
 
 
-def with_shards(states: bytes, shards: Iterable[int], segment_blocks: int) -> bytes:
-    """Return the states with the shard of each segment replaced."""
-    changed, step = bytearray(states), segment_blocks * STATE_BYTES
-    words = memoryview(changed).cast("H")
-    for begin, shard in zip(range(0, len(states), step), shards, strict=True):
-        column = words[begin // 2 + 1 : (begin + step) // 2 : STATE_BYTES // 2]
-        column[:] = memoryview(struct.pack("<H", shard) * len(column)).cast("H")
+def with_shards(states: bytes, shards: Sequence[int]) -> bytes:
+    """Return the states with each block's shard replaced."""
+    changed, packed = bytearray(states), struct.pack(f"<{len(shards)}H", *shards)
+    changed[_SHARD_OFFSET::STATE_BYTES] = packed[::2]
+    changed[_SHARD_OFFSET + 1 :: STATE_BYTES] = packed[1::2]
     return bytes(changed)

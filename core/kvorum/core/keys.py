@@ -222,15 +222,17 @@ def chain_of(
     """Return the chain from `root` for token ids packed as little-endian uint32."""
     block_bytes = _ID_BYTES * block_tokens
     segment_bytes = limits.SEGMENT_TOKENS // block_tokens * block_bytes
-    whole = ids[: len(ids) - len(ids) % block_bytes]
-    suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
-    keys: list[bytes] = []
-    parent = root
-    for begin in range(0, len(whole), segment_bytes):
-        segment = whole[begin : begin + segment_bytes]
-        keys += hash_segment(parent, segment, block_bytes, suffixes.get(len(keys), ()))
-        parent = keys[-1]
-    return _NEW(Chain, (root, tuple(keys), block_tokens, len(ids) // _ID_BYTES, False))
+    if len(ids) <= segment_bytes and not extras:  # the loop would cost more than a few hashes
+        keys = hash_segment(root, ids, block_bytes, ())
+    else:
+        suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
+        whole = ids[: len(ids) - len(ids) % block_bytes]
+        links = [root]
+        for begin in range(0, len(whole), segment_bytes):
+            segment = whole[begin : begin + segment_bytes]
+            links += hash_segment(links[-1], segment, block_bytes, suffixes.get(len(links) - 1, ()))
+        keys = tuple(links[1:])
+    return _NEW(Chain, (root, keys, block_tokens, len(ids) // _ID_BYTES, False))
 
 
 def _segment_suffixes(extras: KeyExtras, block_tokens: int) -> dict[int, tuple[bytes, ...]]:

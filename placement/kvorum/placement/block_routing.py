@@ -17,7 +17,7 @@ def block_shards(
         segment_blocks: blocks per segment.
         shard_of: maps a slot to its owner.
     """
-    heads = [shard_of(slot_of(key)) for key in keys[::segment_blocks]]
-    if len(heads) == 1:
-        return heads * len(keys)
-    return [heads[index // segment_blocks] for index in range(len(keys))]
+    shards: list[int] = []
+    for head in keys[::segment_blocks]:
+        shards += [shard_of(slot_of(head))] * segment_blocks
+    return shards[: len(keys)]

@@ -48,6 +48,8 @@ _ENDPOINTS_MAX: Final = 64
 _SECONDS_MAX: Final = 3_600.0
 _SINGLE_WRITER: Final = "single"
 _WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
+_NUMBERS: Final = (float, int)
+_LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _GIB: Final = 1 << 30
 _SIZE_BYTES: Final = attrgetter("size_bytes")
 
@@ -106,12 +108,12 @@ class LookupCall(_Call):
     blocks: int
     budget_s: float | None
     lease_s: float
-    budget: LookupBudget | None = None
-    chain: Chain | None = None
-    plan: LookupPlan | None = None
     consistency: Consistency = Consistency.LINEARIZABLE
     budget_is_default: bool = False
     extras: KeyExtras | None = None
+    budget: LookupBudget | None = None
+    chain: Chain | None = None
+    plan: LookupPlan | None = None
 
 
 @dataclass(slots=True)
@@ -251,8 +253,8 @@ def check_seconds(value: float | None, default: float, field: str) -> float:
     """Validate a duration of 0 to 3,600 seconds; None selects `default`."""
     if value is None:
         return default
-    if type(value) is float and 0.0 <= value <= _SECONDS_MAX:
-        return value
+    if type(value) in _NUMBERS and 0.0 <= value <= _SECONDS_MAX:
+        return float(value)
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if not number or not math.isfinite(value) or not 0 <= value <= _SECONDS_MAX:
         raise InvalidArgumentError(
@@ -263,8 +265,8 @@ def check_seconds(value: float | None, default: float, field: str) -> float:
 
 def check_lease(lease_s: float) -> float:
     """Validate a lease of 0 to `limits.LEASE_S_MAX` seconds."""
-    if type(lease_s) is float and 0.0 <= lease_s <= limits.LEASE_S_MAX:
-        return lease_s
+    if type(lease_s) in _NUMBERS and 0.0 <= lease_s <= limits.LEASE_S_MAX:
+        return float(lease_s)
     lease_s = check_seconds(lease_s, 0.0, "lease_s")
     if lease_s > limits.LEASE_S_MAX:
         raise InvalidArgumentError(
@@ -350,9 +352,9 @@ class CallValidator:
             array.size // self._fingerprint.block_tokens,
             budget_s,
             lease_s,
-            consistency=check_consistency(consistency),
-            budget_is_default=budget_is_default,
-            extras=check_extras(extras),
+            _LINEARIZABLE if consistency is _LINEARIZABLE else check_consistency(consistency),
+            budget_is_default,
+            None if extras is None else check_extras(extras),
         )
 
     def fetch(

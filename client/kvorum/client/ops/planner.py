@@ -96,19 +96,24 @@ LookupRequests: TypeAlias = list[tuple[Member, LookupQuery]]
 
 
 class RequestBudget:
-    """Token bucket for extra requests: each first request adds `share`, up to `burst`."""
+    """Token bucket for extra requests: each first request adds `share`, up to `burst`.
+
+    Attributes:
+        is_full: whether `earn` would add nothing, which is the case while nodes are healthy.
+    """
 
     def __init__(self, share: float, burst: int) -> None:
         self._share = share
         self._tokens = float(burst)
         self._tokens_max = max(self._tokens, 1.0)
+        self.is_full = False
         self._lock = threading.Lock()  # shared by the event loop and caller threads
 
     def earn(self) -> None:
         """Credit one first request."""
-        if self._tokens < self._tokens_max:
-            with self._lock:
-                self._tokens = min(self._tokens_max, self._tokens + self._share)
+        with self._lock:
+            self._tokens = min(self._tokens_max, self._tokens + self._share)
+            self.is_full = self._tokens == self._tokens_max
 
     @property
     def available(self) -> bool:
@@ -121,6 +126,7 @@ class RequestBudget:
             if self._tokens < 1.0:
                 return False
             self._tokens -= 1.0
+            self.is_full = False
             return True
 
     def allows(self, error: KvorumError) -> bool:
@@ -136,8 +142,9 @@ class RequestBudgets(NamedTuple):
 
     def earn(self) -> None:
         """Credit one first request."""
-        self.hedges.earn()
-        self.retries.earn()
+        for budget in self:
+            if not budget.is_full:
+                budget.earn()
 
 
 def can_fail_over(error: KvorumError) -> bool:

@@ -46,13 +46,15 @@ class LatencyTracker:
         self._samples = deque[float](maxlen=_SAMPLES)
         self.hedge_delay_s = initial_s
         self.count = 0
+        self._update_at = _UPDATE_EVERY
 
     def add(self, seconds: float) -> None:
         """Record one response time."""
         self._samples.append(seconds)
         self.count += 1
-        if self.count % _UPDATE_EVERY:
+        if self.count < self._update_at:
             return
+        self._update_at = self.count + (_UPDATE_EVERY if self.count < _SAMPLES else _SAMPLES // 4)
         ordered, settings = sorted(self._samples), self._settings
         rank = min(int(len(ordered) * settings.hedge_quantile), len(ordered) - 1)
         self.hedge_delay_s = min(max(ordered[rank], settings.hedge_min_s), settings.hedge_max_s)
@@ -93,7 +95,8 @@ class NodeHealth:
 
     def observe(self, round_trip_s: float) -> None:
         """Record the response time of a lookup, a probe or a handshake."""
-        self.round_trip_s = max(round_trip_s, self.round_trip_s * _ROUND_TRIP_DECAY)
+        decayed_s = self.round_trip_s * _ROUND_TRIP_DECAY
+        self.round_trip_s = round_trip_s if round_trip_s > decayed_s else decayed_s  # noqa: FURB136  # `max` is slow
 
     def record_lookup(self, seconds: float) -> None:
         """Record the response time of a lookup, which also sets its hedge delay."""

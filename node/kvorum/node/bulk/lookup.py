@@ -9,15 +9,16 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.shm import pack_locations
 from kvorum.node.engine.events import Lookup
+from kvorum.placement.block_routing import block_shards
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, MODE, QUIET, REPLY, Header, Opcode, pack_plain
 from kvorum.v1.bulk.header import UNLEASE
 from kvorum.v1.bulk.lookups import FOUND, MODE_FLAGS, parse_lookup
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
 _PEEK: Final = LookupMode.PEEK
+_LAST_REPLY: Final = REPLY | LAST
 _MODE_BITS: Final = MODE | UNLEASE
 _MODES: Final = {
     **{flags | UNLEASE: mode for mode, flags in MODE_FLAGS.items()},  # other modes ignore the flag
@@ -39,14 +40,19 @@ def lookup(
     driver, role = context.driver, context.role
     mode = _MODES[flags & _MODE_BITS]
     describe = flags & DESCRIBE if mode <= _PEEK else 0
-    is_quiet = flags & QUIET and mode
+    is_quiet = mode and flags & QUIET
     locate = False
-    if flags & LOCATE and describe and can_locate:
+    if can_locate and describe and flags & LOCATE:
         # A client may map located blocks, but with a cold tier a lease lets them leave.
         locate = not lease_ms or context.cold_tier is None
     try:
         size = ns.segment_blocks or _segment_blocks(context, ns)
-        owned, shards = _ownership(role, keys, count, size)
+        owned, shards = (True,) * count, None
+        for head in keys[:count:size]:
+            if role.shards[slot_of(head)] != role.shard:
+                shards = block_shards(keys[:count], size, role.shards.__getitem__)
+                owned = tuple(map(role.shard.__eq__, shards))
+                break
         event = Lookup(
             ns.namespace,
             ns.fingerprint_digest,
@@ -66,11 +72,13 @@ def lookup(
         raise
     if is_quiet:
         return None
-    until_ms = found.lease_until_ms or 0
-    left_ms = max(until_ms - driver.clock.now_ms(), 0) if until_ms else 0
+    until_ms = left_ms = 0
+    if found.lease_until_ms:
+        until_ms = found.lease_until_ms
+        left_ms = max(until_ms - driver.clock.now_ms(), 0)
     response = FOUND.pack(found.present, left_ms, until_ms)
     if describe:
-        response += with_shards(found.states, shards, size) if shards else found.states
+        response += with_shards(found.states, shards) if shards else found.states
     if found.spans and (locations := pack_locations(context.board, found.spans)):
         response += locations
         describe |= LOCATE
@@ -78,7 +86,7 @@ def lookup(
     staleness_ms = role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0
     return pack_plain(
         _LOOKUP,
-        describe | REPLY | LAST,
+        describe | _LAST_REPLY,
         header.request_id,
         role.epoch,
         role.incarnation,
@@ -88,22 +96,6 @@ def lookup(
         0,
         response,
     )
-
-
-def _ownership(
-    role: Role, keys: tuple[bytes, ...], count: int, size: int
-) -> tuple[tuple[bool, ...], list[int] | None]:
-    """Return whether each of `count` blocks is owned and, unless all are, each segment's shard."""
-    for head in keys[:count:size]:
-        if role.shards[slot_of(head)] != role.shard:
-            break
-    else:
-        return (True,) * count, None
-    shards = [role.shards[slot_of(head)] for head in keys[:count:size]]
-    owned: list[bool] = []
-    for shard in shards:
-        owned += [shard == role.shard] * size
-    return tuple(owned[:count]), shards
 
 
 def _segment_blocks(context: ServerContext, ns: NamespaceHandle) -> int:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
-
-import numpy as np
+from functools import partial
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
@@ -17,7 +15,7 @@ from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.hot_slots import HotMissTracker, SlotReadCounter
 from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
-from kvorum.node.engine.index.namespaces import Namespace, Namespaces
+from kvorum.node.engine.index.namespaces import Namespaces
 from kvorum.node.engine.index.parts import PartTable
 from kvorum.node.engine.index.pins import PinTable
 from kvorum.node.engine.index.store import BatchInserter, BlockStore, MissHistory
@@ -31,9 +29,6 @@ from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import Counters
 from kvorum.node.engine.tiers.read_buffers import ReadBuffers, UnreadBlocks
 
-VECTORIZE_MIN: Final = 12
-"""From this many rows on, NumPy is faster than a loop."""
-
 
 class AccessBuffer:
     """Defers one event's updates of the index and eviction policy until its response is sent.
@@ -43,68 +38,30 @@ class AccessBuffer:
     the update runs first and at the original event's time, so the outcome is the same.
     """
 
-    __slots__ = (
-        "_insert",
-        "_is_end",
-        "_lookup",
-        "_read",
-        "_retention",
-        "_reuse",
-        "_used",
-        "pending",
-    )
+    __slots__ = ("_retention", "_updates", "pending")
 
-    def __init__(self, retention: Retention, reuse: ReuseSampler) -> None:
-        self._reuse = reuse
-        self._lookup: tuple[Namespace, Sequence[bytes], int, int] | None = None
+    def __init__(self, retention: Retention) -> None:
         self._retention = retention
-        self._insert: Callable[[], None] | None = None
-        self._used: Sequence[int] = ()
-        self._is_end = True
-        self._read: Sequence[int] = ()
+        self._updates: list[Callable[[], None]] = []
         self.pending = False
 
-    def sample(self, namespace: Namespace, keys: Sequence[bytes], hits: int, misses: int) -> None:
-        """Defer `ReuseSampler.look_up`."""
-        self._lookup = namespace, keys, hits, misses
-        self.pending = True
-
-    def use(self, rows: Sequence[int], *, is_end: bool = True) -> None:
-        """Defer a lookup's access to `rows`."""
-        self._used = rows
-        self._is_end = is_end
+    def defer(self, update: Callable[[], None]) -> None:
+        """Defer an update, which must not fail."""
+        self._updates.append(update)
         self.pending = True
 
     def read(self, rows: Sequence[int]) -> None:
         """Defer a read's access to `rows`."""
-        self._read = rows
-        self.pending = True
-
-    def insert(self, insert: Callable[[], None]) -> None:
-        """Defer the insertion of committed blocks, which cannot fail."""
-        self._insert = insert
-        self.pending = True
+        # Deepest first, because an access to a row covers its ancestors.
+        for row in reversed(rows):
+            self.defer(partial(self._retention.read, row))
 
     def flush(self) -> None:
-        """Apply the deferred updates; call before advancing the clock."""
+        """Apply the deferred updates in order; call before advancing the clock."""
+        updates, self._updates = self._updates, []
         self.pending = False
-        if (lookup := self._lookup) is not None:
-            self._lookup = None
-            self._reuse.look_up(*lookup)
-        used, self._used = self._used, ()
-        read, self._read = self._read, ()
-        if (insert := self._insert) is not None:
-            self._insert = None
-            insert()
-        retention = self._retention
-        if len(used) >= VECTORIZE_MIN:
-            retention.use_many(np.array(used), is_end=self._is_end)
-        else:
-            # Deepest first, because an access to a row covers its ancestors.
-            for row in reversed(used):
-                retention.use(row, is_end=self._is_end)
-        for row in reversed(read):
-            retention.read(row)
+        for update in updates:
+            update()
 
 
 @dataclass(slots=True)
@@ -166,7 +123,7 @@ class State:
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
-        self.access_buffer = AccessBuffer(self.retention, self.reuse)
+        self.access_buffer = AccessBuffer(self.retention)
         self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
         self.inserter = BatchInserter(context, self.retention, self.history, self.store)
         self.reservations = Reservations(

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
+from time import monotonic
 
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
@@ -19,7 +18,6 @@ from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
-from kvorum.placement import Member
 
 
 class BlockingLookups:
@@ -41,23 +39,51 @@ class BlockingLookups:
         if driver.filters.enabled and driver.filters.is_absent(meta, call.tokens, call.extras):
             return Hit(0, reason=MissReason.NEVER_STORED)
         chain = call.chain = meta.chain(call.tokens, call.extras)
-        sent_at = time.monotonic()
-        budget = call.budget = planner.lookup_budget(meta, chain, call.budget_s, sent_at)
+        now = monotonic()
+        budget = call.budget = planner.lookup_budget(meta, chain, call.budget_s, now)
         query = LookupQuery.of(meta, chain, call.lease_s)
-        caches, keys = planner.caches(meta, sent_at), chain.keys
-        if len(keys) > meta.segment_blocks or chain.independent:
-            plan = LookupPlan(planner, query, chain, (), caches)
-            return self._lookup_rounds(call, budget, plan, chain)
-        slot = slot_of(keys[0])
+        if len(chain.keys) <= meta.segment_blocks and not chain.independent:
+            return self._lookup_segment(call, budget, query, chain, now)
+        plan = LookupPlan(planner, query, chain, (), planner.caches(meta, now))
+        return self._lookup_rounds(call, budget, plan, chain)
+
+    def _lookup_segment(
+        self,
+        call: LookupCall,
+        budget: LookupBudget,
+        query: LookupQuery,
+        chain: Chain,
+        sent_at: float,
+    ) -> Hit | None:
+        """Query the nearest node for a prompt of one segment; only a miss needs a plan."""
+        meta, keys, planner = query.meta, query.keys, self._planner
+        slot, cache = slot_of(keys[0]), None
         replicas = meta.readers_of(slot)
-        if cache := caches(slot) if caches else None:
+        if (caches := planner.caches(meta, sent_at)) and (cache := caches(slot)):
             replicas = (cache, *replicas)
-        response = self._lookup_segment(call, budget, query, replicas, sent_at)
-        if response is None:
+        member = replicas[0]
+        node = self._health.of(member.name)
+        if not node.breaker.healthy:
             return None
+        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, len(replicas), budget, sent_at)
+        if member.name in meta.edges:
+            wait_s = budget.edge_wait_s(sent_at)
+            deadline = sent_at + wait_s
+        planner.lookup_budgets.earn()
+        try:
+            response = lookup(self._bulk, member, query, deadline, wait_s)
+        except KvorumError as error:
+            call.record_error(member.name, error)
+            if isinstance(error, DeadlineError):
+                planner.first_lookup_timed_out(budget, deadline, wait_s, is_hedge=is_hedge)
+            return None
+        if response is None:
+            if monotonic() >= deadline:  # it accepted no connection
+                call.failed_attempts().late.append(member.name)
+            return None
+        node.record_lookup(monotonic() - sent_at)
         states, _, lease, transport, located, _, _ = response
-        node = replicas[0].name
-        blocks = locate_blocks(keys, states, 0, slot, (node,), meta.block_shape)
+        blocks = locate_blocks(keys, states, 0, slot, (member.name,), meta.block_shape)
         if len(blocks) == len(keys):
             return full_hit(
                 len(keys) * chain.block_tokens,
@@ -70,8 +96,8 @@ class BlockingLookups:
                 located,
             )
         plan = call.plan = LookupPlan(planner, query, chain, (), lambda _: cache)
-        plan.request(node)
-        plan.add(node, sent_at, response)
+        plan.request(member.name)
+        plan.add(member.name, sent_at, response)
         return self._lookup_rounds(call, budget, plan, chain)
 
     def _lookup_rounds(
@@ -80,7 +106,7 @@ class BlockingLookups:
         """Query replicas until none can extend the prefix, and make sure that it is leased."""
         located = None
         while nodes := plan.next_round():
-            sent_at = time.monotonic()
+            sent_at = monotonic()
             responses = self._exchange(call, budget, [plan.request(node) for node in nodes])
             plan.expect(responses)
             for node, response in responses.items():
@@ -90,7 +116,7 @@ class BlockingLookups:
                 return None
         if nodes is None:
             return None
-        sent_at = time.monotonic()
+        sent_at = monotonic()
         if requests := plan.lease_requests(sent_at):
             responses = self._exchange(call, budget, requests)
             if len(responses) < len(requests):
@@ -103,12 +129,12 @@ class BlockingLookups:
         self, call: LookupCall, budget: LookupBudget, requests: LookupRequests
     ) -> dict[str, LookupResponse]:
         """Send requests in parallel; a slow node is left to the event loop, which can hedge."""
-        nodes, started = [self._health.of(member.name) for member, _ in requests], time.monotonic()
+        nodes, started = [self._health.of(member.name) for member, _ in requests], monotonic()
         wait_s = self._planner.round_wait_s(nodes, call.blocks, budget, started)
         if wait_s <= 0:
             return {}
         results = lookup_all(self._bulk, requests, budget.deadline, wait_s)
-        elapsed_s, responses = time.monotonic() - started, {}
+        elapsed_s, responses = monotonic() - started, {}
         for (member, _), result in zip(requests, results, strict=True):
             if isinstance(result, LookupResponse):
                 responses[member.name] = result
@@ -120,35 +146,3 @@ class BlockingLookups:
             for node in nodes:
                 node.observe(elapsed_s)
         return responses
-
-    def _lookup_segment(
-        self,
-        call: LookupCall,
-        budget: LookupBudget,
-        query: LookupQuery,
-        replicas: Sequence[Member],
-        sent_at: float,
-    ) -> LookupResponse | None:
-        """Query the nearest replica of one segment; None if the event loop has to continue."""
-        member, planner = replicas[0], self._planner
-        node = self._health.of(member.name)
-        if not node.breaker.healthy:
-            return None
-        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, len(replicas), budget, sent_at)
-        if member.name in query.meta.edges:
-            wait_s = budget.edge_wait_s(sent_at)
-            deadline = sent_at + wait_s
-        planner.lookup_budgets.earn()
-        try:
-            response = lookup(self._bulk, member, query, deadline, wait_s)
-        except KvorumError as error:
-            call.record_error(member.name, error)
-            if isinstance(error, DeadlineError):
-                planner.first_lookup_timed_out(budget, deadline, wait_s, is_hedge=is_hedge)
-            return None
-        now = time.monotonic()
-        if response is not None:
-            node.record_lookup(now - sent_at)
-        elif now >= deadline:  # it accepted no connection
-            call.failed_attempts().late.append(member.name)
-        return response

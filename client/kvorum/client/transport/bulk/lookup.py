@@ -170,7 +170,10 @@ def _decode(conn: Connection, frame: tuple[Header, bytes], count: int) -> Lookup
     header, body = frame
     conn.check_single_frame(header)
     conn.check_consumed()
-    present, lease_ms, expires, states, places = conn.parse_body(split_found, header, body)
+    try:
+        present, lease_ms, expires, states, places = split_found(header, body)
+    except KvorumError as error:
+        conn.fail(error)
     if len(states) != count * STATE_BYTES:
         conn.fail(
             ChecksumError(

@@ -272,7 +272,7 @@ class BatchWriteHandler:
         )
         # The ancestors stay held until their children are linked.
         held, batch.held = ((), batch.held) if batch.runs else (batch.held, ())
-        self._access_buffer.insert(partial(self._insert, namespace, insert, held))
+        self._access_buffer.defer(partial(self._insert, namespace, insert, held))
 
         name, replicas = namespace.record.id, namespace.record.policy.replicas
         lengths = gather(self._parts.runs.length, runs)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import compress, repeat
-from typing import Final, cast
+from functools import partial
+from itertools import compress
+from typing import Any, Final, cast
 
 import numpy as np
 
 from kvorum.core import limits
-from kvorum.core.block_states import STATE, count_present, pack_missing, pack_present
+from kvorum.core.block_states import STATE, count_present, pack_missing
 from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.native import accelerated
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.events import (
     BlockView,
@@ -27,14 +29,17 @@ from kvorum.node.engine.events import (
     Touch,
 )
 from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD, LIVE, REACHABLE, BlockTable
-from kvorum.node.engine.state import VECTORIZE_MIN, State
+from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, BlockTable
+from kvorum.node.engine.state import State
 
 _MISSES: Final = {int(reason): reason for reason in Miss}
 _NOT_OWNED: Final = bytes([Miss.STALE_EPOCH])
+_VECTORIZE_MIN: Final = 12
+"""From this many rows on, NumPy is faster than a loop."""
 _PEEK: Final = LookupMode.PEEK  # an enum member lookup costs 0.3 µs
 FILTERS_MAX: Final = 64
 """Namespaces with a filter at one time; the least recently requested is discarded."""
@@ -49,8 +54,32 @@ _VISIBLE: Final = LIVE | REACHABLE
 _NO_FILTER: Final = FilterView(0, HASHES, b"", 0)
 
 
+@accelerated()
+def pack_present(
+    rows: list[int], columns: tuple[Sequence[int], ...], shard: int, parts: int, raw_bytes: int
+) -> bytes:
+    """Return the states of present blocks; their size is `raw_bytes` unless that is 0.
+
+    `columns` are the group and first run of each row, and the length and successor of each run.
+    """
+    groups, first_runs, lengths, next_runs = columns
+    states = []
+    for row in rows:
+        size = raw_bytes
+        run = NO_ROW if raw_bytes else first_runs[row]
+        while run != NO_ROW:
+            size += lengths[run]
+            run = next_runs[run]
+        states.append(STATE.pack(0, shard, parts, size, groups[row]))
+    return b"".join(states)
+
+
 class LookupHandler:
-    """Handles `Lookup` and `Touch`."""
+    """Handles `Lookup` and `Touch`.
+
+    A reply needs only the blocks' states. Counters, accesses and leases follow it, in the
+    `AccessBuffer`: nothing can evict a block before that is flushed.
+    """
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -65,27 +94,32 @@ class LookupHandler:
         self._slot_reads = state.slot_reads
         self._hot_misses = state.hot_misses
         self._effects = state.effects
+        self._reuse = state.reuse
+        self._defer = state.access_buffer.defer
+        runs = state.parts.runs
+        self._columns = state.rows.group, state.rows.run, runs.length, runs.next
 
     def lookup(self, event: Lookup) -> LookupReply:
-        """Look up a prompt's blocks. Only builtins and NumPy loop over many blocks."""
+        """Look up a prompt's blocks. Only builtins, NumPy and C loop over many blocks."""
         namespace, keys = self._namespaces.get(event.namespace), event.keys
-        check_keys(keys, limits.LOOKUP_BLOCKS_MAX)
-        if len(event.owned) != len(keys):
-            raise InvalidArgumentError(
-                f"expected one owned flag per key, got {len(event.owned)} for {len(keys)} keys",
-                field="owned",
-            )
-        if event.mode > _PEEK:
+        count = len(keys)
+        if count > limits.LOOKUP_BLOCKS_MAX or count != len(event.owned) or event.mode > _PEEK:
+            _check(event)  # raises unless the reason was the mode
             return self._follow_up(namespace, event)
         if namespace.has_ttl:
             self._drop_expired(namespace, keys)
-        rows = list(map(namespace.rows.get, keys))
-        if namespace.digest != event.fingerprint_digest:
-            reply = self._reject_fingerprint(namespace, event)
-        elif None in rows or False in event.owned:
+        rows: list[Any] = [*map(namespace.rows.get, keys)]  # int or None
+        if None in rows or False in event.owned or namespace.digest != event.fingerprint_digest:
+            _check(event)  # the keys of present blocks need no check
             reply = self._report_segments(namespace, event, rows)
         else:
-            reply = self._report_all(namespace, event, cast("list[int]", rows))
+            self._defer(partial(self._record, namespace, event, rows))
+            until_ms = self._lease_found(namespace, event, rows, count) if event.lease_ms else None
+            spans = self._locate(namespace, rows) if event.locate else ()
+            states = pack_present(
+                rows, self._columns, event.shard, namespace.parts, namespace.raw_bytes
+            )
+            reply = LookupReply(count, (), until_ms, spans, states)
         if event.describe:
             reply.blocks = _views(reply.states)
         return reply
@@ -110,10 +144,8 @@ class LookupHandler:
         span = self._parts.span(table.run[row], table.group[row])
         if span[5] and namespace.raw_bytes:  # encoded, so its size is not the one to report
             return None
-        self._access_buffer.use((row,))
-        self._access_buffer.sample(namespace, (key,), 1, 0)
-        self._counters.lookup_hits += 1
-        namespace.lookup_hits += 1
+        event = Lookup(name, fingerprint_digest, (key,), (True,), lease_ms)
+        self._defer(partial(self._record, namespace, event, [row]))
         until_ms = 0
         if lease_ms:
             until_ms = self._clock.now_ms + lease_ms
@@ -137,28 +169,16 @@ class LookupHandler:
                 misses.append(Miss.FINGERPRINT)
             else:
                 misses.append(self._history.reason(namespace, key))
-        self._access_buffer.use(found)
-        self._access_buffer.sample(namespace, event.keys, 0, 0)
+        self._use(found, is_end=True)
+        self._reuse.look_up(namespace, event.keys, 0, 0)
         return tuple(misses), self._lease(namespace, found, event.lease_ms)
-
-    def _report_all(self, namespace: Namespace, event: Lookup, rows: list[int]) -> LookupReply:
-        """Reply to a lookup whose blocks are all owned and present."""
-        count = len(rows)
-        self._count(namespace, event.keys, count, b"")
-        if event.mode != _PEEK:
-            self._access_buffer.use(rows)
-        until_ms = self._lease_found(namespace, event, rows, count) if event.lease_ms else None
-        # A client could read a located block after its TTL.
-        spans = self._spans(namespace, rows) if event.locate and not namespace.has_ttl else ()
-        if spans:
-            self._count_reads(rows)
-            self._retention.locate(rows)
-        return LookupReply(count, (), until_ms, spans, self._states(namespace, event.shard, rows))
 
     def _report_segments(
         self, namespace: Namespace, event: Lookup, rows: list[int | None]
     ) -> LookupReply:
-        """Reply to any other lookup: each segment is present up to its first miss."""
+        """Reply to a lookup that has a miss: each segment is present up to its first one."""
+        if namespace.digest != event.fingerprint_digest:
+            return self._reject_fingerprint(namespace, event)
         keys, size, shard = event.keys, namespace.blocks_per_segment, event.shard
         served = self._served(namespace, event) if self._hot_misses.mirrored else event.owned
         found: list[int] = []
@@ -173,7 +193,11 @@ class LookupHandler:
             if count:
                 leading = cast("list[int]", segment[:count])
                 found += leading
-                pieces.append(self._states(namespace, shard, leading))
+                pieces.append(
+                    pack_present(
+                        leading, self._columns, shard, namespace.parts, namespace.raw_bytes
+                    )
+                )
             is_end = count == len(segment) or not served[begin]
             if count == len(segment):
                 continue
@@ -182,9 +206,7 @@ class LookupHandler:
                 reasons = self._reasons(namespace, keys[begin + count : begin + size])
                 missed.append(reasons)
             pieces.append(pack_missing(shard, reasons))
-        self._count(namespace, keys, len(found), b"".join(missed))
-        if event.mode != _PEEK:
-            self._access_buffer.use(found, is_end=is_end)
+        self._defer(partial(self._record, namespace, event, found, b"".join(missed), is_end=is_end))
         if self._hot_misses.slots or self._hot_misses.mirrored:
             self._hot_misses.record_lookup(namespace, keys, served, rows)
         states = b"".join(pieces)
@@ -194,7 +216,7 @@ class LookupHandler:
 
     def _reject_fingerprint(self, namespace: Namespace, event: Lookup) -> LookupReply:
         reasons = bytes([Miss.FINGERPRINT if owned else Miss.STALE_EPOCH for owned in event.owned])
-        self._count(namespace, event.keys, 0, reasons.replace(_NOT_OWNED, b""))
+        self._record(namespace, event, [], reasons.replace(_NOT_OWNED, b""))
         return LookupReply(0, (), None, (), pack_missing(event.shard, reasons))
 
     def _follow_up(self, namespace: Namespace, event: Lookup) -> LookupReply:
@@ -216,7 +238,7 @@ class LookupHandler:
         if namespace.has_ttl:
             self._drop_expired(namespace, keys)
         self._retention.links.connect(path)
-        self._access_buffer.sample(namespace, keys, 0, 0)
+        self._reuse.look_up(namespace, keys, 0, 0)
         rows = _present_rows(namespace, keys)
         if rows:
             self._retention.use_many(np.array(rows), is_end=False)
@@ -250,18 +272,6 @@ class LookupHandler:
                 served[first : first + size] = [True] * min(size, len(served) - first)
         return served
 
-    def _states(self, namespace: Namespace, shard: int, rows: list[int]) -> bytes:
-        """Return the states of present blocks."""
-        table = self._rows
-        sizes: Iterable[int]
-        if namespace.raw_bytes:
-            sizes = repeat(namespace.raw_bytes)
-        elif namespace.parts == 1:
-            sizes = map(self._parts.runs.length.__getitem__, map(table.run.__getitem__, rows))
-        else:
-            sizes = map(self._parts.size_bytes, map(table.run.__getitem__, rows))
-        return pack_present(shard, namespace.parts, sizes, map(table.group.__getitem__, rows))
-
     def _reasons(self, namespace: Namespace, keys: Sequence[bytes]) -> bytes:
         """Return why a segment's blocks miss, given their keys from its first absent block on."""
         reasons = self._history.reasons(namespace, keys)
@@ -271,12 +281,21 @@ class LookupHandler:
         pairs = zip(keys, reasons, strict=True)
         return bytes([reasons[0] if key in namespace.rows else reason for key, reason in pairs])
 
+    def _locate(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
+        """Return the locations for a client that reads the arena, or () if it must not."""
+        if namespace.has_ttl:  # it could read a block after its TTL
+            return ()
+        spans = self._spans(namespace, rows)
+        if spans:
+            self._defer(partial(self._count_reads, rows))
+        return spans
+
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
         """Return the locations of single-part blocks, or () if any is cold."""
         table, parts = self._rows, self._parts
         if namespace.parts > 1:
             return ()
-        if len(rows) >= VECTORIZE_MIN:
+        if len(rows) >= _VECTORIZE_MIN:
             many = np.array(rows)
             if (table.all_flags[many] & COLD).any():
                 return ()
@@ -290,15 +309,27 @@ class LookupHandler:
 
     def _count_reads(self, rows: list[int]) -> None:
         """Count a read of each row: clients read located blocks without another request."""
-        if len(rows) >= VECTORIZE_MIN:
+        self._retention.locate(rows)
+        if len(rows) >= _VECTORIZE_MIN:
             self._slot_reads.add_many(self._rows.all_slot[np.array(rows)])
             return
         for row in rows:
             self._slot_reads.add(self._rows.slot[row])
 
-    def _count(self, namespace: Namespace, keys: Sequence[bytes], hits: int, missed: bytes) -> None:
-        """Count a lookup; `missed` has the reason of each miss in this shard's slots."""
-        self._access_buffer.sample(namespace, keys, hits, len(missed))
+    def _record(
+        self,
+        namespace: Namespace,
+        event: Lookup,
+        found: list[int],
+        missed: bytes = b"",
+        *,
+        is_end: bool = True,
+    ) -> None:
+        """Count a lookup and its accesses; `missed` has the reason of each miss in owned slots."""
+        hits = len(found)
+        self._reuse.look_up(namespace, event.keys, hits, len(missed))
+        if event.mode != _PEEK:
+            self._use(found, is_end=is_end)
         self._counters.lookup_hits += hits
         namespace.lookup_hits += hits
         if not missed:
@@ -307,6 +338,14 @@ class LookupHandler:
         namespace.lookup_misses += len(missed)
         for reason in set(missed):
             self._counters.misses[_MISSES[reason]] += missed.count(reason)
+
+    def _use(self, rows: list[int], *, is_end: bool) -> None:
+        if len(rows) >= _VECTORIZE_MIN:
+            self._retention.use_many(np.array(rows), is_end=is_end)
+            return
+        # Deepest first, because an access to a row covers its ancestors.
+        for row in reversed(rows):
+            self._retention.use(row, is_end=is_end)
 
     def _lease_found(
         self, namespace: Namespace, event: Lookup, found: list[int], present: int
@@ -326,10 +365,9 @@ class LookupHandler:
         if not lease_ms or not rows:
             return None
         until_ms = self._clock.now_ms + lease_ms
-        if len(rows) >= VECTORIZE_MIN:
-            self._retention.lease_many(np.array(rows), until_ms)
-        else:
-            self._retention.lease(rows, until_ms)
+        if lease_ms >= LEASE_MS_END:
+            self._extend_leases(rows, until_ms)  # raises, which a deferred update must not
+        self._defer(partial(self._extend_leases, rows, until_ms))
         if self._store.copies.cold_blocks:
             is_cold = map(COLD.__and__, map(self._rows.flags.__getitem__, rows))
             if cold := tuple(map(self._rows.key.__getitem__, compress(rows, is_cold))):
@@ -339,6 +377,21 @@ class LookupHandler:
         # A lease does not extend a block's TTL, but the access that was deferred may.
         self._access_buffer.flush()
         return min(until_ms, self._first_expiry_ms(namespace, rows) or until_ms)
+
+    def _extend_leases(self, rows: list[int], until_ms: int) -> None:
+        if len(rows) >= _VECTORIZE_MIN:
+            self._retention.lease_many(np.array(rows), until_ms)
+        else:
+            self._retention.lease(rows, until_ms)
+
+
+def _check(event: Lookup) -> None:
+    check_keys(event.keys, limits.LOOKUP_BLOCKS_MAX)
+    if len(event.owned) != len(event.keys):
+        raise InvalidArgumentError(
+            f"expected one owned flag per key, got {len(event.owned)} for {len(event.keys)} keys",
+            field="owned",
+        )
 
 
 def _present_rows(namespace: Namespace, keys: Sequence[bytes]) -> list[int]:

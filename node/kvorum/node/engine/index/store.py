@@ -18,7 +18,6 @@ import numpy as np
 from kvorum.core.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import (
-    BlockView,
     DropCold,
     Effect,
     Miss,
@@ -271,11 +270,6 @@ class BlockStore:
     def is_reachable(self, row: int) -> bool:
         """Whether all of the block's ancestors in its segment are present."""
         return bool(self.rows.flags[row] & REACHABLE)
-
-    def view(self, namespace: Namespace, row: int) -> BlockView:
-        """Return a block's state for a lookup reply."""
-        size = namespace.raw_bytes or self.parts.size_bytes(self.rows.run[row])
-        return BlockView(None, size, namespace.parts, self.rows.group[row])
 
     def replica(self, namespace: Namespace, row: int) -> ReplicaBlock:
         """Return a block's metadata for a peer or the cold tier."""
