@@ -10,8 +10,10 @@ nothing about the work in C or in the kernel.
 `blocks` and the long lookups report the cheapest of ten calls, which is one without timers. Calls
 of `copies` and `strong` take too long for that, so what an idle cluster executes in the same time
 is subtracted; their figures vary more. `data` and `control` are sums over the nodes' two kinds of
-processes. --top lists the most expensive functions, and --baseline adds the ratio to the Kvorum of
-another interpreter.
+processes, of which only the former serves the short calls.
+
+--top lists the most expensive functions, and --baseline adds the ratio to the Kvorum of another
+interpreter.
 """
 
 from __future__ import annotations

@@ -12,9 +12,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-import psutil
-
 from kvorum.cli import LocalCluster
+from kvorum.cli.bench.worker_pool import family
 
 T = TypeVar("T")
 
@@ -35,12 +34,11 @@ class Meter:
     """Counts in this process, which is the client, and in the nodes' two processes."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        nodes = [psutil.Process(cluster.process(member.name).pid) for member in cluster.members]
-        self._roles = {
-            **{node.pid: "control" for node in nodes},
-            **{child.pid: "data" for node in nodes for child in node.children()},
-            os.getpid(): "client",
-        }
+        self._roles: dict[int, str] = {}
+        for member in cluster.members:
+            control, *data = family(cluster.process(member.name).pid)
+            self._roles |= {control: "control", **dict.fromkeys(data, "data")}
+        self._roles[os.getpid()] = "client"  # last to start and first to stop
 
     def count(self, action: Callable[[], object], settle_s: float) -> Window:
         """Count during `action`, and for `settle_s` more, in which its deferred work runs."""
@@ -61,9 +59,14 @@ class Meter:
     def least(
         self, operation: Callable[[T], object], inputs: Iterable[T], settle_s: float
     ) -> Counts:
-        """Return each role's cheapest call, which is one without timers and partial reads."""
+        """Return each role's cheapest call, which is one without timers and partial reads.
+
+        The control processes take no part in such calls, and their timers are too frequent.
+        """
         windows = [self.count(partial(operation, one), settle_s) for one in inputs]
-        return cheapest([window.counts for window in windows])
+        counts = cheapest([window.counts for window in windows])
+        del counts["control"]
+        return counts
 
     def idle(self) -> Counts:
         """Return what runs per second without any call."""
