@@ -9,14 +9,16 @@ breaker then opens or closes as usual.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
+from types import TracebackType
 from typing import Final
 
 from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.timers import SharedTimer
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2
@@ -37,6 +39,40 @@ async def ignores_ping(rpc: RpcClient, member: Member, timeout_s: float) -> bool
     return False
 
 
+@dataclass(slots=True, eq=False)
+class _Watch:
+    """A request that waits for `member`. `scope` cancels it; None if it must not be abandoned."""
+
+    timer: SharedTimer[_Watch]
+    member: Member
+    replicas: Sequence[Member]
+    scope: asyncio.Timeout | None
+    has_progressed: bool = False
+
+    def progress(self) -> None:
+        """Report that the request has made progress."""
+        self.has_progressed = True
+
+    async def __aenter__(self) -> Callable[[], None]:
+        if self.scope is not None:
+            await self.scope.__aenter__()
+        self.timer.add(self, asyncio.get_running_loop().time() + CHECK_S)
+        return self.progress
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.timer.discard(self)
+        if self.scope is not None:
+            try:
+                await self.scope.__aexit__(kind, error, trace)
+            except TimeoutError:
+                raise hung_error(self.member) from None
+
+
 class HangDetector:
     """Pings the nodes that requests wait for, each at most once per `timeout_s`.
 
@@ -51,6 +87,7 @@ class HangDetector:
         self._timeout_s = timeout_s
         self._call_soon = call_soon
         self._pings: dict[str, asyncio.Task[None]] = {}
+        self._watches = SharedTimer(self._check_watch)
 
     def hung_last(self, replicas: Iterable[Member]) -> list[Member]:
         """Return the replicas in the given order, but hung ones last."""
@@ -72,11 +109,8 @@ class HangDetector:
         node = self._health.of(member.name)
         return not node.breaker.allows if strong else node.hung
 
-    @contextlib.asynccontextmanager
-    async def watch(
-        self, member: Member, replicas: Sequence[Member], *, abandon: bool = True
-    ) -> AsyncIterator[Callable[[], None]]:
-        """Cancel the body if `member` hangs; yields a function that reports progress.
+    def watch(self, member: Member, replicas: Sequence[Member], *, abandon: bool = True) -> _Watch:
+        """Return a context that cancels its body if `member` hangs; it yields `_Watch.progress`.
 
         Without `abandon`, the node is only pinged. If its breaker then opens, its channels are
         closed, which ends the request.
@@ -84,32 +118,17 @@ class HangDetector:
         Raises:
             DeadlineError: the node is hung and another of `replicas` is not.
         """
-        loop, progressed = asyncio.get_running_loop(), False
-        timer: asyncio.TimerHandle
+        return _Watch(self._watches, member, replicas, asyncio.timeout(None) if abandon else None)
 
-        def progress() -> None:
-            nonlocal progressed
-            progressed = True
-
-        def tick() -> None:
-            nonlocal progressed, timer
-            if not progressed and self._has_alternative(member, replicas):
-                if abandon and self._health.of(member.name).hung:
-                    scope.reschedule(loop.time())
-                    return
-                self.ping(member)
-            progressed, timer = False, loop.call_later(CHECK_S, tick)
-
-        scope, timer = asyncio.timeout(None), loop.call_later(CHECK_S, tick)
-        try:
-            async with scope:
-                yield progress
-        except TimeoutError:
-            if not scope.expired():
-                raise
-            raise hung_error(member) from None
-        finally:
-            timer.cancel()
+    def _check_watch(self, watch: _Watch) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if not watch.has_progressed and self._has_alternative(watch.member, watch.replicas):
+            if watch.scope is not None and self._health.of(watch.member.name).hung:
+                watch.scope.reschedule(now_s)
+                return
+            self.ping(watch.member)
+        watch.has_progressed = False
+        self._watches.add(watch, now_s + CHECK_S)
 
     def ping(self, member: Member) -> None:
         """Ping a node in the background, unless it is known to be hung or was just pinged."""

@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from kvorum.client.transport.timers import SharedTimer
 from kvorum.v1 import batch_pb2, batch_pb2_grpc, status
 from kvorum.v1.batching import CALL_BYTES_MAX, SendQueue
 from kvorum.v1.stream_status import prefer_server_status
@@ -39,7 +40,7 @@ _GrpcStream: TypeAlias = (
 )
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Call:
     """A call that has no outcome yet. `ends_s` is in event loop time."""
 
@@ -87,6 +88,7 @@ class BatchStream:
         self._ids = itertools.count()
         self._calls: dict[int, _Call] = {}
         self._queue = SendQueue[_Call]()
+        self._deadlines = SharedTimer(_Call.expire)
         self._is_retired = False
         self.task = self._loop.create_task(self._run(stub), name="batch stream")
 
@@ -97,11 +99,11 @@ class BatchStream:
         call = _Call(next(self._ids), method, requests, ends_s, loop.create_future(), [])
         self._calls[call.id] = call
         self._queue.put(call, sum(map(len, requests)))
-        timer = loop.call_at(ends_s, call.expire)
+        self._deadlines.add(call, ends_s)
         try:
             return await call.outcome
         finally:
-            timer.cancel()
+            self._deadlines.discard(call)
             call.requests = ()  # it stays in the queue while the node is not reading
             del self._calls[call.id]
             if self._is_retired:
@@ -128,6 +130,7 @@ class BatchStream:
                 call.fail(error)
         finally:
             self.methods = frozenset()
+            self._deadlines.stop()
             sender.cancel()
             stream.cancel()
             for call in self._calls.values():
