@@ -219,8 +219,9 @@ class Proposals:
             if waiting is None:
                 continue
             # A different term means that another leader's entry replaced the proposal (H8).
-            lost = raft.not_leader("the entry was overwritten by a new leader")
-            self._complete(waiting[1], outcome if waiting[0] == term else lost)
+            if waiting[0] != term:
+                outcome = raft.not_leader("the entry was overwritten by a new leader")
+            self._complete(waiting[1], outcome)
         raft.host.publish(AppliedThrough(raft.applied_index))
         if raft.commit_index > raft.applied_index:
             raft.host.wake()
