@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import secrets
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import grpc
@@ -31,6 +32,7 @@ from kvorum.node.strong.named_values import NamedValueStore
 from kvorum.v1 import batch_pb2, batch_pb2_grpc, named_pb2, status
 from kvorum.v1.batching import CALL_BYTES_MAX, CALLS_MAX
 from tests.integration.node.rig import local_file, running
+from tests.integration.strong.test_real_nodes import client_of
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE
 from tests.integration.support.wire import request_context
@@ -141,6 +143,24 @@ async def test_small_stores_beyond_the_limit_on_puts_are_staged_in_batches(clust
         for tokens, block in list(zip(prompts, blocks, strict=True))[::10]:
             fetched = await client.fetch(await client.lookup(tokens, budget_s=TIMEOUT_S))
             assert [bytes(one) for one in fetched.blocks] == [block]
+
+
+def test_only_concurrent_stores_of_the_blocking_client_use_the_batch(cluster):
+    def store(number):
+        tokens = [2_000 + number] * OPAQUE.block_tokens
+        assert client.store(tokens, [b"block"], overwrite=True, deadline_s=TIMEOUT_S).stored
+
+    def bytes_over_grpc():
+        return client.stats.stored_bytes_by_transport.get("grpc", 0)
+
+    with client_of(cluster, "a", call_deadline_s=TIMEOUT_S) as client:
+        client.run(batching(client.core))
+        for number in range(5):
+            store(number)
+        assert not bytes_over_grpc()
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(store, range(40)))
+        assert bytes_over_grpc()
 
 
 async def test_a_large_value_is_read_in_pieces_beside_small_calls(cluster):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Sequence
 
@@ -34,6 +35,7 @@ class BlockingStores:
         self._planner = driver.planner
         self._health = driver.health
         self._stats = driver.stats
+        self._small_strong_store = threading.Lock()
 
     def store(self, call: StoreCall) -> list[StoredBlock] | None:
         """Store blocks; None to continue on the event loop."""
@@ -41,15 +43,28 @@ class BlockingStores:
         source = None if meta is None or not indices else self._encoded_source(meta, call, indices)
         if meta is None or source is None:
             return None
+        if not meta.strong:
+            return self._store(call, meta, source, indices)
+        size_bytes = sum(sum(source.frame_sizes(index - call.first_block)) for index in indices)
+        if size_bytes > self._planner.settings.put_batch_bytes:
+            return None  # on the event loop, each batch gets its own share of the deadline
+        if size_bytes > PAYLOAD_BYTES_MAX:
+            return self._store(call, meta, source, indices)
+        # A lone store is fastest in this thread. Concurrent ones share messages on the event loop.
+        if not self._small_strong_store.acquire(blocking=False):
+            return None
+        try:
+            return self._store(call, meta, source, indices)
+        finally:
+            self._small_strong_store.release()
+
+    def _store(
+        self, call: StoreCall, meta: ClusterMetadata, source: Source, indices: Sequence[int]
+    ) -> list[StoredBlock] | None:
         chain = meta.chain(call.tokens, call.extras)
         planner = self._planner
         replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
-        sizes = (sum(source.frame_sizes(index - call.first_block)) for index in indices)
         if not replicas:
-            return None
-        # On the event loop, small stores share messages, and each batch of a large one gets its
-        # own share of the deadline.
-        if meta.strong and not PAYLOAD_BYTES_MAX < sum(sizes) <= planner.settings.put_batch_bytes:
             return None
         is_striped = is_large_store(source, indices, call.first_block)
         if requests := planner.announcements(meta, chain, is_striped=is_striped):
