@@ -140,7 +140,46 @@ static PyObject *fill(PyObject *module, PyObject *const *args, Py_ssize_t count)
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+/* Returns a named tuple of the first `size` fields of a tuple. */
+static PyObject *record_of(PyTypeObject *kind, Py_ssize_t size, PyObject *fields) {
+    if (!PyTuple_Check(fields) || PyTuple_GET_SIZE(fields) < size)
+        return PyErr_Format(PyExc_TypeError, "expected a tuple of at least %zd fields", size);
+    PyObject *record = kind->tp_alloc(kind, size);
+    for (Py_ssize_t at = 0; record && at < size; at++)
+        PyTuple_SET_ITEM(record, at, Py_NewRef(PyTuple_GET_ITEM(fields, at)));
+#if PY_VERSION_HEX >= 0x030E0000
+    if (record)
+        ((PyTupleObject *)record)->ob_hash = -1; /* not computed yet */
+#endif
+    return record;
+}
+
+static PyObject *records(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    static PyObject *name;
+    if (count != 2 || !PyType_Check(args[0]) ||
+        !PyType_FastSubclass((PyTypeObject *)args[0], Py_TPFLAGS_TUPLE_SUBCLASS))
+        return PyErr_Format(PyExc_TypeError, "expected a named tuple's class and rows");
+    if (!name && !(name = PyUnicode_InternFromString("_fields")))
+        return NULL;
+    PyObject *names = PyObject_GetAttr(args[0], name);
+    Py_ssize_t size = names ? PyObject_Length(names) : -1;
+    Py_XDECREF(names);
+    PyObject *rows = size < 0 ? NULL : PyObject_GetIter(args[1]);
+    PyObject *made = rows ? PyList_New(0) : NULL;
+    for (PyObject *fields; made && (fields = PyIter_Next(rows)); Py_DECREF(fields)) {
+        PyObject *record = record_of((PyTypeObject *)args[0], size, fields);
+        if (!record || PyList_Append(made, record) < 0)
+            Py_CLEAR(made);
+        Py_XDECREF(record);
+    }
+    Py_XDECREF(rows);
+    if (PyErr_Occurred())
+        Py_CLEAR(made);
+    return made;
+}
+
 PyMethodDef column_functions[] = {
+    {"records", METHOD(records), METH_FASTCALL, NULL},
     {"gather", METHOD(gather), METH_FASTCALL, NULL},
     {"scatter", METHOD(scatter), METH_FASTCALL, NULL},
     {"fill", METHOD(fill), METH_FASTCALL, NULL},

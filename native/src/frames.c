@@ -722,7 +722,7 @@ BODY_PARSER(parse_results, parsed_results)
 const FrameCodec frame_codecs[] = {
     CODEC(pack_plain, 0, 10),  CODEC(parse_header, 1, 1),  CODEC(check_body, 0, 2),
     CODEC(parse_lookup, 0, 2), CODEC(split_found, 0, 2),   CODEC(locate_blocks, 1, 6),
-    CODEC(hash_blocks, 0, 4),  CODEC(pack_token_ids, 0, 1), CODEC(pack_present, 0, 5),
+    CODEC(hash_blocks, 0, 4), CODEC(hash_groups, 0, 3),  CODEC(pack_token_ids, 0, 1), CODEC(pack_present, 0, 5),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

@@ -1,5 +1,6 @@
-/* Turns a prompt into block keys. Each function equals the one of its name in `kvorum.core.tokens`
- * or `kvorum.core.keys` for the input that it accepts, and declines the rest.
+/* Computes block keys and part groups. Each function equals the one of its name in
+ * `kvorum.core.tokens`, `kvorum.core.keys` or `kvorum.node.engine.index.parts` for the input that it
+ * accepts, and declines the rest.
  */
 #include "native.h"
 
@@ -72,4 +73,39 @@ PyObject *hash_blocks(PyObject *const *context, PyObject *const *args) {
     }
     EVP_MD_CTX_free(hash);
     return keys;
+}
+
+/* The arguments are three lists or tuples of bytes. */
+PyObject *hash_groups(PyObject *const *context, PyObject *const *args) {
+    enum { COLUMNS = 3 };
+    for (int column = 0; column < COLUMNS; column++)
+        if ((!PyList_CheckExact(args[column]) && !PyTuple_CheckExact(args[column])) ||
+            Py_SIZE(args[column]) != Py_SIZE(args[0]))
+            return NULL;
+    Py_ssize_t count = Py_SIZE(args[0]);
+    uint64_t *numbers = PyMem_New(uint64_t, (size_t)count);
+    EVP_MD_CTX *hash = EVP_MD_CTX_new();
+    bool ok = numbers && hash;
+    for (Py_ssize_t at = 0; ok && at < count; at++) {
+        unsigned char digest[EVP_MAX_MD_SIZE];
+        ok = EVP_DigestInit_ex(hash, at ? NULL : EVP_sha3_256(), NULL);
+        for (int column = 0; ok && column < COLUMNS; column++) {
+            PyObject *field = PySequence_Fast_GET_ITEM(args[column], at);
+            ok = PyBytes_CheckExact(field) &&
+                 EVP_DigestUpdate(hash, PyBytes_AS_STRING(field), (size_t)PyBytes_GET_SIZE(field));
+        }
+        if ((ok = ok && EVP_DigestFinal_ex(hash, digest, NULL)))
+            memcpy(numbers + at, digest, sizeof *numbers);
+    }
+    EVP_MD_CTX_free(hash);
+    PyObject *groups = ok ? PyList_New(count) : NULL;
+    for (Py_ssize_t at = 0; groups && at < count; at++) {
+        PyObject *group = PyLong_FromUnsignedLongLong(numbers[at] ? numbers[at] : 1);
+        if (group)
+            PyList_SET_ITEM(groups, at, group);
+        else
+            Py_CLEAR(groups);
+    }
+    PyMem_Free(numbers);
+    return groups;
 }

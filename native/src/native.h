@@ -82,7 +82,7 @@ extern PyTypeObject AcceleratedType;
 extern PyTypeObject ChannelType, ReactorType;
 
 /* keys.c: functions like those of frames.c */
-FrameFunction hash_blocks, pack_token_ids;
+FrameFunction hash_blocks, hash_groups, pack_token_ids;
 
 /* columns.c */
 extern PyMethodDef column_functions[];

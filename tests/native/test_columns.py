@@ -8,7 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum import native
 from kvorum.core import columns
+from kvorum.node.engine.events import WriteSpan
+from kvorum.node.engine.index.parts import hash_groups
 
 ROWS = 6
 EDGES = [
@@ -55,5 +58,24 @@ def test_scatter_requires_one_value_for_each_row(values: list[int]) -> None:
         columns.scatter(bytearray(2), [0], values)
 
 
+@pytest.mark.parametrize("records", [columns.records, columns.python_records])
+def test_records_have_the_leading_fields_of_their_rows(records) -> None:
+    made = records(WriteSpan, zip((1, 2), (3, 4), "ab", strict=True))
+    assert [(one.offset, one.size, len(one)) for one in made] == [(1, 3, 2), (2, 4, 2)]
+    assert hash(made[0]) == hash((1, 3))
+    with pytest.raises(TypeError):
+        records(WriteSpan, [(1, 2), None])
+    with pytest.raises(ZeroDivisionError):
+        records(WriteSpan, ((1 // size, size) for size in (1, 0)))
+
+
+@given(st.lists(st.tuples(st.binary(), st.binary(), st.binary())))
+def test_native_group_hashes_equal_the_python_ones(rows: list) -> None:
+    fields = [[row[at] for row in rows] for at in range(3)]
+    python = getattr(hash_groups, "__wrapped__", hash_groups)
+    if native.ENABLED:
+        assert native.extension.Accelerated("hash_groups", None, ())(*fields) == python(*fields)
+
+
 def test_split_cuts_consecutive_pieces() -> None:
-    assert columns.split(b"abcdef", [1, 3, 2]) == [b"a", b"bcd", b"ef"]
+    assert columns.split(b"abcdef", [1, 3, 2]) == (b"a", b"bcd", b"ef")

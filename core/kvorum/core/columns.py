@@ -6,12 +6,14 @@ versions cost as little for one row as an assignment, so the same code serves ba
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, MutableSequence, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvorum import native
 
 T = TypeVar("T")
+R = TypeVar("R", bound=NamedTuple)
 
 
 def python_gather(column: Sequence[T], rows: Sequence[int], /) -> list[T]:
@@ -34,16 +36,21 @@ def python_fill(
             column[row] = value
 
 
+def python_records(kind: type[R], rows: Iterable[tuple[Any, ...]], /) -> list[R]:
+    """Return named tuples of the leading fields of `rows`, much faster than calling `kind`."""
+    size = len(kind._fields)
+    return [tuple.__new__(kind, row[:size]) for row in rows]
+
+
 if TYPE_CHECKING or not native.ENABLED:
     gather, scatter, fill = python_gather, python_scatter, python_fill
+    records = python_records
 else:
     gather, scatter, fill = native.extension.gather, native.extension.scatter, native.extension.fill
+    records = native.extension.records
 
 
-def split(data: bytes, sizes: Sequence[int]) -> list[bytes]:
-    """Cut a packed column into consecutive pieces of `sizes`."""
-    pieces, end = [], 0
-    for size in sizes:
-        start, end = end, end + size
-        pieces.append(data[start:end])
-    return pieces
+def split(data: bytes, sizes: Iterable[int]) -> tuple[bytes, ...]:
+    """Cut a packed column into consecutive pieces of `sizes`, which add up to its length."""
+    fields = tuple(sizes)
+    return struct.unpack("%ds" * len(fields) % fields, data)

@@ -6,7 +6,7 @@ memory, unless they are so short that one copy is cheaper.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from operator import attrgetter
@@ -45,45 +45,25 @@ class Source(Protocol):
     def codec(self) -> int:
         """Wire number of the frames' codec; 0 for raw."""
 
-    def frame_sizes(self, position: int) -> tuple[int, ...]:
+    def frame_sizes(self, position: int, /) -> tuple[int, ...]:
         """Return the bytes of each layer frame of a block."""
 
-    def runs(self, position: int) -> list[memoryview]:
+    def runs(self, position: int, /) -> Sequence[memoryview]:
         """Return the bytes of a block as runs."""
 
 
-@dataclass(frozen=True, slots=True)
 class BufferSource:
-    """One contiguous buffer per block. `sizes` is None if each block is a single frame."""
+    """Blocks in the caller's buffers, given the frame sizes and the runs of each."""
 
-    buffers: tuple[memoryview, ...]
-    sizes: tuple[int, ...] | None
+    __slots__ = ("frame_sizes", "runs")
     codec: ClassVar[int] = 0
 
-    def frame_sizes(self, position: int) -> tuple[int, ...]:
-        """Return the bytes of each layer frame of a block."""
-        return self.sizes or (self.buffers[position].nbytes,)
-
-    def runs(self, position: int) -> list[memoryview]:
-        """Return the block's buffer."""
-        return [self.buffers[position]]
-
-
-@dataclass(frozen=True, slots=True)
-class GatherSource:
-    """Opaque blocks of `sizes` bytes, each in its own runs of the caller's memory."""
-
-    blocks: Sequence[list[memoryview]]
-    sizes: Sequence[int]
-    codec: ClassVar[int] = 0
-
-    def frame_sizes(self, position: int) -> tuple[int, ...]:
-        """Return the size of the block's single frame."""
-        return (self.sizes[position],)
-
-    def runs(self, position: int) -> list[memoryview]:
-        """Return the block's runs."""
-        return self.blocks[position]
+    def __init__(
+        self, shapes: Sequence[tuple[int, ...]], blocks: Sequence[Sequence[memoryview]]
+    ) -> None:
+        # Not methods, which would cost a Python call for each block.
+        self.frame_sizes: Callable[[int], tuple[int, ...]] = shapes.__getitem__
+        self.runs: Callable[[int], Sequence[memoryview]] = blocks.__getitem__
 
 
 @dataclass(frozen=True)
@@ -173,7 +153,8 @@ def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:
         layout = BlockLayout.of(fingerprint)
         sizes = (layout.frame_bytes,) * layout.layers
     _check_sizes(buffers, sum(sizes) if sizes else None)
-    return BufferSource(buffers, sizes)
+    shapes = [sizes] * blocks if sizes else list(zip(map(len, buffers)))
+    return BufferSource(shapes, list(zip(buffers)))
 
 
 def _byte_views(kv: Sequence[Any]) -> tuple[memoryview, ...]:

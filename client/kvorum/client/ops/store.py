@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import count, groupby, repeat
 from typing import Final
 
@@ -32,6 +31,7 @@ from kvorum.client.transport.grpc_blocks import batch_for_put, put_grpc
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
+from kvorum.core.columns import records
 from kvorum.core.errors import (
     ArenaFullError,
     DeadlineError,
@@ -56,7 +56,6 @@ _WINDOW_BLOCKS: Final = 16
 """Also a minimum on the eventual tier, so that a window of large blocks can be striped."""
 _STRONG: Final = 2
 """Wire number of the strong tier, where the group is the version."""
-_NEW_BLOCK: Final = partial(tuple.__new__, StoredBlock)  # skips the NamedTuple constructor
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
 
 
@@ -357,7 +356,7 @@ def accepted_results(
     versions = groups if tiers[0] == _STRONG else repeat(0)
     accepted = map(_ACCEPTED.__getitem__, outcomes)
     fields = zip(indices, accepted, repeat(None), groups, zones, replicas, versions)
-    return list(map(_NEW_BLOCK, fields))
+    return records(StoredBlock, fields)
 
 
 def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
@@ -367,7 +366,7 @@ def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
     if accepted is None:
         return None
     version = group if tier == _STRONG else 0
-    return _NEW_BLOCK((index, accepted, None, group, zones, replicas, version))
+    return StoredBlock(index, accepted, None, group, zones, replicas, version)
 
 
 def _fail(block: _Block, error: KvorumError) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import accumulate, repeat
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -17,7 +16,7 @@ from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core.checksum import FrameSums
-from kvorum.core.columns import split
+from kvorum.core.columns import records, split
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.runs import split_rows
 from kvorum.v1 import bulk, cache_pb2, common_pb2
@@ -26,7 +25,6 @@ from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
-_NEW_ITEM: Final = partial(tuple.__new__, PutItem)  # skips the NamedTuple constructor
 _BLANK_CHECKSUM: Final = bytes(CRC_BYTES)
 _SIZE: Final = attrgetter("size")
 _FRAMES: Final = attrgetter("frame_sizes")
@@ -124,7 +122,7 @@ class PutContext(NamedTuple):
             repeat(0),
             map(sum, frames),
         )
-        items, runs = list(map(_NEW_ITEM, fields)), list(map(source.runs, positions))
+        items, runs = records(PutItem, fields), list(map(source.runs, positions))
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
         return PutBatch(
             items, runs, self._writer(indices), condition, handle, sent, not self.meta.strong
@@ -187,6 +185,6 @@ class PutBatch:
 
     def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:
         *places, frames, _, if_groups, codecs, _, sizes = zip(*self.items, strict=True)
-        each = split(checksums, list(map(CRC_BYTES.__mul__, map(len, frames))))
+        each = split(checksums, map(CRC_BYTES.__mul__, map(len, frames)))
         fields = zip(*places, frames, each, if_groups, codecs, offsets, sizes, strict=True)
-        return list(map(_NEW_ITEM, fields))
+        return records(PutItem, fields)

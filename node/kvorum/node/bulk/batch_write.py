@@ -10,15 +10,14 @@ from __future__ import annotations
 import asyncio
 import struct
 from bisect import bisect_left
-from collections.abc import Sequence
-from functools import partial
-from itertools import accumulate, chain
-from operator import attrgetter, itemgetter
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, chain, repeat
+from operator import attrgetter
 from typing import Any, Final
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
-from kvorum.core.columns import gather, scatter, split
+from kvorum.core.columns import gather, records, scatter, split
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.engine.events import (
@@ -51,15 +50,12 @@ CONDITIONS: Final = {
     bulk.IF_GROUP: Condition.IF_GROUP,
 }
 _STAGED: Final = Outcome.STAGED  # enum member and `value` lookups are slow
-_WRITE_FIELDS: Final = itemgetter(slice(len(WriteItem._fields)))
+_WIRE_NUMBER: Final = attrgetter("_value_")
 _SIZE: Final = attrgetter("size")
 _SLOT: Final = attrgetter("slot")
 _FRAMES: Final = attrgetter("frame_sizes")
 _CHECKSUMS: Final = attrgetter("frame_crc32c")
 _KEY_AND_SIZE: Final = attrgetter("key", "size")
-# Twice as fast as calling the class.
-_NEW_ITEM: Final = partial(tuple.__new__, WriteItem)
-_NEW_RESULT: Final = partial(tuple.__new__, bulk.PutResult)
 _NO_MEMORY: Final = (ArenaFullError, QuotaError)
 _TIER_EVENTUAL: Final = 1
 _CRC: Final = struct.Struct("<I")
@@ -163,14 +159,14 @@ class BatchWrite:
         """Abort the items whose checksums differ; return the checksums of the others."""
         indexes = list(self.spans)
         if trailer:
-            sizes = list(map(len, map(_CHECKSUMS, self.items)))
-            declared = gather(split(trailer, sizes), indexes)
+            each = split(trailer, map(len, map(_CHECKSUMS, self.items)))
+            declared = gather(list(each), indexes)
         else:
             declared = list(map(_CHECKSUMS, gather(self.items, indexes)))
         if checksums == b"".join(declared):
             return checksums
         intact = []
-        computed = split(checksums, list(map(len, declared)))
+        computed = split(checksums, map(len, declared))
         for index, expected, actual in zip(indexes, declared, computed, strict=True):
             if actual == expected:
                 intact.append(actual)
@@ -230,7 +226,7 @@ class BatchWrite:
             self._ns.fingerprint_digest,
             self._put.writer,
             CONDITIONS[self._put.condition],
-            list(map(_NEW_ITEM, map(_WRITE_FIELDS, gather(self.items, requested)))),
+            records(WriteItem, gather(self.items, requested)),
             self._may_wait,
         )
         self._grant_id, answers = self._context.driver.apply(event)
@@ -277,8 +273,12 @@ class BatchWrite:
 
     def _ranges(self, start: int, end: int) -> list[memoryview | int]:
         """Return the destinations of a window's payload; see `open`."""
-        ranges: list[memoryview | int] = []
         spans, arena = self.spans, self._context.arena.view
+        if len(spans) == end - start:
+            offsets, sizes = zip(*spans.values(), strict=True)
+            if offsets == tuple(accumulate(sizes[:-1], initial=offsets[0])):
+                return [arena(offsets[0], self._granted)]
+        ranges: list[memoryview | int] = []
         first = after = discarded = 0
         for index in range(start, end):
             if index not in spans:
@@ -348,17 +348,11 @@ def results_of(context: ServerContext, answers: Sequence[Any]) -> list[bulk.PutR
     if set(map(type, answers)) != {WriteReply}:
         return [result_of(context, answer) for answer in answers]
     context.counters.items_stored += len(answers)
-    zones = (context.role.zone,)
-    return [
-        _NEW_RESULT(
-            (
-                outcome._value_,
-                None,
-                _TIER_EVENTUAL,
-                group,
-                () if outcome is _STAGED else zones,
-                replicas,
-            )
-        )
-        for outcome, group, replicas in answers
-    ]
+    outcomes, groups, replicas = zip(*answers, strict=True)
+    own = (context.role.zone,)
+    zones: Iterable[tuple[str, ...]] = repeat(own)
+    if _STAGED in outcomes:
+        zones = [() if outcome is _STAGED else own for outcome in outcomes]
+    numbers = map(_WIRE_NUMBER, outcomes)
+    fields = zip(numbers, repeat(None), repeat(_TIER_EVENTUAL), groups, zones, replicas)
+    return records(bulk.PutResult, fields)

@@ -15,7 +15,7 @@ from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.get import promote
 from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.role import reply
-from kvorum.node.engine.events import EndRead, Miss, NamespaceId, Snapshot
+from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.storage.files import read_all
 from kvorum.node.storage.payload_paths import segment_path
@@ -28,22 +28,17 @@ def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
     """Respond with one frame per block. A block that has changed counts as evicted."""
     driver, namespace = context.driver, NamespaceId(request.tenant, request.namespace)
     reads_ahead = False
-    for number, (key, group, size) in enumerate(request.items, 1):
-        found = driver.snapshot(namespace, key)
+    for number, item in enumerate(request.items, 1):
+        found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
         if found is Miss.OFFLOADED and context.cold_tier is not None:
             if not reads_ahead:
                 reads_ahead = True
-                keys = [item.key for item in request.items[number - 1 :]]
+                keys = [one.key for one in request.items[number - 1 :]]
                 context.cold_tier.read_ahead(namespace, keys, Purpose.COPY)
-            yield from promote(context, namespace, key, Purpose.COPY)
-            found = driver.snapshot(namespace, key)
-        runs, grant_id, miss = [], 0, found if isinstance(found, Miss) else 0
-        if isinstance(found, Snapshot):
-            runs, grant_id = [(one.offset, one.size) for one in found.extents], found.grant_id
-            if (found.block.group, sum([length for _, length in runs])) != (group, size):
-                driver.apply(EndRead(grant_id))
-                runs, grant_id, miss = [], 0, Miss.EVICTED
-        granted, is_last = size if grant_id else 0, number == len(request.items)
+            yield from promote(context, namespace, item.key, Purpose.COPY)
+            found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
+        miss, (grant_id, runs) = (found, (0, [])) if isinstance(found, Miss) else (0, found)
+        granted, is_last = item.size if grant_id else 0, number == len(request.items)
         context.begin_read(PEER, grant_id, granted)
         head = reply(
             context.role,

@@ -211,6 +211,17 @@ class Engine:
         self._clock.advance(now_ms)
         return self._reads.snapshot(namespace, key)
 
+    def read_version(
+        self, namespace: NamespaceId, item: tuple[bytes, int, int], now_ms: int
+    ) -> tuple[int, list[tuple[int, int]]] | events.Miss:
+        """Like `snapshot`, for a peer that knows the block's (key, group, size).
+
+        Returns the grant id and the offset and size of each part. Another version is EVICTED.
+        """
+        self.catch_up()
+        self._clock.advance(now_ms)
+        return self._reads.read_version(namespace, *item)
+
     def namespace(self, name: NamespaceId) -> NamespaceRecord | None:
         """Return the latest record of a namespace, its tombstone if it was deleted."""
         return self._state.namespaces.record(name)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.destinations import ScatterDestination
-from kvorum.client.buffers.sources import GatherSource
+from kvorum.client.buffers.sources import BufferSource
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.blocking.fetch import BlockingFetches
 from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall, require_writer
@@ -93,7 +93,7 @@ class OpaqueOps:
         deadline = time.monotonic() + self._client.core.preparation.store_deadline_s(sum(sizes))
         call = StoreCall(
             OpaqueKeys([*(after or ()), *names], tokens, independent=after is None),
-            GatherSource(runs, sizes),
+            BufferSource(list(zip(sizes)), runs),
             first_block=first,
             blocks=first + len(blocks),
             writer=require_writer(None, self._client.fingerprint),

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from kvorum.core.columns import gather, scatter, split
+from kvorum.core.columns import gather, records, scatter, split
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     AbortWriteBatch,
@@ -36,10 +36,25 @@ from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.state import State
 
 _STORED: Final = Outcome.STORED  # enum member lookups are slow
-# Twice as fast as calling the class.
-_NEW_SPAN: Final = partial(tuple.__new__, WriteSpan)
-_NEW_EFFECT: Final = partial(tuple.__new__, Replicate)
-_NEW_REPLY: Final = partial(tuple.__new__, WriteReply)
+
+
+class _Columns(NamedTuple):
+    """The fields of direct items that a commit needs."""
+
+    keys: tuple[bytes, ...]
+    parents: tuple[bytes, ...]
+    indexes: tuple[int, ...]
+    slots: tuple[int, ...]
+    frames: tuple[tuple[int, ...], ...]
+    checksums: tuple[bytes, ...]
+    codecs: tuple[int, ...]
+
+    def at(self, positions: Sequence[int]) -> _Columns:
+        """Return the columns of some items."""
+        if list(positions) == list(range(len(self.keys))):
+            return self
+        columns: list[Any] = [tuple(map(column.__getitem__, positions)) for column in self]
+        return _Columns(*columns)
 
 
 @dataclass(slots=True)
@@ -51,6 +66,7 @@ class _Batch:
     runs: dict[int, int]
     namespace: Namespace | None = None
     held: Sequence[int] = ()
+    columns: _Columns | None = None
 
 
 class BatchWriteHandler:
@@ -108,17 +124,28 @@ class BatchWriteHandler:
 
     def _begin_direct(self, namespace: Namespace, event: BeginWriteBatch) -> WriteBatch:
         *leading, checksums, if_groups, codecs = zip(*event.items, strict=True)
-        keys, parents, _, _, _, _, frames = leading
+        keys, parents, indexes, slots, _, _, frames = leading
         checksums = tuple(packed_all(checksums))
         if not are_valid_single_parts(namespace, (*leading, checksums, if_groups, codecs)):
             return self._begin_general(event)  # produces the errors
+        columns = _Columns(keys, parents, indexes, slots, frames, checksums, codecs)
         if namespace.rows.keys().isdisjoint(keys):
             held = self._hold(namespace, keys[-1], parents)
-            staged = self._reservations.stage_many(namespace, frames, checksums, codecs)
-            return self._grant_direct(namespace, event, held, staged)
-        if namespace.has_ttl or event.condition is Condition.OVERWRITE:
+            answers: list[Any] = self._reservations.stage_many(namespace, frames, checksums, codecs)
+        elif namespace.has_ttl or event.condition is Condition.OVERWRITE:
             return self._begin_general(event)
-        return self._begin_rest(namespace, event, keys, parents, (frames, checksums, codecs))
+        else:
+            held = self._hold(namespace, keys[-1], parents + keys)
+            answers = self._stage_absent(namespace, columns)
+
+        runs = dict(enumerate(answers))
+        if set(map(type, answers)) != {int}:
+            runs = {position: run for position, run in runs.items() if isinstance(run, int)}
+        table, granted = self._parts.runs, list(runs.values())
+        offsets = map(GRANULE_BYTES.__mul__, gather(table.start, granted))
+        spans = records(WriteSpan, zip(offsets, gather(table.length, granted), strict=True))
+        scatter(answers, list(runs), spans)
+        return WriteBatch(self._grant(_Batch(event, {}, runs, namespace, held, columns)), answers)
 
     def make_room(self, event: EvictAhead) -> int | None:
         """Evict one step ahead of a large write."""
@@ -141,10 +168,10 @@ class BatchWriteHandler:
         """Commit verified parts."""
         batch = self._open(event.grant_id)
         positions = event.positions
-        if event.checksums:
-            self._set_checksums(batch, positions, event.checksums)
-        replies = self._commit_direct(batch, positions)
+        replies = self._commit_direct(batch, positions, event.checksums)
         if replies is None:
+            if event.checksums:
+                self._set_checksums(batch, positions, event.checksums)
             replies = [self._commit_one(batch, position) for position in positions]
         self._close(event.grant_id)
         return replies
@@ -186,48 +213,29 @@ class BatchWriteHandler:
                 answers.append(answer)
         return WriteBatch(self._grant(_Batch(event, singles, {}, held=held)), answers)
 
-    def _begin_rest(
-        self,
-        namespace: Namespace,
-        event: BeginWriteBatch,
-        keys: Sequence[bytes],
-        parents: Sequence[bytes],
-        shapes: Sequence[Sequence[Any]],
-    ) -> WriteBatch:
-        """Grant the blocks that are absent; `shapes` has the columns that `stage_many` takes."""
+    def _stage_absent(
+        self, namespace: Namespace, columns: _Columns
+    ) -> list[int | WriteReply | KvorumError]:
+        """Answer the blocks that are present, and reserve a run for each of the others."""
         answers: list[Any] = [
             None if row is None else self._writes.already_stored(namespace, row)
-            for row in map(namespace.rows.get, keys)
+            for row in map(namespace.rows.get, columns.keys)
         ]
         absent = [position for position, answer in enumerate(answers) if answer is None]
         if not absent:
-            return WriteBatch(0, answers)
-        held = self._hold(namespace, keys[-1], (*parents, *keys))
-        columns = [[column[position] for position in absent] for column in shapes]
-        staged = self._reservations.stage_many(namespace, *columns)
-        for position, answer in zip(absent, staged, strict=True):
-            answers[position] = answer
+            return answers
+        *_, frames, checksums, codecs = columns.at(absent)
+        scatter(
+            answers, absent, self._reservations.stage_many(namespace, frames, checksums, codecs)
+        )
         # The retry of a refused block may evict its descendants, so they do not count as stored.
         errors: dict[bytes, KvorumError] = {}
-        for position, (key, parent) in enumerate(zip(keys, parents, strict=True)):
+        for position, (key, parent) in enumerate(zip(columns.keys, columns.parents, strict=True)):
             if parent in errors and isinstance(answers[position], WriteReply):
                 answers[position] = errors[parent]
             if isinstance(answers[position], KvorumError):
                 errors[key] = answers[position]
-        return self._grant_direct(namespace, event, held, answers)
-
-    def _grant_direct(
-        self, namespace: Namespace, event: BeginWriteBatch, held: list[int], answers: list[Any]
-    ) -> WriteBatch:
-        """Grant the runs among `answers`, replacing each with its span."""
-        runs = dict(enumerate(answers))
-        if set(map(type, answers)) != {int}:
-            runs = {position: run for position, run in runs.items() if isinstance(run, int)}
-        table, granted = self._parts.runs, list(runs.values())
-        offsets = map(GRANULE_BYTES.__mul__, gather(table.start, granted))
-        spans = zip(offsets, gather(table.length, granted), strict=True)
-        scatter(answers, list(runs), map(_NEW_SPAN, spans))
-        return WriteBatch(self._grant(_Batch(event, {}, runs, namespace, held)), answers)
+        return answers
 
     def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
         """Hold the batch's ancestors so that it does not evict them."""
@@ -246,24 +254,26 @@ class BatchWriteHandler:
             runs = list(map(batch.runs.__getitem__, positions))
         else:
             runs = [self._writes.run_of(batch.singles[position]) for position in positions]
-        sizes = list(map(len, self._parts.checksums_of(runs)))
+        sizes = map(len, map(self._parts.checksums, runs))
         self._parts.set_checksums_many(runs, split(checksums, sizes))
 
     def _commit_direct(
-        self, batch: _Batch, positions: Sequence[int]
-    ) -> list[WriteReply | KvorumError] | None:
+        self, batch: _Batch, positions: Sequence[int], trailer: bytes
+    ) -> list[Any] | None:
         """Commit direct items that are still absent, column by column; None if some are not."""
         namespace, event, count = batch.namespace, batch.event, len(positions)
-        if namespace is None or namespace.deleted or not count:
+        if namespace is None or namespace.deleted or batch.columns is None or not count:
             return None
         if len(batch.runs.keys() & positions) < count:
             return None
-        items = map(event.items.__getitem__, positions)
-        keys, parents, indexes, slots, _, _, frames, _, _, _ = zip(*items, strict=True)
+        keys, parents, indexes, slots, frames, checksums, _ = batch.columns.at(positions)
         if not self._inserter.accepts(namespace, keys, parents):
             return None
         runs = list(map(batch.runs.pop, positions))
-        groups = groups_of(keys, event.writer, frames, self._parts.checksums_of(runs))
+        if trailer:
+            checksums = split(trailer, map(len, checksums))
+            self._parts.set_checksums_many(runs, checksums)
+        groups = groups_of(keys, event.writer, frames, checksums)
         first_clock = self._clock.tick_many(count)
         clocks, stored_ms = range(first_clock, first_clock + count), (self._clock.now_ms,) * count
         overwrite = namespace.is_overwrite(event.condition, is_present=False)
@@ -276,11 +286,11 @@ class BatchWriteHandler:
 
         name, replicas = namespace.record.id, namespace.record.policy.replicas
         lengths = gather(self._parts.runs.length, runs)
-        self._effects += map(
-            _NEW_EFFECT,
+        self._effects += records(
+            Replicate,
             zip(repeat(name), keys, slots, repeat(replicas), clocks, lengths, repeat(overwrite)),
         )
-        return list(map(_NEW_REPLY, zip(repeat(_STORED), groups, repeat(replicas))))
+        return records(WriteReply, zip(repeat(_STORED), groups, repeat(replicas)))
 
     def _insert(self, namespace: Namespace, insert: InsertBatch, held: Sequence[int]) -> None:
         self._reservations.unstage_many(namespace, insert.runs)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core.columns import gather
 from kvorum.core.errors import InternalError, OverloadedError
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -174,6 +175,32 @@ class ReadHandler:
 
     def snapshot(self, name: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Implement `Engine.snapshot`."""
+        found = self._find_readable(name, key)
+        if isinstance(found, Miss):
+            return found
+        namespace, row, buffer = found
+        grant_id = self._open_whole(row, buffer)
+        return Snapshot(grant_id, self._store.replica(namespace, row), self.extents(row, buffer))
+
+    def read_version(
+        self, name: NamespaceId, key: bytes, group: int, size_bytes: int
+    ) -> tuple[int, list[tuple[int, int]]] | Miss:
+        """Implement `Engine.read_version`."""
+        found = self._find_readable(name, key)
+        if isinstance(found, Miss):
+            return found
+        _, row, buffer = found
+        runs = list(self._parts.runs_of(self._rows.run[row]))
+        sizes = gather(self._parts.runs.length, runs)
+        if self._rows.group[row] != group or sum(sizes) != size_bytes:
+            return Miss.EVICTED
+        offsets = map(self._parts.allocator.offset, runs) if buffer is None else buffer.offsets
+        return self._open_whole(row, buffer), list(zip(offsets, sizes, strict=True))
+
+    def _find_readable(
+        self, name: NamespaceId, key: bytes
+    ) -> tuple[Namespace, int, Buffer | None] | Miss:
+        """Find a block that is in the arena, or else in the returned buffer."""
         namespace = self._namespaces.find(name)
         if namespace is None:
             return Miss.NEVER_STORED
@@ -183,14 +210,16 @@ class ReadHandler:
         buffer = self._buffer(row)
         if self._rows.flags[row] & COLD and buffer is None:
             return Miss.OFFLOADED
+        return namespace, row, buffer
+
+    def _open_whole(self, row: int, buffer: Buffer | None) -> int:
         self._check_open()
-        extents = self.extents(row, buffer)
         if buffer is None:
             grant_id = self._open([row], hits=0)
         else:
             grant_id = self._open([], hits=0, buffers=[buffer])
         self._unread.remove((row,))
-        return Snapshot(grant_id, self._store.replica(namespace, row), extents)
+        return grant_id
 
     def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
         """Return the parts of a block in `buffer`, or else in the arena."""

@@ -30,6 +30,7 @@ _MASK: Final = (1 << 64) - 1
 # A word of the key that neither slot hashing nor Bloom filters use.
 _START: Final = 32
 _END: Final = _START + 8
+_VECTORIZE_MIN: Final = 32
 _KEY_WORDS: Final = limits.KEY_BYTES // 8
 EVENTUAL: Final = 1
 _DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
@@ -63,6 +64,11 @@ class BucketSums:
         self, keys: Sequence[bytes], slots: Sequence[int], groups: Sequence[int], sign: int = 1
     ) -> None:
         """Add many blocks, or remove them if `sign` is -1."""
+        if len(keys) >= _VECTORIZE_MIN:
+            numbers = block_hashes(keys, np.array(groups, np.uint64))
+            buckets = np.frombuffer(self.buckets, np.uint64)
+            (np.add if sign > 0 else np.subtract).at(buckets, np.array(slots) % BUCKETS, numbers)
+            return
         sums = self.buckets
         for word, slot, group in zip(key_words(keys, _START), slots, groups, strict=True):
             number = (word ^ group) * _FACTOR & _MASK
@@ -77,7 +83,7 @@ def key_words(keys: Sequence[bytes], offset: int) -> list[int]:
 
 def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return the 64-bit hash of each block."""
-    words = np.frombuffer(b"".join([key[_START:_END] for key in keys]), "<u8")
+    words = np.frombuffer(b"".join(keys), "<u8")[_START // 8 :: _KEY_WORDS]
     mixed = (words ^ groups) * np.uint64(_FACTOR)
     return mixed ^ (mixed >> np.uint64(32))
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.columns import fill, gather, scatter
+from kvorum.native import accelerated
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED, UNUSED, Allocator
@@ -30,8 +31,6 @@ _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
 _CRC_BYTES: Final = 4
-_CRC: Final = struct.Struct("<I")
-_DIGEST_WORDS: Final = 4
 _NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # twice as fast as `PartSpan(...)`
 
 
@@ -134,15 +133,6 @@ class PartTable:
         """Return the checksums of a part's frames, 4 little-endian bytes each."""
         crcs = self.runs.crcs.get(run)
         return self.runs.crc[run].to_bytes(4, "little") if crcs is None else crcs
-
-    def checksums_of(self, runs: Sequence[int]) -> list[bytes]:
-        """Return `checksums` of many runs."""
-        crcs = self.runs.crcs
-        if all(map(crcs.__contains__, runs)):
-            return list(map(crcs.__getitem__, runs))
-        if crcs.keys().isdisjoint(runs):
-            return list(map(_CRC.pack, gather(self.runs.crc, runs)))
-        return list(map(self.checksums, runs))
 
     def is_same(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> bool:
         """Return whether the run has these frame sizes, checksums and codec."""
@@ -406,17 +396,22 @@ def group_of(key: bytes, writer: str, parts: Iterable[tuple[tuple[int, ...], byt
 
 
 def groups_of(
-    keys: Iterable[bytes],
+    keys: Sequence[bytes],
     writer: str,
     frames: Sequence[tuple[int, ...]],
-    checksums: Iterable[bytes],
+    checksums: Sequence[bytes],
 ) -> list[int]:
     """Return `group_of` for many blocks of one part by one writer."""
-    heads, sha3 = map(_group_head, repeat(writer), frames), hashlib.sha3_256
+    return hash_groups(keys, list(map(_group_head, repeat(writer), frames)), checksums)
+
+
+@accelerated()
+def hash_groups(
+    keys: Sequence[bytes], heads: Sequence[bytes], checksums: Sequence[bytes]
+) -> list[int]:
+    """Return the group of each block, given the bytes that `group_of` hashes."""
     fields = map(b"".join, zip(keys, heads, checksums, strict=True))
-    digests = b"".join([sha3(one).digest() for one in fields])
-    groups = memoryview(digests).cast("Q")[::_DIGEST_WORDS].tolist()
-    return groups if all(groups) else [group or 1 for group in groups]
+    return [int.from_bytes(hashlib.sha3_256(one).digest()[:8], "little") or 1 for one in fields]
 
 
 @lru_cache(maxsize=256)

@@ -367,6 +367,8 @@ class Allocator:
         return made
 
     def _find(self, size: int) -> int:
+        if (self._used + size) * GRANULE_BYTES > self.capacity_bytes:
+            return NO_ROW
         level, split = divmod(_class_fitting(size), _SPLITS)
         if level < len(self._splits):
             splits = self._splits[level] & (-1 << split)
