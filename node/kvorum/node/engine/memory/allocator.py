@@ -226,7 +226,9 @@ class Allocator:
 
     def fits(self, size_bytes: int) -> bool:
         """Return whether `allocate` would find a run now."""
-        return self._find(-(-size_bytes // GRANULE_BYTES)) != NO_ROW
+        size = -(-size_bytes // GRANULE_BYTES)
+        has_larger_level = self._levels >> max(size.bit_length() - _SPLIT_BITS + 1, 1)
+        return bool(has_larger_level) or self._find(size) != NO_ROW
 
     def count_fitting(self, size_bytes: int, count_max: int) -> int:
         """Return about how many runs of one size the holes could hold, up to `count_max`."""

@@ -289,8 +289,11 @@ class Reservations:
             return None
         allocator, store = self._allocator, self._store
         blocks = max(store.blocks - store.copies.cold_blocks, 1)
-        block_bytes = max(allocator.used_bytes // blocks, GRANULE_BYTES)
+        visible_bytes = allocator.used_bytes - self.staged_bytes - store.draining_bytes
+        block_bytes = max(visible_bytes // blocks, GRANULE_BYTES)
         step_bytes, largest = _STEP_BLOCKS * block_bytes, granule_bytes(max(sizes))
+        if block_bytes == largest and len(sizes) <= _STEP_BLOCKS:
+            return None  # each part takes the place of one victim
         # Parts that are larger than their victims need compaction, which is slow for many bytes.
         needs_holes = need > 2 * _STEP_BYTES and largest > block_bytes
 

@@ -199,3 +199,13 @@ def test_the_last_rank_does_not_evict_the_blocks_that_it_has_just_completed() ->
     store_parts(1, "a")
     store_parts(1, "aa")
     assert set(blocks_of(engine, SPACE)) == {key_of("a"), key_of("aa")}
+
+
+def test_a_large_block_among_its_equals_needs_no_eviction_ahead() -> None:
+    size = 5 << 20
+    engine = Engine(EngineSettings(capacity_bytes=3 * size))
+    define(engine, "chat")
+    for name in "abc":
+        store(engine, [item(name, frame_sizes=(size,))])
+    assert engine.handle(EvictAhead(SPACE, [(key_of("d"), size)], 0), 1)[0] is None
+    assert engine.status().counters["evicted_blocks"] == 0
