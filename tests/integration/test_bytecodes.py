@@ -20,7 +20,7 @@ CEILINGS = {
     "get 64 KiB": (4_700, 3_300),
     "put 1 MiB": (5_000, 9_300),
     "get 1 MiB": (4_700, 3_500),
-    "put 256 x 64 KiB": (55_000, 125_000),
+    "put 256 x 64 KiB": (40_000, 85_000),
     "get 256 x 64 KiB": (22_000, 32_000),
 }
 """In the client, and in the node's data process."""
