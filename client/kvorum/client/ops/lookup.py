@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final, NoReturn
 
@@ -178,6 +178,7 @@ class LookupRunner:
                 now = time.monotonic()
                 if budget.left_s(now) > 0 and not send(plan.failover()):
                     send(plan.hedge() if not done and now >= hedge_at else [])
+            await _await_stragglers(plan, budget, tasks)
             for task in tasks:
                 task.cancel()
 
@@ -236,6 +237,19 @@ class LookupRunner:
         if not query.quiet:
             self._health.of(member.name).breaker.record_success()
         return response
+
+
+async def _await_stragglers(
+    plan: LookupPlan,
+    budget: LookupBudget,
+    tasks: Mapping[asyncio.Task[LookupResponse | KvorumError], str],
+) -> None:
+    """Wait briefly for the responses that `LookupPlan.stragglers` wants."""
+    nodes, wait_s = plan.stragglers(budget, time.monotonic())
+    if wait_s > 0 and (wanted := [task for task, node in tasks.items() if node in nodes]):
+        done, _ = await asyncio.wait(wanted, timeout=wait_s)
+        for task in done:
+            plan.completed(tasks[task], task.result())
 
 
 def _from_grpc(

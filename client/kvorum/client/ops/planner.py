@@ -543,6 +543,7 @@ class LookupPlan:
         self._health = planner.health
         self._first_round: dict[str, list[int]] = {}  # span positions, until they are requested
         self._requested: dict[str, list[int]] = {}  # those of each node's last request
+        self._leasing: set[str] = set()  # the nodes whose last request was in the first round
         self._failed: set[str] = set()
         self._leases: dict[str, tuple[float, NodeLease]] = {}
         self._lease_ends: dict[tuple[str, int], int] = {}  # by node and span position
@@ -558,7 +559,10 @@ class LookupPlan:
         """Return a node and its part of the lookup."""
         query = self.query
         positions = self._first_round.pop(node, None)
-        if positions is None:
+        if positions is not None:
+            self._leasing.add(node)
+        else:
+            self._leasing.discard(node)
             positions = self.merge.open_spans(node)
             if query.mode is _PEEK:
                 query = query._replace(lease_ms=0)
@@ -741,6 +745,17 @@ class LookupPlan:
             begin, end, _, _ = self.spans[at]
             self._lease_ends[node, at] = min(begin + leased, end)
             leased -= end - begin
+
+    def stragglers(self, budget: LookupBudget, now: float) -> tuple[list[str], float]:
+        """Return the pending nodes that may be leasing blocks beyond a gap, and how long to wait.
+
+        Only their responses tell what to release. The leases of a slow node are left to expire.
+        """
+        if self.merge.complete or self.query.lease_ms / 1000 < _RELEASE_S_MIN:
+            return [], 0.0
+        nodes = [node for node in self.pending if node in self._leasing and node not in self._edges]
+        until = max(map(self._slow_at, nodes), default=now)
+        return nodes, min(until - now, budget.left_s(now))
 
     def finish(self, budget: LookupBudget, tried: Collection[str], now: float) -> None:
         """Fail the nodes that had no time to respond, and record the slow ones in their health."""

@@ -9,7 +9,8 @@ import pytest
 from kvorum.client import ClientSettings, MissReason
 from kvorum.client.ops.planner import default_budget_s
 from kvorum.core.keys import chain
-from tests.integration.client.faulty_node import SALT, Stored
+from kvorum.core.lookup_mode import LookupMode
+from tests.integration.client.faulty_node import SALT, Blocks, Stored
 from tests.unit.client import loaded_cluster, virtual
 
 
@@ -113,6 +114,39 @@ def test_the_confirmed_prefix_is_returned_when_the_budget_ends():
         hit = await client.lookup(tokens)
         assert (len(hit.blocks), hit.reason) == (expected, MissReason.TIMEOUT)
 
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("delay_s", "is_released"), [(0.005, True), (0.5, False)])
+def test_a_miss_waits_briefly_for_leases_that_it_has_to_release(monkeypatch, delay_s, is_released):
+    """Method: the first block is missing, and the nodes that do not replicate it respond late."""
+    tokens, leased, released, lookup = np.arange(32_768), set(), set(), Blocks.lookup
+    keys = chain(loaded_cluster.FINGERPRINT, SALT, tokens).keys
+    first_replicas = []
+
+    async def recording(self, request, context):
+        response = await lookup(self, request, context)
+        if request.mode == LookupMode.RELEASE:
+            released.update(request.keys)
+        elif request.lease_ms and self.node.member not in first_replicas:
+            response.present_blocks = len(request.keys)
+            leased.update(request.keys)
+            await asyncio.sleep(delay_s)
+        return response
+
+    async def scenario(cluster, client):
+        first_replicas.extend(replicas_of(client, tokens))
+        for node in cluster.nodes.values():
+            node.blocks.update(dict.fromkeys(keys[1:], Stored(bytes(100), (100,), 1)))
+            node.blocks.pop(keys[0], None)
+        virtual_start = time.monotonic()
+        assert (await client.lookup(tokens)).reason is MissReason.NEVER_STORED
+        assert time.monotonic() - virtual_start < 0.1
+        await asyncio.sleep(1)
+        assert leased
+        assert released == (leased if is_released else set())
+
+    monkeypatch.setattr(Blocks, "lookup", recording)
     simulate(scenario)
 
 
