@@ -332,6 +332,29 @@ static PyObject *locate_blocks(PyObject *const *context, PyObject *const *args) 
     return blocks;
 }
 
+/* The function of `kvorum.client.results`. context: Hit, and the descriptors of its slots */
+static PyObject *full_hit(PyObject *const *context, PyObject *const *args) {
+    enum { FIELDS = 13 };
+    PyObject **slots = fields_of(context[1], FIELDS);
+    if (!slots || !PyType_Check(context[0]))
+        return NULL;
+    PyObject *defaults = Py_BuildValue("sd()[i]", "", 0.0, 0);
+    if (!defaults)
+        return NULL;
+    PyObject **rest = PySequence_Fast_ITEMS(defaults);
+    PyObject *values[FIELDS] = {args[0], args[1], Py_None, args[2], args[3], args[4], args[5],
+                                args[6], rest[0], rest[1], rest[2], args[7], rest[3]};
+    PyTypeObject *type = (PyTypeObject *)context[0];
+    PyObject *hit = type->tp_alloc(type, 0);
+    for (size_t at = 0; hit && at < FIELDS; at++) {
+        descrsetfunc set = Py_TYPE(slots[at])->tp_descr_set;
+        if (!set || set(slots[at], hit, values[at]) < 0)
+            Py_CLEAR(hit);
+    }
+    Py_DECREF(defaults);
+    return hit;
+}
+
 /* The frame sizes and checksums that follow the records of a body. */
 
 typedef struct {
@@ -722,7 +745,8 @@ BODY_PARSER(parse_results, parsed_results)
 const FrameCodec frame_codecs[] = {
     CODEC(pack_plain, 0, 10),  CODEC(parse_header, 1, 1),  CODEC(check_body, 0, 2),
     CODEC(parse_lookup, 0, 2), CODEC(split_found, 0, 2),   CODEC(locate_blocks, 1, 6),
-    CODEC(hash_blocks, 0, 4), CODEC(hash_groups, 0, 3),  CODEC(pack_token_ids, 0, 1), CODEC(pack_present, 0, 5),
+    CODEC(hash_blocks, 0, 4),  CODEC(hash_groups, 0, 3),   CODEC(pack_token_ids, 0, 1),
+    CODEC(pack_present, 0, 5), CODEC(full_hit, 2, 8),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

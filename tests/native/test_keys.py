@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
 
 def in_c(function, *args):
     """Return the result of the C function alone; None if it declines."""
-    return native.extension.Accelerated(function.__name__, lambda *_: None, ())(*args)
+    return native.extension.Accelerated(function.__name__, lambda *_: None, function.context)(*args)
 
 
 @given(

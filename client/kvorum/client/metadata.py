@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter, OrderedDict
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -37,11 +37,14 @@ from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 Prompt: TypeAlias = npt.NDArray[np.uint32] | OpaqueKeys | KnownKeys
 """What names the blocks of a call: the result of `token_array`, or opaque keys."""
 
+K = TypeVar("K")
+V = TypeVar("V")
 _SegmentName: TypeAlias = tuple[bytes, int, tuple[bytes, ...]]
 
 KEY_CACHE_BYTES_MAX: Final = 16 << 20
 """Approximate total size of the key cache: three million tokens in blocks of 128."""
 
+_SHORT_PROMPT_BYTES: Final = 4 * limits.SEGMENT_TOKENS
 _ENTRY_BYTES: Final = 512
 _KEY_BYTES: Final = 112
 _DIGEST_BYTES: Final = 32
@@ -51,19 +54,28 @@ STATES: Final = {int(state): state for state in NodeState}
 
 
 class KeyCache:
-    """Thread-safe FIFO cache of the block keys of segments, for one block size.
+    """Thread-safe FIFO cache of block keys, for one root key and block size.
 
     Hashing dominates a long lookup, but its store, the conversation's next turn and other prompts
-    with the same beginning share its segments. An entry is found by its parent key and a checksum,
+    with the same beginning share its segments. A segment is found by its parent key and a checksum,
     which is much faster than Python's hash, and counts only if its token ids are equal.
 
-    `_lock` guards `_bytes` and changes to `_segments`.
+    `_lock` guards `_bytes`, `_order` and changes to the entries.
+
+    Attributes:
+        chains: short prompts without extras, by their token ids; see `add_chain`.
     """
 
     def __init__(self) -> None:
-        self._segments = OrderedDict[_SegmentName, tuple[bytes, tuple[bytes, ...]]]()
+        self.chains: dict[bytes, Chain] = {}
+        self._segments: dict[_SegmentName, tuple[bytes, tuple[bytes, ...]]] = {}
+        self._order = deque[tuple[dict[Any, Any], object, int]]()  # table, name and bytes
         self._lock = threading.Lock()
         self._bytes = 0
+
+    def add_chain(self, ids: bytes, chain: Chain) -> None:
+        """Remember a whole prompt. For a short one, that is cheaper than assembling its chain."""
+        self._add(self.chains, ids, chain, len(ids) + _KEY_BYTES * len(chain.keys))
 
     def hash_segment(
         self, parent: bytes, ids: bytes, block_bytes: int, suffixes: tuple[bytes, ...]
@@ -74,18 +86,21 @@ class KeyCache:
         if known is not None and known[0] == ids:
             return known[1]
         keys = hash_blocks(parent, ids, block_bytes, suffixes)
-        with self._lock:
-            if name not in self._segments:
-                self._segments[name] = ids, keys
-                self._bytes += _entry_bytes(name, ids, keys)
-            while self._bytes > KEY_CACHE_BYTES_MAX:
-                oldest, entry = self._segments.popitem(last=False)
-                self._bytes -= _entry_bytes(oldest, *entry)
+        size = len(ids) + _KEY_BYTES * len(keys) + sum(map(len, suffixes))
+        self._add(self._segments, name, (ids, keys), size)
         return keys
 
-
-def _entry_bytes(name: _SegmentName, ids: bytes, keys: tuple[bytes, ...]) -> int:
-    return _ENTRY_BYTES + sum(map(len, name[2])) + len(ids) + _KEY_BYTES * len(keys)
+    def _add(self, table: dict[K, V], name: K, value: V, size: int) -> None:
+        with self._lock:
+            if name in table:
+                return
+            table[name] = value
+            self._order.append((table, name, _ENTRY_BYTES + size))
+            self._bytes += _ENTRY_BYTES + size
+            while self._bytes > KEY_CACHE_BYTES_MAX:
+                oldest_table, oldest, freed = self._order.popleft()
+                del oldest_table[oldest]
+                self._bytes -= freed
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +120,7 @@ class ClusterMetadata:
         root: root key (H0) of every prompt.
         segment_blocks: consecutive blocks that share a slot.
         block_shape: the parts of a valid block, and the least and greatest sum of their sizes.
+        routes: what `ops.blocking` has resolved for each slot, which must end with this snapshot.
     """
 
     map: ClusterMap
@@ -127,6 +143,7 @@ class ClusterMetadata:
     root: bytes = field(init=False, repr=False, compare=False)
     segment_blocks: int = field(init=False, repr=False, compare=False)
     block_shape: tuple[int, int, int] = field(init=False, repr=False, compare=False)
+    routes: dict[int, Any] = field(init=False, repr=False, compare=False, default_factory=dict)
     _nearest: dict[int, tuple[Member, ...]] = field(
         init=False, repr=False, compare=False, default_factory=dict
     )
@@ -163,8 +180,16 @@ class ClusterMetadata:
         if not isinstance(tokens, np.ndarray):
             return tokens.chain(self.root)
         # Hash a copy, so that a concurrent change to `tokens` cannot poison the cache.
-        ids, size = tokens.tobytes(), self.fingerprint.block_tokens
-        return chain_of(self.root, size, ids, extras, self.key_cache.hash_segment)
+        ids, cache = tokens.tobytes(), self.key_cache
+        if extras is not None or len(ids) >= _SHORT_PROMPT_BYTES:
+            return chain_of(
+                self.root, self.fingerprint.block_tokens, ids, extras, cache.hash_segment
+            )
+        chain = cache.chains.get(ids)
+        if chain is None:
+            chain = chain_of(self.root, self.fingerprint.block_tokens, ids)
+            cache.add_chain(ids, chain)
+        return chain
 
     def replicas_of(self, slot: int) -> tuple[Member, ...]:
         """Return the replicas of a slot, nearest first.
@@ -183,7 +208,7 @@ class ClusterMetadata:
 
     def readers_of(self, slot: int) -> tuple[Member, ...]:
         """Return the nodes to read a slot from: the local node if it is hot, then its replicas."""
-        replicas = self._nearest.get(slot) or self.replicas_of(slot)
+        replicas = self.replicas_of(slot)
         if slot not in self.hot or replicas[0].zone == self.zone:
             return replicas
         members = self.map.shard_members(self.map.shard_of(slot))

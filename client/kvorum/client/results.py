@@ -5,16 +5,17 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, make_dataclass
+from dataclasses import dataclass, field, fields
 from functools import cached_property
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import KvorumError, LeaseExpiredError
 from kvorum.core.miss_reason import MissReason, WireEnum
+from kvorum.native import accelerated
 from kvorum.v1.bulk import ViewLease
 
 
@@ -100,11 +101,7 @@ class Hit:
         return self.tokens > 0
 
 
-_UnfrozenHit: Final = make_dataclass(
-    "_Draft", [(one.name, one.type) for one in fields(Hit)], slots=True
-)
-
-
+@accelerated(Hit, tuple(vars(Hit)[one.name] for one in fields(Hit)))
 def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     tokens: int,
     blocks: tuple[LocatedBlock, ...],
@@ -117,10 +114,9 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
 ) -> Hit:
     """Build an eventual-tier `Hit` in which every block was found.
 
-    A frozen dataclass takes 2 us to initialize, as long as sending the request. So this fills an
-    unfrozen twin and then changes its class.
+    The constructor of a frozen dataclass takes as long as sending the request, so C skips it.
     """
-    draft: Any = _UnfrozenHit(
+    return Hit(
         tokens,
         blocks,
         None,
@@ -129,15 +125,8 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
         fingerprint_digest,
         leases,
         transports,
-        "",
-        0.0,
-        (),
-        located,
-        [0],
+        located=located,
     )
-    draft.__class__ = Hit
-    hit: Hit = draft
-    return hit
 
 
 @dataclass(slots=True)

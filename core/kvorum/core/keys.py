@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 32
 _ID_BYTES: Final = 4
-_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 _SALT_MAGIC: Final = b"kvorum.tenant-salt.v1\0"
 
 HashBlocks: TypeAlias = "Callable[[bytes, bytes, int, tuple[bytes, ...]], tuple[bytes, ...]]"
@@ -222,17 +221,15 @@ def chain_of(
     """Return the chain from `root` for token ids packed as little-endian uint32."""
     block_bytes = _ID_BYTES * block_tokens
     segment_bytes = limits.SEGMENT_TOKENS // block_tokens * block_bytes
-    if len(ids) <= segment_bytes and not extras:  # the loop would cost more than a few hashes
-        keys = hash_segment(root, ids, block_bytes, ())
-    else:
-        suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
-        whole = ids[: len(ids) - len(ids) % block_bytes]
-        links = [root]
-        for begin in range(0, len(whole), segment_bytes):
-            segment = whole[begin : begin + segment_bytes]
-            links += hash_segment(links[-1], segment, block_bytes, suffixes.get(len(links) - 1, ()))
-        keys = tuple(links[1:])
-    return _NEW(Chain, (root, keys, block_tokens, len(ids) // _ID_BYTES, False))
+    suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
+    whole = ids[: len(ids) - len(ids) % block_bytes]
+    keys: list[bytes] = []
+    parent = root
+    for begin in range(0, len(whole), segment_bytes):
+        segment = whole[begin : begin + segment_bytes]
+        keys += hash_segment(parent, segment, block_bytes, suffixes.get(len(keys), ()))
+        parent = keys[-1]
+    return Chain(root, tuple(keys), block_tokens, len(ids) // _ID_BYTES)
 
 
 def _segment_suffixes(extras: KeyExtras, block_tokens: int) -> dict[int, tuple[bytes, ...]]:

@@ -11,6 +11,7 @@ from kvorum.client import metadata
 from kvorum.client.metadata import KeyCache
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.keys import chain_of, hash_blocks
+from tests.unit.client.test_metadata import meta
 
 ROOT = bytes(64)
 BLOCK_TOKENS = 128
@@ -90,5 +91,14 @@ def test_byte_count_is_exact_under_concurrent_use(monkeypatch) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    weight = sum(metadata._entry_bytes(name, *entry) for name, entry in cache._segments.items())
-    assert weight == cache._bytes <= 1 << 20
+    assert [name for _, name, _ in cache._order] == list(cache._segments)
+    assert sum(size for _, _, size in cache._order) == cache._bytes <= 1 << 20
+
+
+def test_short_prompts_share_the_byte_limit(monkeypatch) -> None:
+    monkeypatch.setattr(metadata, "KEY_CACHE_BYTES_MAX", 100_000)
+    seen = meta("a")
+    prompts = [np.full(1_024, token, np.uint32) for token in range(100)]
+    chains = list(map(seen.chain, prompts))
+    assert seen.chain(prompts[-1]) is chains[-1]
+    assert 10 < len(seen.key_cache.chains) < 25

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pickle
-from dataclasses import FrozenInstanceError, fields
+from dataclasses import FrozenInstanceError, fields, replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum import native
 from kvorum.client.results import (
     FetchOutcome,
     Hit,
@@ -23,6 +24,7 @@ from kvorum.client.stats import ClientStats
 from kvorum.core.errors import ArenaFullError, ErrorCode, QuotaError
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2
+from tests.native.test_keys import in_c
 
 
 def located(index: int) -> LocatedBlock:
@@ -50,9 +52,11 @@ def test_hit_can_be_pickled() -> None:
 def test_full_hit_equals_a_normally_constructed_hit() -> None:
     """Goal: it is equal in every field, frozen and picklable."""
     leases = (NodeLease("n-a-0", 1, 2, 3),)
-    made = full_hit(16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None)
+    args = 16, (located(0),), 5.0, "n", b"d", leases, ("shm",), None
+    made = in_c(full_hit, *args) if native.ENABLED else full_hit(*args)
     hit = Hit(16, (located(0),), None, 5.0, "n", b"d", leases, ("shm",))
     assert type(made) is Hit
+    assert replace(made, tokens=0).billed is made.billed is not full_hit(*args).billed
     assert (made, hash(made), repr(made)) == (hit, hash(hit), repr(hit))
     assert all(getattr(made, one.name) == getattr(hit, one.name) for one in fields(Hit))
     assert pickle.loads(pickle.dumps(made)) == hit  # noqa: S301  # our own bytes

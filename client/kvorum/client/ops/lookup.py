@@ -222,12 +222,15 @@ class LookupRunner:
         self, member: Member, query: LookupQuery, deadline: float
     ) -> LookupResponse | None:
         """Query over the bulk protocol; None to fall back to gRPC."""
-        if self._bulk.pool(member) is None:
+        pool = self._bulk.pool(member)
+        if pool is None:
             return None
         try:
             response = await self._bulk.executor.run_lookup(
                 member.name,
-                lambda: lookup(self._bulk, member, query, deadline, deadline - time.monotonic()),
+                lambda: lookup(
+                    self._bulk, member, pool, query, deadline, deadline - time.monotonic()
+                ),
             )
         except KvorumError as error:
             self._rpc.record_failure(member.name, error)

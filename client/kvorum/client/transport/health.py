@@ -95,13 +95,14 @@ class NodeHealth:
 
     def observe(self, round_trip_s: float) -> None:
         """Record the response time of a lookup, a probe or a handshake."""
-        decayed_s = self.round_trip_s * _ROUND_TRIP_DECAY
-        self.round_trip_s = round_trip_s if round_trip_s > decayed_s else decayed_s  # noqa: FURB136  # `max` is slow
+        self.round_trip_s = max(round_trip_s, self.round_trip_s * _ROUND_TRIP_DECAY)
 
     def record_lookup(self, seconds: float) -> None:
         """Record the response time of a lookup, which also sets its hedge delay."""
         self.lookups.add(seconds)
-        self.observe(seconds)
+        self.round_trip_s *= _ROUND_TRIP_DECAY
+        if seconds > self.round_trip_s:  # noqa: PLR1730  # `observe`, without its two calls
+            self.round_trip_s = seconds
 
 
 class HealthTracker:

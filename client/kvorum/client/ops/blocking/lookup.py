@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from time import monotonic
+from typing import NamedTuple
 
+from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.ops.planner import (
@@ -14,10 +16,30 @@ from kvorum.client.ops.planner import (
 from kvorum.client.ops.prefix import locate_blocks
 from kvorum.client.results import Hit, full_hit
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.health import NodeHealth
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.miss_reason import MissReason
+from kvorum.placement import Member
+
+
+class _Route(NamedTuple):
+    """The first node to query for a slot.
+
+    Attributes:
+        nodes: its name, as the hit's blocks have it.
+        replicas: the number of nodes that can serve the slot.
+        cache: the node, if it is an edge node or a mirror.
+    """
+
+    member: Member
+    nodes: tuple[str]
+    health: NodeHealth
+    pool: ConnectionPool
+    replicas: int
+    cache: Member | None
 
 
 class BlockingLookups:
@@ -28,7 +50,6 @@ class BlockingLookups:
         self._bulk = driver.bulk
         self._planner = driver.planner
         self._health = driver.health
-        self._stats = driver.stats
 
     def lookup(self, call: LookupCall) -> Hit | None:
         """Find the longest prefix; None to continue on the event loop."""
@@ -57,21 +78,20 @@ class BlockingLookups:
     ) -> Hit | None:
         """Query the nearest node for a prompt of one segment; only a miss needs a plan."""
         meta, keys, planner = query.meta, query.keys, self._planner
-        slot, cache = slot_of(keys[0]), None
-        replicas = meta.readers_of(slot)
-        if (caches := planner.caches(meta, sent_at)) and (cache := caches(slot)):
-            replicas = (cache, *replicas)
-        member = replicas[0]
-        node = self._health.of(member.name)
-        if not node.breaker.healthy:
+        slot = slot_of(keys[0])
+        route: _Route | None = meta.routes.get(slot) or self._route(meta, slot, sent_at)
+        if route is None:
             return None
-        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, len(replicas), budget, sent_at)
-        if member.name in meta.edges:
+        member, nodes, node, pool, replicas, cache = route
+        if not (pool.ready and node.breaker.healthy):
+            return None
+        deadline, wait_s, is_hedge = planner.first_lookup_wait(node, replicas, budget, sent_at)
+        if cache is not None and cache.name in meta.edges:
             wait_s = budget.edge_wait_s(sent_at)
             deadline = sent_at + wait_s
         planner.lookup_budgets.earn()
         try:
-            response = lookup(self._bulk, member, query, deadline, wait_s)
+            response = lookup(self._bulk, member, pool, query, deadline, wait_s)
         except KvorumError as error:
             call.record_error(member.name, error)
             if isinstance(error, DeadlineError):
@@ -83,7 +103,7 @@ class BlockingLookups:
             return None
         node.record_lookup(monotonic() - sent_at)
         states, _, lease, transport, located, _, _ = response
-        blocks = locate_blocks(keys, states, 0, slot, (member.name,), meta.block_shape)
+        blocks = locate_blocks(keys, states, 0, slot, nodes, meta.block_shape)
         if len(blocks) == len(keys):
             return full_hit(
                 len(keys) * chain.block_tokens,
@@ -99,6 +119,25 @@ class BlockingLookups:
         plan.request(member.name)
         plan.add(member.name, sent_at, response)
         return self._lookup_rounds(call, budget, plan, chain)
+
+    def _route(self, meta: ClusterMetadata, slot: int, now: float) -> _Route | None:
+        """Return the route of a slot; None if its node has no bulk session.
+
+        It is kept until the metadata changes, unless each lookup chooses among caches.
+        """
+        replicas = meta.readers_of(slot)
+        caches = self._planner.caches(meta, now)
+        if cache := caches(slot) if caches else None:
+            replicas = (cache, *replicas)
+        member = replicas[0]
+        pool = self._bulk.pool(member)
+        if pool is None:
+            return None
+        health = self._health.of(member.name)
+        route = _Route(member, (member.name,), health, pool, len(replicas), cache)
+        if caches is None:
+            meta.routes[slot] = route
+        return route
 
     def _lookup_rounds(
         self, call: LookupCall, budget: LookupBudget, plan: LookupPlan, chain: Chain

@@ -18,7 +18,7 @@ from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.placement import Member
-from kvorum.v1.bulk import DESCRIBE, LOCATE, QUIET, Header, Opcode
+from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, QUIET, Header, Opcode
 from kvorum.v1.bulk.lookups import MODE_FLAGS, pack_lookup, split_found
 
 UNUSED_LOCATIONS_MAX: Final = 256
@@ -33,16 +33,21 @@ _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
 def lookup(
-    bulk: BulkTransport, member: Member, query: LookupQuery, deadline: float, wait_s: float
+    bulk: BulkTransport,
+    member: Member,
+    pool: ConnectionPool,
+    query: LookupQuery,
+    deadline: float,
+    wait_s: float,
 ) -> LookupResponse | None:
     """Send a lookup and wait up to `wait_s` for the response; None to fall back to gRPC."""
-    pool = bulk.pool(member)
-    conn = None if pool is None else pool.acquire(deadline, bulk.stall_s)
-    if pool is None or conn is None:
+    conn = pool.acquire(deadline, bulk.stall_s)
+    if conn is None:
         return None
-    timeouts = Timeouts(deadline, bulk.stall_s)
+    meta, timeouts = query.meta, Timeouts(deadline, bulk.stall_s)
     try:  # `run_on_connection`, inlined because every lookup passes here
-        handle = conn.handle(query.meta.namespace, query.meta.fingerprint_digest, timeouts)
+        name = meta.namespace, meta.fingerprint_digest
+        handle = conn.handles.get(name) or conn.handle(*name, timeouts)
         if query.quiet:
             send_lookup(conn, handle, query, timeouts)
             return _SENT
@@ -168,8 +173,9 @@ def _encode(conn: Connection, query: LookupQuery) -> tuple[int, bytes, int]:
 def _decode(conn: Connection, frame: tuple[Header, bytes], count: int) -> LookupResponse:
     """Parse a response that must describe `count` blocks."""
     header, body = frame
-    conn.check_single_frame(header)
-    conn.check_consumed()
+    if header.payload_bytes or not header.flags & LAST or conn.stream.has_buffered_bytes:
+        conn.check_single_frame(header)
+        conn.check_consumed()
     try:
         present, lease_ms, expires, states, places = split_found(header, body)
     except KvorumError as error:
