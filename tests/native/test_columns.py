@@ -58,7 +58,7 @@ def test_scatter_requires_one_value_for_each_row(values: list[int]) -> None:
         columns.scatter(bytearray(2), [0], values)
 
 
-@pytest.mark.parametrize("records", [columns.records, columns.python_records])
+@pytest.mark.parametrize("records", [columns.records, columns.python_records], ids=["c", "python"])
 def test_records_have_the_leading_fields_of_their_rows(records) -> None:
     made = records(WriteSpan, zip((1, 2), (3, 4), "ab", strict=True))
     assert [(one.offset, one.size, len(one)) for one in made] == [(1, 3, 2), (2, 4, 2)]
