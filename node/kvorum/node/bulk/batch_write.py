@@ -39,8 +39,6 @@ WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
 WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
 EVICT_AHEAD_BYTES_MIN: Final = 256 << 10
 """Smaller windows evict too few blocks to need `EvictAhead`."""
-STORE_SHARES: Final = 4
-"""One store should reserve at most one such share of what is left of the grant limit."""
 DISK_WAIT_S: Final = 2.0
 """How long a window that does not fit waits for the cold tier to write more blocks."""
 
@@ -188,8 +186,8 @@ class BatchWrite:
 
     def response(self) -> bytes:
         """Return the body of the response."""
-        room_bytes = self._context.granted.room_for(self._ns.namespace.tenant)
-        return with_store_bytes(bulk.pack_results(self._results), room_bytes // STORE_SHARES)
+        store_bytes = self._context.granted.store_bytes(self._ns.namespace.tenant)
+        return with_store_bytes(bulk.pack_results(self._results), store_bytes)
 
     def refuse(self, index: int, error: KvorumError) -> None:
         """Record an item's error."""

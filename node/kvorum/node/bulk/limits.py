@@ -89,10 +89,14 @@ class GrantLimit(ByteLimit):
         of_tenant = self._of_tenant.get(tenant, 0)
         return self.held + size > self.limit or of_tenant + size > self.tenant_limit
 
-    def room_for(self, tenant: str) -> int:
-        """Return how many more bytes both limits allow."""
+    def store_bytes(self, tenant: str) -> int:
+        """Return how much one store should reserve at a time.
+
+        That is half of what is free beyond half of the limit, which stays for reads and for stores
+        in small windows.
+        """
         room = min(self.limit - self.held, self.tenant_limit - self._of_tenant.get(tenant, 0))
-        return max(room, 0)
+        return max(room - self.tenant_limit // 2, 0) // 2
 
     def acquire(self, tenant: str, size: int) -> None:
         """Charge bytes to a tenant."""

@@ -167,7 +167,7 @@ async def test_each_item_of_a_window_is_verified_against_its_part_of_the_trailer
 async def test_a_response_says_how_much_of_the_grant_limit_a_store_may_take() -> None:
     async with running(64 * MIB) as rig:
         client, granted = await rig.client(), rig.server._context.granted
-        for held, expected in ((0, 7 * MIB), (24 * MIB, 2 * MIB), (33 * MIB, 0)):
+        for held, expected in ((0, 7 * MIB), (12 * MIB, 3 * MIB), (20 * MIB, 0)):
             granted.held += held
             body = bulk.pack_put([item(b"a")], "rig")
             reply = await rig.call(client.round_trip, bulk.Opcode.PUT, body, b"a", count=1)
