@@ -26,7 +26,7 @@ from kvorum.v1 import bulk
 from kvorum.v1.bulk import Opcode
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, MIB, TOKEN, Client, item, running, wanted
-from tests.unit.node.bulk.test_tls import Certificates
+from tests.unit.node.bulk.test_server_tls import Certificates
 from tests.unit.node.fake_node import OPAQUE, SPACE
 
 DATA = random.Random(0).randbytes(4 * MIB)

@@ -16,7 +16,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
 from kvorum.client.transport.bulk import endpoints
 from kvorum.node.arena import Arena
-from kvorum.node.bulk import channel
+from kvorum.node.bulk import listeners
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
 from tests.integration.support.reduced_python import remove_missing_names
@@ -156,9 +156,9 @@ def test_payload_takes_each_bulk_transport_on_a_reduced_python(
 def test_the_limit_on_unsent_bytes_is_set_or_skipped(monkeypatch):
     linux_option, unknown_option = 25, 9_999
     with socket.socket() as sock:
-        channel.limit_unsent_bytes(sock, 4_096)
-        monkeypatch.setattr(channel, "_TCP_NOTSENT_LOWAT", unknown_option)
-        channel.limit_unsent_bytes(sock, 8_192)
+        listeners.limit_unsent_bytes(sock, 4_096)
+        monkeypatch.setattr(listeners, "_TCP_NOTSENT_LOWAT", unknown_option)
+        listeners.limit_unsent_bytes(sock, 8_192)
         assert sock.getsockopt(socket.IPPROTO_TCP, linux_option) == 4_096
 
 

@@ -16,7 +16,7 @@ from kvorum.core.errors import ChecksumError
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
-from tests.unit.node.bulk.test_tls import Certificates
+from tests.unit.node.bulk.test_server_tls import Certificates
 
 DATA = random.Random(14).randbytes(12 * MIB)
 
