@@ -29,6 +29,7 @@ from kvorum.client import Client
 _BLOCK_TOKENS = 128
 _TURN_TOKENS = 512
 _ROUNDS = 10
+_START_S = 240.0
 CASES = {
     "repeated": "a stored prompt that the client has looked up before",
     "grown": f"the same, followed by {_TURN_TOKENS} tokens that are new and not stored",
@@ -64,6 +65,7 @@ class Worker:
 
     def store(self, tokens: int) -> None:
         """Store the prompts of the next lookups."""
+        self._client.connect(_START_S)  # only now, when all clusters have started
         self._prompts = self._random.integers(50_000, size=(4, tokens))
         for prompt in self._prompts:
             self._client.store(prompt, [bytes(4096)] * (tokens // _BLOCK_TOKENS))
@@ -98,7 +100,6 @@ def serve(endpoints: str) -> None:
     """Run the calls of `Worker` that arrive on standard input, one line of JSON each."""
     fingerprint = replace(FINGERPRINT, block_tokens=_BLOCK_TOKENS)
     with Client(endpoints, namespace="bench", fingerprint=fingerprint, zone="a") as client:
-        client.connect(60)
         worker = Worker(client)
         for line in sys.stdin:
             method, arguments = json.loads(line)
@@ -108,7 +109,9 @@ def serve(endpoints: str) -> None:
 @contextlib.contextmanager
 def subject(installation: Installation, shards: int) -> Iterator[Callable[..., Any]]:
     """Start a cluster and a worker; yield the function that calls the worker's methods."""
-    settings = LocalSettings(shards=shards, memory_bytes=64 << 20, wrap=installation.node)
+    settings = LocalSettings(
+        shards=shards, memory_bytes=64 << 20, start_s=_START_S, wrap=installation.node
+    )
     with LocalCluster(settings) as cluster:
         command = [*installation.script(Path(__file__)), "--serve", ",".join(cluster.endpoints)]
         with subprocess.Popen(
