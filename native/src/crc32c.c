@@ -1,4 +1,4 @@
-/* CRC-32C with the CRC instructions of x86-64 and arm64, and with VPCLMULQDQ where it exists.
+/* CRC-32C with the CRC instructions of x86-64 and arm64, and carry-less multiplication on x86-64.
  *
  * Polynomials are bit-reflected, as in the instructions: bit 31 is the coefficient of x^0.
  */
@@ -9,6 +9,7 @@
 #if defined(__x86_64__)
 #include <immintrin.h>
 #define CRC_TARGET __attribute__((target("sse4.2")))
+#define MIXED_TARGET __attribute__((target("avx,pclmul")))
 #define FOLD_TARGET __attribute__((target("sse4.2,avx512f,vpclmulqdq")))
 #define step8(crc, word) ((uint32_t)_mm_crc32_u64(crc, word))
 #define step1(crc, byte) _mm_crc32_u8(crc, byte)
@@ -33,7 +34,7 @@
 #define LANE_BYTES 1024
 #define LINE_BYTES 64
 /* Bytes copied before they are checksummed, small enough to stay in the L1 cache. */
-#define COPY_BYTES (6 * LANE_BYTES)
+#define COPY_BYTES (15 * LANE_BYTES)
 
 /* Multiplies by x^(8 * LANE_BYTES), one table per byte of the factor. */
 static uint32_t lane_shift[4][256];
@@ -84,6 +85,52 @@ CRC_TARGET static uint32_t sum_lanes(uint32_t crc, const uint8_t *data, size_t s
     for (; size; data++, size--)
         crc = step1(crc, *data);
     return crc;
+}
+
+#ifdef MIXED_TARGET
+#define MIXED_BYTES (5 * LANE_BYTES)
+#define MIXED_SUMS (2 * LINE_BYTES / 16)
+
+static int can_mix;
+static uint32_t mixed_low, mixed_high;
+
+/* The CRC instruction and PCLMULQDQ run in different units of a core. So of every five lanes, three
+ * are summed as in `sum_lanes`, while the other two are folded as in `fold`. */
+MIXED_TARGET static uint32_t sum_mixed(uint32_t crc, const uint8_t *data, size_t size) {
+    const __m128i factor = _mm_set_epi64x(mixed_high, mixed_low);
+    for (; size >= MIXED_BYTES; data += MIXED_BYTES, size -= MIXED_BYTES) {
+        uint32_t second = 0, third = 0, rest = 0;
+        __m128i sums[MIXED_SUMS] = {0};
+        const uint8_t *wide = data + 3 * LANE_BYTES;
+        for (const uint8_t *line = data; line < data + LANE_BYTES; line += LINE_BYTES) {
+            for (size_t lane = 0; lane < 5; lane++)
+                __builtin_prefetch(line + MIXED_BYTES + lane * LANE_BYTES, 0, 2);
+#pragma GCC unroll 8
+            for (size_t at = 0; at < MIXED_SUMS; at++, wide += 16) {
+                crc = step8(crc, word_at(line + 8 * at));
+                second = step8(second, word_at(line + LANE_BYTES + 8 * at));
+                third = step8(third, word_at(line + 2 * LANE_BYTES + 8 * at));
+                sums[at] = _mm_clmulepi64_si128(sums[at], factor, 0x00) ^
+                           _mm_clmulepi64_si128(sums[at], factor, 0x11) ^
+                           _mm_loadu_si128((const __m128i *)wide);
+            }
+        }
+#pragma GCC unroll 8
+        for (size_t at = 0; at < MIXED_SUMS; at++)
+            rest = step8(step8(rest, (uint64_t)sums[at][0]), (uint64_t)sums[at][1]);
+        crc = skip_lane(skip_lane(crc) ^ second) ^ third;
+        crc = skip_lane(skip_lane(crc)) ^ rest;
+    }
+    return sum_lanes(crc, data, size);
+}
+#endif
+
+static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size) {
+#ifdef MIXED_TARGET
+    if (can_mix && size >= MIXED_BYTES)
+        return sum_mixed(crc, data, size);
+#endif
+    return sum_lanes(crc, data, size);
 }
 
 #if defined(FOLD_TARGET) && !defined(KVORUM_NO_FOLD)
@@ -145,7 +192,7 @@ uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     if ((done = foldable(size)))
         crc = sum_folded(crc, data, done);
 #endif
-    return ~sum_lanes(crc, (const uint8_t *)data + done, size - done);
+    return ~sum(crc, (const uint8_t *)data + done, size - done);
 }
 
 uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size) {
@@ -158,7 +205,7 @@ uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size
     for (; done < size; done += COPY_BYTES) {
         size_t piece = size - done < COPY_BYTES ? size - done : COPY_BYTES;
         memmove((uint8_t *)target + done, (const uint8_t *)source + done, piece);
-        crc = sum_lanes(crc, (uint8_t *)target + done, piece);
+        crc = sum(crc, (uint8_t *)target + done, piece);
     }
     return ~crc;
 }
@@ -169,8 +216,11 @@ const char *crc32c_init(void) {
         for (uint32_t value = 0; value < 256; value++)
             lane_shift[byte][value] = multiply(value << 8 * byte, lane);
 #if defined(__x86_64__)
-#ifdef FOLD_BYTES
     /* A 64 x 32 bit carry-less product of reflected values has an extra factor of x^33. */
+    mixed_low = times_x(ONE, 8 * 16 * MIXED_SUMS + 64 - 33);
+    mixed_high = times_x(ONE, 8 * 16 * MIXED_SUMS - 33);
+    can_mix = __builtin_cpu_supports("avx") && __builtin_cpu_supports("pclmul");
+#ifdef FOLD_BYTES
     fold_low = times_x(ONE, 8 * FOLD_BYTES + 64 - 33);
     fold_high = times_x(ONE, 8 * FOLD_BYTES - 33);
     can_fold = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("vpclmulqdq");
