@@ -18,6 +18,8 @@ _CREDIT_SPANS: Final = 0.25
 """Budget that a successful poll earns, in spans."""
 _BUDGET_SPANS_MAX: Final = 4.0
 """Largest budget, in spans."""
+_PREEMPTION_SPANS: Final = 2.0
+"""Budget that a preemption costs. A single one may be due to a timer or an interrupt."""
 _PREEMPTED_S: Final = 100e-6
 """A longer gap between two checks means that the thread was preempted."""
 
@@ -38,16 +40,16 @@ class PollBudget:
     """Allows polls of up to `span_s` seconds (0 disables them) while a time budget lasts.
 
     An unsuccessful poll spends budget and a successful one earns it, so a client of a nearby node
-    always polls and a client of a distant one rarely does. Preemption during a poll empties the
-    budget: the thread is competing for a CPU, possibly with the peer that it waits for. Times are
+    always polls and a client of a distant one rarely does. Preemption during a poll costs
+    more: the thread may be competing for a CPU, possibly with the peer that it waits for. Times are
     seconds of one monotonic clock.
     """
 
-    __slots__ = ("_began_s", "_budget_s", "_checked_s", "_refilled_s", "span_s")
+    __slots__ = ("_began_s", "_budget_s", "_budget_s_max", "_checked_s", "_refilled_s", "span_s")
 
     def __init__(self, span_s: float) -> None:
         self.span_s = span_s
-        self._budget_s = _BUDGET_SPANS_MAX * span_s
+        self._budget_s = self._budget_s_max = _BUDGET_SPANS_MAX * span_s
         self._began_s = self._checked_s = self._refilled_s = 0.0
 
     def begin(self, now_s: float) -> bool:
@@ -64,26 +66,26 @@ class PollBudget:
     def should_continue(self, now_s: float) -> bool:
         """Return whether to keep polling after a check found no data."""
         if now_s - self._checked_s > _PREEMPTED_S:
-            self._budget_s, self._refilled_s = 0.0, now_s
+            self._spend(_PREEMPTION_SPANS, now_s)
             return False
         self._checked_s = now_s
         if now_s - self._began_s < self.span_s:
             return True
-        self._budget_s -= self.span_s
-        self._refilled_s = now_s
+        self._spend(1.0, now_s)
         return False
 
     def record(self, outcome: int, now_s: float) -> None:
         """Record the `PollOutcome` of a poll that ran without `should_continue`."""
         if outcome == _ARRIVED:
-            self.record_arrival()
+            if self._budget_s < self._budget_s_max:
+                self.record_arrival()
         elif outcome:
-            is_expired = outcome == PollOutcome.EXPIRED
-            self._budget_s = self._budget_s - self.span_s if is_expired else 0.0
-            self._refilled_s = now_s
+            self._spend(1.0 if outcome == PollOutcome.EXPIRED else _PREEMPTION_SPANS, now_s)
+
+    def _spend(self, spans: float, now_s: float) -> None:
+        self._budget_s = max(self._budget_s - spans * self.span_s, 0.0)
+        self._refilled_s = now_s
 
     def record_arrival(self) -> None:
         """Record that data arrived during a poll."""
-        self._budget_s = min(
-            self._budget_s + _CREDIT_SPANS * self.span_s, _BUDGET_SPANS_MAX * self.span_s
-        )
+        self._budget_s = min(self._budget_s + _CREDIT_SPANS * self.span_s, self._budget_s_max)

@@ -48,11 +48,13 @@ def test_occasional_slow_response_does_not_stop_polling() -> None:
     assert polls == 1_000
 
 
-def test_polling_backs_off_after_preemption() -> None:
+def test_polling_backs_off_after_repeated_preemption() -> None:
     polling = PollBudget(SPAN_S)
+    assert polling.begin(9.99)
+    assert not polling.should_continue(9.994)  # preempted for 4 ms
     assert polling.begin(10.0)
     assert polling.should_continue(10.000_01)
-    assert not polling.should_continue(10.004)  # preempted for 4 ms
+    assert not polling.should_continue(10.004)
     assert not polling.begin(10.005)
     assert not polling.begin(10.020)
     assert polling.begin(10.030)
