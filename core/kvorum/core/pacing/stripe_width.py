@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-_WIDER_GAIN: Final = 1.1
-_NARROWER_GAIN: Final = 0.97
-"""A new width is adopted if it reaches this multiple of the current throughput."""
+_WIDER_GAIN: Final = 1.2
+_NARROWER_GAIN: Final = 0.85
+"""A new width is adopted if it reaches this multiple of the current throughput.
+
+Where flows are capped, the multiples are 2 and 0.5, and elsewhere about 1. One transfer's rate
+easily varies by a tenth, so the thresholds keep that distance from 1.
+"""
 _INTERVAL_MIN: Final = 3
 _INTERVAL_MAX: Final = 32
 """Transfers from one probe to the next; doubled after each probe that changes nothing."""

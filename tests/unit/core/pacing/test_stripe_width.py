@@ -30,6 +30,11 @@ def test_the_width_settles_where_more_connections_gain_nothing(useful):
     assert used[useful] >= 270
 
 
+def test_noise_does_not_keep_connections_that_gain_nothing():
+    used = run(StripeWidth(8), lambda _: 1e9, 20, noise=0.08)
+    assert used[1] >= 12
+
+
 def test_the_width_grows_again_when_flows_become_capped():
     widths = StripeWidth(8)
     run(widths, lambda _: 1e9, 100)
