@@ -26,6 +26,7 @@ from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
 _LOG: Final = logging.getLogger(__name__)
 _M_ARENA_MAX: Final = -8
+_YOUNG_OBJECTS_MAX: Final = 5_000
 _DESCRIPTORS: Final = 1 << 20
 
 COLUMN_BYTES: Final = 256 << 10
@@ -46,10 +47,12 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 def freeze_gc() -> None:
     """Exclude long-lived objects, such as modules and index columns, from garbage collection.
 
-    At 300,000 keys this cuts the data process's full collection from 33 ms to 2 ms.
+    At 300,000 keys this cuts the data process's full collection from 33 ms to 2 ms. The young
+    generation also grows beyond the objects of a large request, which are all freed when it ends.
     """
     gc.collect()
     gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
 
 
 def raise_descriptor_limit() -> None:
