@@ -12,6 +12,8 @@
 #define FRAMES_PER_POLL 64
 #define UNSENT_HEAD_BYTES_MAX (1 << 20)
 #define DISCARD_BYTES (64 << 10)
+/* The head of a larger frame gets its own packet, so the peer parses it while the payload is sent. */
+#define EARLY_HEAD_BYTES_MIN (256 << 10)
 
 /* Returns whether a transfer moved bytes or can continue, and records an error that ends it. */
 static bool succeeded(Channel *self, ssize_t moved) {
@@ -58,7 +60,8 @@ static ssize_t send_front(Channel *self, Frame *frame, bool *is_full) {
         return stream_write(self->stream, unsent, STEP_BYTES, NULL, false, is_full);
     if (!has_files && is_head) {
         size_t size = unsent->next->iov_len;
-        return stream_write(self->stream, unsent, size, NULL, size < unsent->left, is_full);
+        bool more = size < unsent->left && unsent->left < EARLY_HEAD_BYTES_MIN;
+        return stream_write(self->stream, unsent, size, NULL, more, is_full);
     }
     ssize_t sent = has_files ? send_with_files(self, frame) : send_range(self, unsent->next, is_full);
     if (sent > 0)

@@ -4,10 +4,9 @@
  * declines the rest; `tests.fuzz` compares them. The structs below are the wire layout, since both
  * supported CPUs are little-endian.
  */
-#include "native.h"
+#include "values.h"
 
 /* Limits of the wire format, as in `kvorum.core.limits`. */
-#define KEY_BYTES 64
 #define SLOTS 16384
 #define LOOKUP_BLOCKS_MAX 8192
 #define BATCH_ITEMS_MAX 1024
@@ -58,40 +57,6 @@ WIRE { uint16_t zones, errors; uint32_t zero; } ResultsHead;
 WIRE { uint8_t outcome, tier; uint16_t zones; uint32_t replicas; uint64_t group; } Result;
 WIRE { uint32_t value; } Word;
 
-/* Reading Python values. None of this runs Python code, so borrowed references stay valid. */
-
-/* Returns the items of a tuple of `size` items, or NULL. */
-static PyObject **fields_of(PyObject *tuple, Py_ssize_t size) {
-    bool fits = PyTuple_Check(tuple) && PyTuple_GET_SIZE(tuple) == size;
-    return fits ? PySequence_Fast_ITEMS(tuple) : NULL;
-}
-
-static PyObject **items_of(PyObject *sequence, size_t *count) {
-    static PyObject *none[1];
-    if (!PyList_CheckExact(sequence) && !PyTuple_CheckExact(sequence))
-        return NULL;
-    *count = (size_t)PySequence_Fast_GET_SIZE(sequence);
-    return *count ? PySequence_Fast_ITEMS(sequence) : none;
-}
-
-static bool to_number(PyObject *object, size_t bytes, uint64_t *value) {
-    if (!PyLong_Check(object))
-        return false;
-    *value = PyLong_AsUnsignedLongLong(object);
-    if (*value == UINT64_MAX && PyErr_Occurred())
-        return false;
-    return bytes == 8 || !(*value >> 8 * bytes);
-}
-
-/* Stores an integer in a field of a struct; false if it is none or does not fit. */
-#define SET(field, object)                                                                         \
-    __extension__({                                                                                \
-        uint64_t number_ = 0;                                                                      \
-        bool fits_ = to_number(object, sizeof(field), &number_);                                   \
-        (field) = (__typeof__(field))number_;                                                      \
-        fits_;                                                                                     \
-    })
-
 static bool set_key(char *key, PyObject *object) {
     return PyBytes_CheckExact(object) && PyBytes_GET_SIZE(object) == KEY_BYTES &&
            memcpy(key, PyBytes_AS_STRING(object), KEY_BYTES);
@@ -130,53 +95,6 @@ static PyObject *parse_body(PyObject *(*parse)(PyObject *const *, const Body *),
     PyObject *result = parse(context, &body);
     PyBuffer_Release(&body.view);
     return result;
-}
-
-/* Creating Python values. */
-
-#define NUMBER(value) PyLong_FromUnsignedLongLong(value)
-#define BYTES(data, size) PyBytes_FromStringAndSize(data, (Py_ssize_t)(size))
-/* Builds a named tuple from new references, any of which may be NULL after a failure. */
-#define RECORD(type, ...)                                                                          \
-    new_record(type, (PyObject *[]){__VA_ARGS__},                                                  \
-               sizeof((PyObject *[]){__VA_ARGS__}) / sizeof(PyObject *))
-
-static PyObject *new_record(PyObject *type, PyObject **fields, size_t count) {
-    PyTypeObject *kind = (PyTypeObject *)type;
-    bool ok = PyType_Check(type) && PyType_FastSubclass(kind, Py_TPFLAGS_TUPLE_SUBCLASS);
-    for (size_t at = 0; at < count; at++)
-        ok = ok && fields[at];
-    PyObject *record = ok ? kind->tp_alloc(kind, (Py_ssize_t)count) : NULL;
-    for (size_t at = 0; at < count; at++) {
-        if (record)
-            PyTuple_SET_ITEM(record, (Py_ssize_t)at, fields[at]);
-        else
-            Py_XDECREF(fields[at]);
-    }
-#if PY_VERSION_HEX >= 0x030E0000
-    if (record)
-        ((PyTupleObject *)record)->ob_hash = -1; /* not computed yet */
-#endif
-    return record;
-}
-
-/* Stores a new reference in a new list or tuple; if it is NULL, drops the sequence instead. */
-static void put(PyObject **sequence, size_t at, PyObject *item) {
-    if (item)
-        PySequence_Fast_ITEMS(*sequence)[at] = item;
-    else
-        Py_CLEAR(*sequence);
-}
-
-static void *new_zeroed(PyObject **bytes, size_t size) {
-    *bytes = BYTES(NULL, size);
-    return *bytes ? memset(PyBytes_AS_STRING(*bytes), 0, size) : NULL;
-}
-
-static PyObject *keep_if(bool ok, PyObject *object) {
-    if (!ok)
-        Py_CLEAR(object);
-    return object;
 }
 
 /* The header. */
@@ -746,7 +664,9 @@ const FrameCodec frame_codecs[] = {
     CODEC(pack_plain, 0, 10),  CODEC(parse_header, 1, 1),  CODEC(check_body, 0, 2),
     CODEC(parse_lookup, 0, 2), CODEC(split_found, 0, 2),   CODEC(locate_blocks, 1, 6),
     CODEC(hash_blocks, 0, 4),  CODEC(hash_groups, 0, 3),   CODEC(pack_token_ids, 0, 1),
-    CODEC(pack_present, 0, 5), CODEC(full_hit, 2, 8),
+    CODEC(pack_present, 0, 5), CODEC(full_hit, 2, 8),      CODEC(byte_count, 0, 1),
+    CODEC(get_items, 1, 3),    CODEC(put_items, 1, 7),     CODEC(uniform_parts, 0, 4),
+    CODEC(split, 0, 2),        CODEC(whole_parts, 2, 2),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

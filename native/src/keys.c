@@ -9,6 +9,16 @@
 #define KEY_BYTES 64
 #define PROMPT_TOKENS_MAX (1 << 20)
 
+/* OpenSSL 3 would search its providers by name in every call that gets `legacy`, which takes longer
+ * than hashing a block. The GIL guards `fetched`. */
+static const EVP_MD *digest_of(const EVP_MD *legacy, const EVP_MD **fetched) {
+#if OPENSSL_VERSION_NUMBER >= 0x30000000L
+    if (!*fetched)
+        *fetched = EVP_MD_fetch(NULL, EVP_MD_get0_name(legacy), NULL);
+#endif
+    return *fetched ? *fetched : legacy;
+}
+
 PyObject *pack_token_ids(PyObject *const *context, PyObject *const *args) {
     if (!PyList_CheckExact(args[0]) && !PyTuple_CheckExact(args[0]))
         return NULL;
@@ -61,7 +71,8 @@ PyObject *hash_blocks(PyObject *const *context, PyObject *const *args) {
         return NULL;
     Py_ssize_t count = PyBytes_GET_SIZE(ids) / step;
     EVP_MD_CTX *hash = EVP_MD_CTX_new();
-    bool is_ready = hash && EVP_DigestInit_ex(hash, EVP_sha3_512(), NULL);
+    static const EVP_MD *sha3_512;
+    bool is_ready = hash && EVP_DigestInit_ex(hash, digest_of(EVP_sha3_512(), &sha3_512), NULL);
     PyObject *keys = is_ready ? PyTuple_New(count) : NULL;
     for (Py_ssize_t at = 0; keys && at < count; at++) {
         PyObject *suffix = at < PyTuple_GET_SIZE(suffixes) ? PyTuple_GET_ITEM(suffixes, at) : NULL;
@@ -85,10 +96,11 @@ PyObject *hash_groups(PyObject *const *context, PyObject *const *args) {
     Py_ssize_t count = Py_SIZE(args[0]);
     uint64_t *numbers = PyMem_New(uint64_t, (size_t)count);
     EVP_MD_CTX *hash = EVP_MD_CTX_new();
-    bool ok = numbers && hash;
+    static const EVP_MD *sha3_256;
+    bool ok = numbers && hash && EVP_DigestInit_ex(hash, digest_of(EVP_sha3_256(), &sha3_256), NULL);
     for (Py_ssize_t at = 0; ok && at < count; at++) {
         unsigned char digest[EVP_MAX_MD_SIZE];
-        ok = EVP_DigestInit_ex(hash, at ? NULL : EVP_sha3_256(), NULL);
+        ok = EVP_DigestInit_ex(hash, NULL, NULL);
         for (int column = 0; ok && column < COLUMNS; column++) {
             PyObject *field = PySequence_Fast_GET_ITEM(args[column], at);
             ok = PyBytes_CheckExact(field) &&

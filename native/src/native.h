@@ -47,6 +47,10 @@ void sums_release(FrameSums *sums);
 struct iovec sums_finished(FrameSums *self);
 /* Adds bytes, and copies them to `target` unless that is NULL. */
 void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size);
+/* Adds up to `limit` bytes from the front of `pieces`, unless some that it added are still unsent.
+ * Returns how many are, which `sums_catch_up` then reduces. */
+size_t sums_add_ahead(FrameSums *self, const Buffers *pieces, size_t limit);
+void sums_catch_up(FrameSums *self, size_t size);
 
 /* stream.c and tls.c. The transfer functions need no GIL and never wait. Like system calls, they
  * return -1 with `errno` set; EPROTO means that `tls_error` has the reason. */
@@ -83,6 +87,9 @@ extern PyTypeObject ChannelType, ReactorType;
 
 /* keys.c: functions like those of frames.c */
 FrameFunction hash_blocks, hash_groups, pack_token_ids;
+
+/* items.c: the same */
+FrameFunction byte_count, get_items, put_items, split, uniform_parts, whole_parts;
 
 /* columns.c */
 extern PyMethodDef column_functions[];

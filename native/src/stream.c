@@ -16,9 +16,11 @@
 #endif
 
 #define VECTORS_MAX 1024
-/* Bytes per system call when they are checksummed, so that they are still in the CPU cache. Sends
- * of a quarter of this were a third slower. */
-#define SUMMED_BYTES (1 << 20)
+/* Bytes per system call when they are checksummed, so that the second pass finds them in the CPU
+ * cache. Each call has its cost too: a quarter of these sizes was slower. */
+#define SUMMED_READ_BYTES (1 << 20)
+#define SUMMED_WRITE_BYTES (512 << 10)
+#define LONG_READ_BYTES (60 << 10)
 #define WAIT_S_MAX 3600.0
 /* A longer gap between two checks of a busy poll means that the thread was preempted. */
 #define PREEMPTED_S 100e-6
@@ -78,13 +80,28 @@ static ssize_t move_plain(int fd, Buffers *buffers, size_t limit, bool sending, 
     ssize_t moved =
         sending ? socket_send(fd, buffers->next, count, more) : recvmsg(fd, &message, 0);
     buffers->next[count - 1].iov_len += excess;
-    *is_short = (size_t)moved < size - excess;
+    /* More has probably arrived by the time that a long read is checksummed. */
+    *is_short = (size_t)moved < size - excess && (sending || moved < LONG_READ_BYTES);
     return moved;
+}
+
+/* The checksum comes first: it prefetches, while the kernel's copy evicts its own source. */
+static ssize_t write_summed(Stream *self, Buffers *pieces, FrameSums *sums, bool more,
+                            bool *is_short) {
+    size_t size = sums_add_ahead(sums, pieces, SUMMED_WRITE_BYTES);
+    ssize_t sent = move_plain(self->fd, pieces, size, true, more, is_short);
+    if (sent > 0) {
+        buffers_advance(pieces, (size_t)sent, NULL);
+        sums_catch_up(sums, (size_t)sent);
+    }
+    return sent;
 }
 
 ssize_t stream_write(Stream *self, Buffers *pieces, size_t limit, FrameSums *sums, bool more,
                      bool *is_short) {
     *is_short = false;
+    if (sums && !self->tls)
+        return write_summed(self, pieces, sums, more, is_short);
     ssize_t sent = self->tls ? tls_send(self->tls, pieces)
                              : move_plain(self->fd, pieces, limit, true, more, is_short);
     if (sent > 0)
@@ -114,8 +131,6 @@ void stream_trim(Stream *self) {
         tls_trim(self->tls);
 }
 
-static size_t call_limit(const FrameSums *sums) { return sums ? SUMMED_BYTES : SIZE_MAX; }
-
 static bool is_late(const Transfer *transfer) {
     return transfer->wait_s > 0 && now_s() >= transfer->deadline;
 }
@@ -124,7 +139,7 @@ static bool is_late(const Transfer *transfer) {
 static bool send_all(Stream *self, Transfer *transfer, Buffers *pieces, FrameSums *sums) {
     while (pieces->left) {
         bool full;
-        ssize_t sent = stream_write(self, pieces, call_limit(sums), sums, transfer->flag, &full);
+        ssize_t sent = stream_write(self, pieces, SIZE_MAX, sums, transfer->flag, &full);
         if (sent >= 0) {
             transfer->done += (size_t)sent;
             if (!pieces->left || is_late(transfer))
@@ -154,7 +169,7 @@ static void receive_all(Stream *self, Transfer *transfer) {
     while (!self->receive_errno) {
         bool drained;
         FrameSums *sums = transfer->sums;
-        ssize_t got = stream_read(self, views, call_limit(sums), sums, &drained);
+        ssize_t got = stream_read(self, views, sums ? SUMMED_READ_BYTES : SIZE_MAX, sums, &drained);
         if (!got)
             return;
         if (got > 0) {
@@ -328,9 +343,12 @@ static bool send_request(Stream *self, Transfer *transfer) {
         return send_all(self, transfer, pieces, NULL);
     struct iovec frame = *pieces->next;
     buffers_advance(pieces, frame.iov_len, NULL);
-    if (!send_bytes(self, transfer, frame.iov_base, frame.iov_len) ||
-        !send_all(self, transfer, pieces, transfer->sums))
+    if (!send_bytes(self, transfer, frame.iov_base, frame.iov_len))
         return false;
+    transfer->flag = true; /* the payload's last packet waits for the trailer */
+    if (!send_all(self, transfer, pieces, transfer->sums))
+        return false;
+    transfer->flag = false;
     struct iovec trailer = sums_finished(transfer->sums);
     return send_bytes(self, transfer, trailer.iov_base, trailer.iov_len);
 }

@@ -7,6 +7,7 @@ struct FrameSums {
     Py_ssize_t count;
     Py_ssize_t done;
     long long remaining; /* of the current frame; negative once bytes follow the last one */
+    size_t ahead; /* bytes that were added and are not sent yet */
     uint32_t crc;
     bool busy;
 };
@@ -33,6 +34,19 @@ void sums_add(FrameSums *self, uint8_t *target, const uint8_t *data, size_t size
         memmove(target, data, size);
     self->remaining -= (long long)size;
 }
+
+size_t sums_add_ahead(FrameSums *self, const Buffers *pieces, size_t limit) {
+    if (self->ahead)
+        return self->ahead;
+    for (const struct iovec *at = pieces->next; at < pieces->end && self->ahead < limit; at++) {
+        size_t size = min_size(at->iov_len, limit - self->ahead);
+        sums_add(self, NULL, at->iov_base, size);
+        self->ahead += size;
+    }
+    return self->ahead;
+}
+
+void sums_catch_up(FrameSums *self, size_t size) { self->ahead -= size; }
 
 struct iovec sums_finished(FrameSums *self) {
     return (struct iovec){self->frames, sizeof *self->frames * (size_t)self->done};

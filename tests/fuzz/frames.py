@@ -15,10 +15,18 @@ from collections.abc import Callable
 
 from kvorum import native
 from kvorum.client.ops.prefix import locate_blocks
+from kvorum.client.results import LocatedBlock
+from kvorum.client.transport.bulk.get import get_items, uniform_parts
+from kvorum.client.transport.store_messages import put_items
 from kvorum.core import limits
 from kvorum.core.block_states import STATE
 from kvorum.core.checksum import crc32c
+from kvorum.core.columns import split
 from kvorum.core.errors import KvorumError, OverloadedError
+from kvorum.core.keys import Chain
+from kvorum.core.runs import byte_count
+from kvorum.node.bulk.get import whole_parts
+from kvorum.node.engine.events import Miss, PartSpan
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX
 from kvorum.v1.bulk.lookups import split_found
@@ -27,6 +35,8 @@ from kvorum.v1.bulk.writes import INDEX_MAX
 
 DECLINED = object()
 MUTATIONS = 24
+PACKER_ERRORS = (struct.error, ArithmeticError, ValueError, IndexError)
+ITEM_FUNCTIONS = (byte_count, get_items, put_items, split, uniform_parts, whole_parts)
 LIMITS = (
     1, 4, 2**8, 2**16, 2**31, 2**32, 2**63, 2**64, INDEX_MAX, LEASE_MS_MAX, PAYLOAD_BYTES_MAX,
     limits.BATCH_ITEMS_MAX, limits.BULK_BODY_BYTES_MAX, limits.LOOKUP_BLOCKS_MAX,
@@ -61,8 +71,8 @@ class Fuzzer:
         if function not in self.bare:
             bare = native.extension.Accelerated(name, lambda *_: DECLINED, function.context)
             self.bare[function] = bare
-        is_packer = name.startswith("pack")
-        errors = (struct.error, ValueError, IndexError) if is_packer else KvorumError
+        is_packer = name.startswith("pack") or function in ITEM_FUNCTIONS
+        errors = PACKER_ERRORS if is_packer else KvorumError
         actual = self.bare[function](*args)
         try:
             expected = function.__wrapped__(*args)
@@ -186,6 +196,37 @@ class Fuzzer:
             results.append(bulk.PutResult(outcome, error, tier, group, held, self.number()))
         return bulk.parse_results, self.compare(bulk.pack_results, results), len(results), 0, 0
 
+    # Items
+
+    def items(self) -> None:
+        """Compare the functions of items.c, which may decline any input."""
+        count, first = self.count(), self.random.randrange(3)
+        shapes = [self.shape() for _ in range(2)]
+        chosen = [shapes[self.is_odd()] for _ in range(count)]
+        frames = [sizes for sizes, _ in chosen]
+        checksums = [packed for _, packed in chosen]
+        keys = tuple(map(self.key, range(first + count)))
+        chain = Chain(self.keys[-1], keys, 16, 0, self.random.random() < 0.2)
+        indices = [self.number(99) if self.is_odd() else first + at for at in range(count)]
+        self.compare(put_items, chain, indices, frames, self.number(4), 1, 2, 3)
+
+        blocks = [LocatedBlock(0, key, 7, self.number(2**64), 9, 1, ()) for key in keys]
+        items = self.compare(get_items, blocks, 1, (0, int(self.is_odd())))
+        spans = [
+            Miss.EVICTED
+            if self.is_odd()
+            else PartSpan(5, 9, sizes, packed, block.group + self.is_odd(), int(self.is_odd()))
+            for block, (sizes, packed) in zip(blocks[first:], chosen, strict=True)
+        ]
+        if parts := self.compare(whole_parts, spans, items[first:]):
+            shape = self.random.choice((None, *(sizes for sizes, _ in shapes)))
+            self.compare(uniform_parts, parts, items, first + self.is_odd(), shape)
+
+        sizes = [len(packed) + self.is_odd() for packed in checksums]
+        self.compare(split, b"".join(checksums), sizes)
+        rows = memoryview(bytes(12)).cast("B", (4, 3))[::2]
+        self.compare(byte_count, [*checksums, rows, memoryview(b"abc")])
+
     # Frames
 
     def mutate(self, data: bytes) -> bytes:
@@ -219,6 +260,7 @@ class Fuzzer:
     def round(self) -> int:
         """Return the number of frames that were parsed."""
         self.odds = self.random.choice((0.0, 0.0, 0.01, 0.1))
+        self.items()
         makers = (self.lookup, self.found, self.read, self.parts, self.put, self.results)
         parser, body, count, flags, payload = self.random.choice(makers)()
         if body is DECLINED:

@@ -15,12 +15,12 @@ pytestmark = [
 ]
 
 CEILINGS = {
-    "put 64 KiB": (5_000, 8_500),
+    "put 64 KiB": (4_200, 8_200),
     "lookup": (2_050, 2_050),
     "get 64 KiB": (4_700, 3_300),
-    "put 1 MiB": (5_000, 9_300),
+    "put 1 MiB": (4_200, 9_000),
     "get 1 MiB": (4_700, 3_500),
-    "put 256 x 64 KiB": (40_000, 85_000),
+    "put 256 x 64 KiB": (20_000, 80_000),
     "get 256 x 64 KiB": (22_000, 32_000),
 }
 """In the client, and in the node's data process."""

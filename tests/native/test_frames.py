@@ -12,7 +12,7 @@ import pytest
 from kvorum import native
 from kvorum.v1 import bulk
 from tests.fuzz import sanitized
-from tests.fuzz.frames import Fuzzer, run
+from tests.fuzz.frames import ITEM_FUNCTIONS, Fuzzer, run
 
 pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
 
@@ -26,7 +26,8 @@ def test_every_function_accepts_and_rejects_what_python_does():
     }
     names.add("split_found")
     assert len(names) == 13
-    assert outcomes["locate_blocks", "equal"] > 50
+    others = {"locate_blocks", *(function.__name__ for function in ITEM_FUNCTIONS)}
+    assert [name for name in others if not outcomes[name, "equal"] > 50] == []
     assert [name for name in names if not outcomes[name, "equal"] > 50] == []
     assert [name for name in names if not outcomes[name, "rejected"] > 5] == []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
@@ -119,6 +120,7 @@ class ClusterMetadata:
         offload: the slots that they serve; None if there are none.
         root: root key (H0) of every prompt.
         segment_blocks: consecutive blocks that share a slot.
+        parts: the parts of a block, one for each rank.
         block_shape: the parts of a valid block, and the least and greatest sum of their sizes.
         routes: what `ops.blocking` has resolved for each slot, which must end with this snapshot.
     """
@@ -142,8 +144,10 @@ class ClusterMetadata:
     key_cache: KeyCache = field(default_factory=KeyCache, repr=False, compare=False)
     root: bytes = field(init=False, repr=False, compare=False)
     segment_blocks: int = field(init=False, repr=False, compare=False)
+    parts: int = field(init=False, repr=False, compare=False)
     block_shape: tuple[int, int, int] = field(init=False, repr=False, compare=False)
     routes: dict[int, Any] = field(init=False, repr=False, compare=False, default_factory=dict)
+    _order_period: int = field(init=False, repr=False, compare=False)
     _nearest: dict[int, tuple[Member, ...]] = field(
         init=False, repr=False, compare=False, default_factory=dict
     )
@@ -160,6 +164,9 @@ class ClusterMetadata:
         object.__setattr__(self, "segment_blocks", blocks_per_segment(fingerprint.block_tokens))
         sizes = _block_sizes(fingerprint, self.codec)
         object.__setattr__(self, "block_shape", (fingerprint.parts, sizes[0], sizes[-1]))
+        object.__setattr__(self, "parts", fingerprint.parts)
+        zones = len(self.map.zones)
+        object.__setattr__(self, "_order_period", zones * math.factorial(zones))
 
     @property
     def nodes(self) -> tuple[Member, ...]:
@@ -196,14 +203,16 @@ class ClusterMetadata:
 
         The order of remote zones rotates by slot, so that a failed zone's load spreads evenly.
         """
-        found = self._nearest.get(slot)
+        # Within a shard, the orders repeat. So a few entries serve all slots.
+        name = self.map.slots.owner(slot) * limits.SLOTS + slot % self._order_period
+        found = self._nearest.get(name)
         if found is None:
             replicas = self.map.replicas(slot, self.replicas)
             own = tuple(member for member in replicas if member.zone == self.zone)
             others = [member for member in replicas if member.zone != self.zone]
             if own and self.zone_only:
                 others.clear()
-            found = self._nearest[slot] = own + _permutation(others, slot // len(self.map.zones))
+            found = self._nearest[name] = own + _permutation(others, slot // len(self.map.zones))
         return found
 
     def readers_of(self, slot: int) -> tuple[Member, ...]:
@@ -263,7 +272,7 @@ class ClusterMetadata:
         Nearest first, except for multi-part blocks: ranks in different zones must pick the same
         node. Local placement requires them to be in one zone.
         """
-        if self.fingerprint.parts > 1 and not (self.local and self.zone in self.map.zones):
+        if self.parts > 1 and not (self.local and self.zone in self.map.zones):
             return self.map.replicas(slot, self.replicas)
         return self.replicas_of(slot)
 

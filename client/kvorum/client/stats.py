@@ -14,10 +14,12 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 
+_OUTCOME: Final = attrgetter("outcome")
 _LOCK: Final = threading.Lock()  # shared by the event loop and caller threads
 
 NO_BLOCK: Final = "NO_BLOCK"
@@ -200,14 +202,11 @@ class ClientStats:
 
     def count_store(self, blocks: Iterable[StoredBlock]) -> None:
         """Internal: count one store."""
-        outcomes = [block.outcome for block in blocks]
+        outcomes = list(map(_OUTCOME, blocks))
         with _LOCK:
             self.stores += 1
-            if len(outcomes) == 1:
-                self.stored_blocks[outcomes[0].name] += 1
-                return
             for outcome in set(outcomes):
-                self.stored_blocks[outcome.name] += outcomes.count(outcome)
+                self.stored_blocks[outcome._name_] += outcomes.count(outcome)  # `name` is slow
 
     def count_view(self) -> None:
         """Internal: count a view of shared memory."""

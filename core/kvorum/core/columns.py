@@ -50,7 +50,7 @@ else:
     records = native.extension.records
 
 
-def split(data: bytes, sizes: Iterable[int]) -> tuple[bytes, ...]:
+@native.accelerated()
+def split(data: bytes, sizes: Sequence[int]) -> tuple[bytes, ...]:
     """Cut a packed column into consecutive pieces of `sizes`, which add up to its length."""
-    fields = tuple(sizes)
-    return struct.unpack("%ds" * len(fields) % fields, data)
+    return struct.unpack("%ds" * len(sizes) % tuple(sizes), data)

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kvorum.native import accelerated
 
+
+@accelerated()
 def byte_count(runs: Iterable[bytes | memoryview]) -> int:
     """Return the total size of `runs`."""
     return sum([run.nbytes if isinstance(run, memoryview) else len(run) for run in runs])

@@ -131,6 +131,14 @@ def test_hot_slot_is_read_in_the_local_zone_first_and_keeps_its_replicas(kept: i
     assert far.readers_of(3) == far.replicas_of(3)
 
 
+@pytest.mark.parametrize("zones", ["a", "ab", "abc", "abcd"])
+@pytest.mark.parametrize("zone", ["a", None])
+def test_remembered_replica_orders_equal_fresh_ones(zones: str, zone: str | None) -> None:
+    shared = replace(meta(zone, len(zones)), map=build_map(zones, shards=3))
+    for slot in range(0, 16_384, 53):
+        assert shared.replicas_of(slot) == replace(shared).replicas_of(slot)
+
+
 def test_store_order_is_the_same_for_ranks_in_all_zones() -> None:
     ranks = [replace(meta(zone), fingerprint=build(tp_size=2)) for zone in "abc"]
     for slot in range(0, 16_384, 97):

@@ -104,9 +104,14 @@ class TensorSource:
         return as_rows(self.array) if self._run_bytes >= _RUN_BYTES_MIN else None
 
 
+def positions_of(indices: Sequence[int], first_block: int) -> Sequence[int]:
+    """Return the positions of the blocks at `indices` in a source that starts at `first_block`."""
+    return [index - first_block for index in indices] if first_block else indices
+
+
 def block_sizes(source: Source, indices: Sequence[int], first_block: int) -> list[int]:
     """Return the bytes of the blocks at `indices`; the source starts at `first_block`."""
-    return list(map(sum, map(source.frame_sizes, map(first_block.__rsub__, indices))))
+    return list(map(sum, map(source.frame_sizes, positions_of(indices, first_block))))
 
 
 def checksums(runs: Sequence[memoryview], frame_sizes: Sequence[int]) -> tuple[int, ...]:

@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 from kvorum.client.buffers.destinations import part_layout
@@ -59,6 +60,7 @@ from kvorum.core.keys import OpaqueKeys
 from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
+_ERROR: Final = attrgetter("error")
 _WARN_INTERVAL_S: Final = 10.0
 _FAILURES: Final = frozenset(
     {MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.CHECKSUM}
@@ -278,20 +280,19 @@ class AsyncDriver:
     def record_store(self, call: StoreCall, blocks: Sequence[StoredBlock]) -> StoreResult:
         """Update statistics and history for a finished store and return its result."""
         self.stats.count_store(blocks)
+        ok = not any(map(_ERROR, blocks))
         if self.metrics is not None:
-            ok = not any(block.error for block in blocks)
             self.metrics.record_call("store", call.created_s, call.tokens.size, ok=ok)
-        self._log_refused(blocks)
-        meta, first = self.meta, next(iter(blocks), None)
-        if meta is not None and first is not None and first.index == 0 and not first.error:
+        if not ok:
+            self._log_refused(blocks)
+        has_start = self.filters.enabled and blocks and not blocks[0].index and not blocks[0].error
+        if has_start and (meta := self.meta) is not None:
             self.filters.record_store(meta, call.tokens, call.extras)
         return self.recording.record_store(call, StoreResult(tuple(blocks)))
 
     def _log_refused(self, blocks: Sequence[StoredBlock]) -> None:
         """Log a store that dropped blocks: as a warning at most once in 10 s, else as info."""
         refused = [block for block in blocks if block.error is not None]
-        if not refused:
-            return
         level, now = logging.INFO, time.monotonic()
         if now >= self._warn_at:
             level, self._warn_at = logging.WARNING, now + _WARN_INTERVAL_S

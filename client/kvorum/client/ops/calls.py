@@ -367,9 +367,10 @@ class CallValidator:
         """Validate a fetch and open its destination."""
         hit = check_hit(hit, self._namespace, *self._digests)
         sizes = list(map(_SIZE_BYTES, hit.blocks))
-        limit_s = self.fetch_deadline_s(sum(sizes))
+        limit_s = self.fetch_deadline_s(sum(sizes)) if deadline_s is None else 0.0
         deadline = time.monotonic() + check_seconds(deadline_s, limit_s, "deadline_s")
-        layers = check_layers(layers, self._fingerprint)
+        if layers is not None:
+            layers = check_layers(layers, self._fingerprint)
         destination = open_destination(into, self._fingerprint, sizes, layers)
         destination = decoding_destination(destination, self._fingerprint, layers)
         call = FetchCall(hit, destination, layers, deadline)
@@ -404,7 +405,7 @@ class CallValidator:
             writer,
             overwrite=bool(overwrite),
             deadline=deadline,
-            extras=check_extras(extras),
+            extras=None if extras is None else check_extras(extras),
         )
 
     def view(

@@ -97,10 +97,10 @@ class GetContext(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """About how many bytes the fetch transfers."""
-        blocks, fingerprint = self.hit.blocks, self.meta.fingerprint
-        size = len(blocks) * blocks[0].size_bytes // fingerprint.parts
+        blocks = self.hit.blocks
+        size = len(blocks) * blocks[0].size_bytes // self.meta.parts
         if self.layers and self.frame_sizes:
-            return size * len(self.frame_sizes) // fingerprint.layers
+            return size * len(self.frame_sizes) // self.meta.fingerprint.layers
         return size
 
     def bulk_request(
@@ -120,7 +120,7 @@ class GetContext(NamedTuple):
                 incarnation = lease.incarnation
         items = get_items(blocks, part, layers or (0, 0))
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-        largest = max(map(_SIZE_BYTES, blocks)) // meta.fingerprint.parts or 1
+        largest = max(map(_SIZE_BYTES, blocks)) // meta.parts or 1
         return GetRequest(
             items, positions, frame_sizes, handle, incarnation, destination, claim, done, largest
         )
@@ -397,7 +397,7 @@ def should_spread(
 ) -> bool:
     """Return whether other replicas should share the reads for which `first` is the nearest."""
     blocks = call.hit.blocks
-    if len(blocks) * blocks[0].size_bytes < SPREAD_BYTES_MIN * meta.fingerprint.parts:
+    if len(blocks) * blocks[0].size_bytes < SPREAD_BYTES_MIN * meta.parts:
         return False
     if first.zone == meta.zone or meta.replicas == 1 or call.independent or call.layers:
         return False

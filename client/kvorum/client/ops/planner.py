@@ -142,9 +142,10 @@ class RequestBudgets(NamedTuple):
 
     def earn(self) -> None:
         """Credit one first request."""
-        for budget in self:
-            if not budget.is_full:
-                budget.earn()
+        hedges, retries = self
+        if not (hedges.is_full and retries.is_full):
+            hedges.earn()
+            retries.earn()
 
 
 def can_fail_over(error: KvorumError) -> bool:
@@ -401,13 +402,17 @@ class RequestPlanner:
     def single_store_target(
         self, meta: ClusterMetadata, chain: Chain, indices: Sequence[int], now: float
     ) -> tuple[Member, ...]:
-        """Return a replica order if its first node is healthy and takes all blocks, else ()."""
-        size = meta.segment_blocks
-        starts = {at - at % size for at in indices}
-        replicas, *others = {meta.store_order(slot_of(chain.keys[at])) for at in starts}
+        """Return a replica order if its first node is healthy and takes all blocks, else ().
+
+        `indices` are ascending.
+        """
+        size, keys = meta.segment_blocks, chain.keys
+        replicas = meta.store_order(slot_of(keys[indices[0] - indices[0] % size]))
+        if indices[0] // size != indices[-1] // size:
+            for segment in {index // size for index in indices}:
+                if meta.store_order(slot_of(keys[segment * size]))[0] != replicas[0]:
+                    return ()
         node = self.health.of(replicas[0].name)
-        if others and any(other[0] != replicas[0] for other in others):
-            return ()
         return replicas if node.breaker.healthy and node.draining_until <= now else ()
 
     # Waits

@@ -24,6 +24,7 @@ from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
+from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.exceptions import clear_tracebacks
@@ -276,6 +277,7 @@ class StoreRunner:
         put = open_put(bulk, member, job.context, job.deadline, is_hung)
         if not put.available:
             return None
+        put.cancel_handle = CancelHandle()
         try:
             results = await bulk.executor.run_transfer(
                 lambda: put.run(job.chain, job.source, indices), put.cancel_handle

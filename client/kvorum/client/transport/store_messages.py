@@ -6,12 +6,12 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, repeat
+from itertools import accumulate
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.buffers.sources import Source, checksums
+from kvorum.client.buffers.sources import Source, checksums, positions_of
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
@@ -19,13 +19,14 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.columns import records, split
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.runs import split_rows
+from kvorum.native import accelerated
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.bulk import PutItem
 from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
 
-_BLANK_CHECKSUM: Final = bytes(CRC_BYTES)
+_FLATTEN: Final = itertools.chain.from_iterable
 _SIZE: Final = attrgetter("size")
 _FRAMES: Final = attrgetter("frame_sizes")
 
@@ -102,31 +103,14 @@ class PutContext(NamedTuple):
         sent: Callable[[int], None],
     ) -> PutBatch:
         """Return the blocks as a bulk batch."""
-        keys, root, size = chain.keys, chain.root, self.meta.segment_blocks
-        positions = list(map(self.first_block.__rsub__, indices))
-        frames = list(map(source.frame_sizes, positions))
-        starts = [index - index % size for index in indices]
-        slots = {start: slot_of(keys[start]) for start in set(starts)}
-        depths = [0] * len(indices) if chain.independent else indices
-        fields = zip(
-            map(keys.__getitem__, indices),
-            [keys[depth - 1] if depth else root for depth in depths],
-            depths,
-            map(slots.__getitem__, starts),
-            repeat(self.part),
-            repeat(self.meta.fingerprint.parts),
-            frames,
-            map(_BLANK_CHECKSUM.__mul__, map(len, frames)),
-            repeat(0),
-            repeat(source.codec),
-            repeat(0),
-            map(sum, frames),
+        meta, positions = self.meta, positions_of(indices, self.first_block)
+        frames, runs = list(map(source.frame_sizes, positions)), list(map(source.runs, positions))
+        items = put_items(
+            chain, indices, frames, meta.segment_blocks, self.part, meta.parts, source.codec
         )
-        items, runs = records(PutItem, fields), list(map(source.runs, positions))
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
-        return PutBatch(
-            items, runs, self._writer(indices), condition, handle, sent, not self.meta.strong
-        )
+        writer = self._writer(indices)
+        return PutBatch(items, runs, writer, condition, handle, sent, not meta.strong)
 
     def payload(
         self, source: Source, indices: Sequence[int]
@@ -135,12 +119,38 @@ class PutContext(NamedTuple):
         return pack(split_rows(source.runs(index - self.first_block)) for index in indices)
 
 
+@accelerated(PutItem)
+def put_items(  # noqa: PLR0913, PLR0917  # positional for the native function
+    chain: Chain,
+    indices: Sequence[int],
+    frames: Sequence[tuple[int, ...]],
+    segment_blocks: int,
+    part: int,
+    parts: int,
+    codec: int,
+) -> list[PutItem]:
+    """Return the items for the blocks at `indices`, with zeros for their checksums and offsets."""
+    items = []
+    for index, sizes in zip(indices, frames, strict=True):
+        depth = 0 if chain.independent else index
+        slot = slot_of(chain.keys[index - index % segment_blocks])
+        place = chain.keys[index], chain.parent(index), depth, slot, part, parts
+        checksums = bytes(CRC_BYTES * len(sizes))
+        items.append(PutItem(*place, sizes, checksums, codec=codec, size=sum(sizes)))
+    return items
+
+
 @dataclass(slots=True)
 class PutBatch:
     """The items of one bulk PUT or COMMIT, with the caller's buffers for each in `runs`.
 
     Their offsets and checksums are zeros until they are sent.
-    `sent` receives the number of bytes sent.
+
+    Attributes:
+        sent: receives the number of bytes sent.
+        pieces: the buffers of all items, in order.
+        frames: the sizes of the frames of all items, in order.
+        size: total payload bytes.
     """
 
     items: Sequence[PutItem]
@@ -150,41 +160,30 @@ class PutBatch:
     handle: int
     sent: Callable[[int], None] = field(default=lambda _: None)
     may_use_trailer: bool = True
+    pieces: list[memoryview] = field(init=False)
+    frames: list[int] = field(init=False)
+    size: int = field(init=False)
 
-    @property
-    def size(self) -> int:
-        """Total payload bytes."""
-        return sum(map(_SIZE, self.items))
-
-    @property
-    def checksum_bytes(self) -> int:
-        """The size of all checksums."""
-        return CRC_BYTES * sum(map(len, map(_FRAMES, self.items)))
-
-    @property
-    def pieces(self) -> list[memoryview]:
-        """The buffers of all items, in order."""
-        return list(itertools.chain.from_iterable(self.runs))
-
-    def new_sums(self) -> FrameSums:
-        """Return a checksummer for the payload."""
-        return FrameSums(itertools.chain.from_iterable(map(_FRAMES, self.items)))
+    def __post_init__(self) -> None:
+        self.pieces = list(_FLATTEN(self.runs))
+        self.frames = list(_FLATTEN(map(_FRAMES, self.items)))
+        self.size = sum(self.frames)
 
     def with_checksums(self) -> list[PutItem]:
         """Return the items with their checksums filled in."""
-        sums = self.new_sums()
+        sums = FrameSums(self.frames)
         sums.update(*self.pieces)
         return self._completed(sums.packed, [0] * len(self.items))
 
     def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
         """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
         offsets = list(accumulate(map(_SIZE, self.items), initial=begin))
-        sums, end = self.new_sums(), offsets.pop()
+        sums, end = FrameSums(self.frames), offsets.pop()
         sums.copy(self.pieces, (stage.array.data[begin:end],))
         return self._completed(sums.packed, offsets)
 
     def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:
         *places, frames, _, if_groups, codecs, _, sizes = zip(*self.items, strict=True)
-        each = split(checksums, map(CRC_BYTES.__mul__, map(len, frames)))
+        each = split(checksums, list(map(CRC_BYTES.__mul__, map(len, frames))))
         fields = zip(*places, frames, each, if_groups, codecs, offsets, sizes, strict=True)
         return records(PutItem, fields)

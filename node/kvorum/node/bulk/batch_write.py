@@ -157,14 +157,14 @@ class BatchWrite:
         """Abort the items whose checksums differ; return the checksums of the others."""
         indexes = list(self.spans)
         if trailer:
-            each = split(trailer, map(len, map(_CHECKSUMS, self.items)))
+            each = split(trailer, list(map(len, map(_CHECKSUMS, self.items))))
             declared = gather(list(each), indexes)
         else:
             declared = list(map(_CHECKSUMS, gather(self.items, indexes)))
         if checksums == b"".join(declared):
             return checksums
         intact = []
-        computed = split(checksums, map(len, declared))
+        computed = split(checksums, list(map(len, declared)))
         for index, expected, actual in zip(indexes, declared, computed, strict=True):
             if actual == expected:
                 intact.append(actual)

@@ -229,14 +229,21 @@ class Connection:
         if reader is not None and reader.future is None and not channel.is_receiving:
             self._run(reader, monotonic())
         self._deliveries.release_sent()
+        # The next frame comes first, because the peer may be waiting for it.
+        has_run = self._take_turn()
         if self._deliveries.undelivered and self._deliveries.release_delivered():
             self._delivery_backoff.reset()
-        if self._queue and self._may_take_turn():
-            self._run(self._queue.popleft(), monotonic())
-            if self._queue:
-                self._schedule_turn()
+        if (has_run or self._take_turn()) and self._queue:
+            self._schedule_turn()
         if self._deliveries.undelivered:
             self._await_delivery()
+
+    def _take_turn(self) -> bool:
+        """Run the next queued request if it may; return whether it did."""
+        if not self._queue or not self._may_take_turn():
+            return False
+        self._run(self._queue.popleft(), monotonic())
+        return True
 
     def _may_take_turn(self) -> bool:
         """If not, an event of the channel or a delivery poll follows."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Generator, Sequence
-from functools import partial
-from itertools import accumulate, repeat
+from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
+from kvorum.native import accelerated
 from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.jobs import Job, OutgoingFrame, Step
@@ -33,14 +33,10 @@ from kvorum.v1 import bulk
 _ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX
 _BYTES: Final = limits.BULK_REPLY_BYTES
 _GET: Final = int(bulk.Opcode.GET)
-# Twice as fast as calling the class.
-_NEW_PART: Final = partial(tuple.__new__, bulk.Part)
-_NO_SPAN: Final = PartSpan(0, 0, (), b"", 0, 0)
 _IDENTITY: Final = itemgetter(0, 1, 2)
 _SLOT: Final = itemgetter(3)
-_FRAME_RANGE: Final = itemgetter(4, 5)
 _RUN: Final = itemgetter(3, 4)
-_SPAN_SIZE: Final = itemgetter(1)
+_PART_SIZE: Final = itemgetter(4)
 _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
@@ -93,28 +89,24 @@ class BatchRead:
                 grant_id, answers = self._request(requested)
             if len(answers) > 1 and type(answers[-1]) is Cold:
                 answers.pop()
-        is_complete = set(map(type, answers)) == {PartSpan}
-        spans = answers if is_complete else [_span_or_empty(answer) for answer in answers]
-        ends = list(accumulate(map(_SPAN_SIZE, spans)))  # type: ignore[arg-type]  # all are spans
-        kept = max(bisect_right(ends, bytes_max), 1)
-        if kept < len(answers):  # larger than estimated
+        whole = whole_parts(answers, requested)
+        sizes = list(map(_PART_SIZE, whole) if whole else map(_granted_size, answers))
+        kept, granted = len(answers), sum(sizes)
+        if granted > bytes_max and kept > 1:  # larger than estimated
             self._end_read(grant_id)
+            kept = max(bisect_right(list(accumulate(sizes)), bytes_max), 1)
             return (yield from self.begin(start, kept, bytes_max))
-        requested, granted = requested[:kept], ends[-1]
         tenant = self._ns.namespace.tenant
         try:
             context.granted.check_for(tenant, granted)
-            if is_complete and set(map(_FRAME_RANGE, requested)) == {(0, 0)}:
-                parts, size = _whole_parts(spans), granted  # type: ignore[arg-type]  # as above
-            else:
-                parts = list(map(self._part, range(start, start + kept), requested, answers))
-                size = sum([part.size for part in parts])
+            parts = whole or list(map(self._part, range(start, start + kept), requested, answers))
         except BaseException:
             self._end_read(grant_id)
             raise
         if granted:
             self._ns.part_bytes = max(granted // kept, 1)
         context.begin_read(tenant, grant_id, granted)
+        size = granted if whole else sum(map(_PART_SIZE, parts))
         return GrantedParts(grant_id, granted, parts, size)
 
     def _read_ahead(self, cold_tier: ColdTier, start: int) -> None:
@@ -164,15 +156,22 @@ class BatchRead:
         return bulk.Part(int(miss))
 
 
-def _span_or_empty(answer: PartSpan | Miss | Cold) -> PartSpan:
-    return answer if type(answer) is PartSpan else _NO_SPAN
+def _granted_size(answer: PartSpan | Miss | Cold) -> int:
+    return answer.size if type(answer) is PartSpan else 0
 
 
-def _whole_parts(spans: Sequence[PartSpan]) -> list[bulk.Part]:
-    """Return the response items for whole parts, without a Python loop."""
-    offsets, sizes, frame_sizes, checksums, groups, codecs = zip(*spans, strict=True)
-    rows = zip(repeat(0), codecs, groups, offsets, sizes, frame_sizes, checksums)
-    return list(map(_NEW_PART, rows))
+@accelerated(bulk.Part, PartSpan)
+def whole_parts(
+    answers: Sequence[PartSpan | Miss | Cold], requested: Sequence[bulk.GetItem]
+) -> list[bulk.Part] | None:
+    """Return the response items if each answer is a part that was requested whole; else None."""
+    parts = []
+    for span, item in zip(answers, requested, strict=False):
+        if type(span) is not PartSpan or item.frame_begin or item.frame_end:
+            return None
+        offset, size, frame_sizes, checksums, group, codec = span
+        parts.append(bulk.Part(0, codec, group, offset, size, frame_sizes, checksums))
+    return parts
 
 
 def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose: Purpose) -> Job:

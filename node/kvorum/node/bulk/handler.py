@@ -93,8 +93,9 @@ class RequestHandler:
 
     def handle(self, header: bulk.Header, body: bytes) -> Response:
         """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
+        context = self._context
         if self.session is not None:
-            self.session.check(self._context.driver.clock.now_ms())
+            self.session.check(context.driver.clock.now_ms())
         elif header.opcode != bulk.Opcode.AUTH:
             raise UnauthenticatedError(
                 f"expected AUTH as the first frame, got opcode {header.opcode}",
@@ -107,7 +108,8 @@ class RequestHandler:
                 field="header.opcode",
                 limit=f"version {bulk.VERSION}",
             )
-        self._context.role.check(header.epoch, header.incarnation)
+        if header.epoch != context.role.epoch or header.incarnation:
+            context.role.check(header.epoch, header.incarnation)
         if header.payload_bytes and header.opcode not in _WITH_PAYLOAD:
             bulk.check_payload(header, 0)
         return serve(header, body)
@@ -201,8 +203,8 @@ class RequestHandler:
         return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
     def _lookup(self, header: bulk.Header, body: bytes) -> Response:
-        can_locate = self.views is not None
-        return lookup(self._context, self._ns(header), header, body, can_locate=can_locate)
+        ns = self.handles.get(header.handle) or self._ns(header)
+        return lookup(self._context, ns, header, body, can_locate=self.views is not None)
 
     def _get(self, header: bulk.Header, body: bytes) -> Response:
         return get(

@@ -82,7 +82,8 @@ class GrantLimit(ByteLimit):
                 limit=f"{self.tenant_limit} bytes per tenant",
                 retry_after_s=RETRY_AFTER_S,
             )
-        self.check(size)
+        if self.held + size > self.limit:
+            self.check(size)
 
     def is_tight(self, tenant: str, size: int) -> bool:
         """Whether `size` more bytes would exceed either limit."""

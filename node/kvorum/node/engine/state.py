@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
@@ -49,12 +48,6 @@ class AccessBuffer:
         """Defer an update, which must not fail."""
         self._updates.append(update)
         self.pending = True
-
-    def read(self, rows: Sequence[int]) -> None:
-        """Defer a read's access to `rows`."""
-        # Deepest first, because an access to a row covers its ancestors.
-        for row in reversed(rows):
-            self.defer(partial(self._retention.read, row))
 
     def flush(self) -> None:
         """Apply the deferred updates in order; call before advancing the clock."""

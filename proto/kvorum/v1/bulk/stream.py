@@ -67,7 +67,8 @@ class Stream(Protocol):
     ) -> int:
         """Send `pieces`. `more` announces that further bytes follow at once.
 
-        The next call must continue with exactly the unsent bytes, which may be encrypted already.
+        The next call must continue with exactly the unsent bytes, which may be encrypted or added
+        to `sums` already.
         """
 
     def receive(

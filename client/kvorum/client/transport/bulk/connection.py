@@ -82,6 +82,7 @@ class Connection:
     `InvalidArgumentError` for a protocol violation.
 
     Attributes:
+        transport_name: the transport in use, as `ClientStats` names it.
         request_id: id of the last request.
         pending_releases: leases to release with the next request or `flush`.
         node_error: the last error that left the connection usable.
@@ -106,7 +107,8 @@ class Connection:
         self.remote: RemoteArena | None = None
         self.stage: StagingArea | None = None
         self.handles: dict[tuple[str, bytes], int] = {}
-        self._is_unix, self._transport_name = endpoint.is_unix, endpoint.transport.value
+        self._is_unix = endpoint.is_unix
+        self.transport_name = _UNIX if endpoint.is_unix else endpoint.transport.value
         self._map_digest = map_digest
         self._epoch = int.from_bytes(map_digest[:8], "little")
         self._frame: RawFrame | None = None  # received, but not returned yet
@@ -137,13 +139,6 @@ class Connection:
             conn.close()
             raise
         return conn
-
-    @property
-    def transport_name(self) -> str:
-        """The transport in use, as `ClientStats` names it."""
-        if self.shared is None and self._is_unix:
-            return _UNIX
-        return self._transport_name
 
     def discard(self) -> None:
         """Close and unmap shared memory, which an error's traceback could otherwise keep alive."""
@@ -314,7 +309,13 @@ class Connection:
 
     def receive(self, request: int, opcode: int, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive and validate the next response frame of `request`, without its payload."""
-        header, body = self.receive_frame(timeouts)
+        head, body = self._frame or self.stream.receive_frame(timeouts)
+        self._frame = None
+        try:  # `receive_frame`, inlined because every request passes here
+            header = parse_header(head)
+            check_body(header, body)
+        except KvorumError as error:
+            self.fail(error)
         is_expected = header.request_id == request and header.opcode == opcode
         if is_expected and header.flags & REPLY and header.incarnation == self.incarnation:
             return header, body
@@ -515,10 +516,10 @@ class Connection:
                 )
             if not descriptors or self.endpoint.transport is not Transport.SHM:
                 return
-            if mapped is not None and mapped.incarnation == header.incarnation:
-                self.shared = mapped
-                return
-            self.shared = self._map(header, descriptors)
+            is_mapped = mapped is not None and mapped.incarnation == header.incarnation
+            self.shared = mapped if is_mapped else self._map(header, descriptors)
+            if self.shared is not None:
+                self.transport_name = Transport.SHM.value
         finally:
             _close_all(descriptors)
 

@@ -11,8 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import chain, repeat, starmap
+from itertools import chain, starmap
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
@@ -29,6 +28,7 @@ from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
 from kvorum.core.miss_reason import MissReason
+from kvorum.native import accelerated
 from kvorum.v1.bulk import (
     LAST,
     GetItem,
@@ -44,9 +44,7 @@ from kvorum.v1.bulk import (
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)
 _VIEW: Final = int(Opcode.VIEW)
-_NEW_ITEM: Final = partial(tuple.__new__, GetItem)  # skips the NamedTuple constructor
-_GROUP: Final = itemgetter(2)  # of a `GetItem`; the others are of a `Part`
-_RANGE: Final = itemgetter(3, 4)
+_RANGE: Final = itemgetter(3, 4)  # of a `Part`, like the following
 _SIZE: Final = itemgetter(4)
 _FRAME_SIZES: Final = itemgetter(5)
 _CHECKSUMS: Final = itemgetter(6)
@@ -136,11 +134,26 @@ def view_responses(
         yield parts
 
 
+@accelerated(GetItem)
 def get_items(blocks: Sequence[LocatedBlock], part: int, frames: tuple[int, int]) -> list[GetItem]:
     """Return request items for the same part of each block; `frames` is (0, 0) for all layers."""
-    _, keys, slots, groups, *_ = zip(*blocks, strict=True)
-    rows = zip(keys, repeat(part), groups, slots, repeat(frames[0]), repeat(frames[1]))
-    return list(map(_NEW_ITEM, rows))
+    return [GetItem(block.key, part, block.group, block.slot, *frames) for block in blocks]
+
+
+@accelerated()
+def uniform_parts(
+    parts: Sequence[Part], items: Sequence[GetItem], first: int, shape: tuple[int, ...] | None
+) -> bytes | None:
+    """Return the joined checksums of the parts that answer `items[first:]`.
+
+    Returns None unless all are raw, of the requested group, and have the frame sizes `shape`, or
+    without that the same ones.
+    """
+    shape = parts[0].frame_sizes if shape is None else shape
+    for part, item in zip(parts, items[first : first + len(parts)], strict=True):
+        if part.miss or part.codec or part.group != item.group or part.frame_sizes != shape:
+            return None
+    return b"".join(map(_CHECKSUMS, parts))
 
 
 class GetRequest(NamedTuple):
@@ -174,6 +187,8 @@ class _Payload:
         indices: the index in the request of each of `parts`.
         kept: those of the parts that go to the destination.
         targets: the buffers for the bytes of all parts.
+        size: the total of those bytes.
+        checksums: what `sums` must yield for them.
     """
 
     indices: Sequence[int]
@@ -181,6 +196,8 @@ class _Payload:
     kept: Collection[int]
     targets: Sequence[memoryview]
     sums: FrameSums
+    size: int
+    checksums: bytes
 
 
 class BulkGet:
@@ -287,6 +304,9 @@ class BulkGet:
         finished: set[int] = set()
 
         def move(conn: Connection, window: slice) -> bool:
+            if striped.width == 1:
+                self._get()
+                return True
             outcomes: dict[int, MissReason | bool] = {}
             part = request._replace(
                 items=request.items[window],
@@ -308,9 +328,10 @@ class BulkGet:
                     self.corrupt_items += stripe.corrupt_items
             return True
 
-        self._striped = StripedTransfer(pool, self._conn, pool.read_width, sizes, timeouts)
-        self._striped.run(move)
-        if len(finished) < len(request.items):
+        striped = StripedTransfer(pool, self._conn, pool.read_width, sizes, timeouts)
+        self._striped = striped
+        striped.run(move)
+        if striped.width > 1 and len(finished) < len(request.items):
             pairs = zip(request.positions, request.items, strict=True)
             left = {position: item for position, item in pairs if position not in finished}
             self._request = request._replace(items=list(left.values()), positions=list(left))
@@ -406,28 +427,29 @@ class BulkGet:
             present = kept
         parts = list(present.values())
         sums = FrameSums(chain.from_iterable(map(_FRAME_SIZES, parts)))
-        return _Payload(list(present), parts, kept, self._targets(present, kept), sums)
+        size, checksums = sum(map(_SIZE, parts)), b"".join(map(_CHECKSUMS, parts))
+        targets = self._targets(present, kept)
+        return _Payload(list(present), parts, kept, targets, sums, size, checksums)
 
     def _accept_alike(self, frame: Parts) -> _Payload | None:
         """Accept a frame at once if it has only the expected raw blocks, all of one shape."""
         request, parts = self._request, frame.parts
-        begin, end = frame.first, frame.first + len(parts)
-        misses, codecs, groups, _, sizes, frame_sizes, _ = zip(*parts, strict=True)
-        shape, positions = request.frame_sizes or frame_sizes[0], request.positions[begin:end]
-        if any(misses) or any(codecs) or frame_sizes.count(shape) != len(parts):
+        checksums = uniform_parts(parts, request.items, frame.first, request.frame_sizes)
+        if checksums is None:
             return None
-        if groups != tuple(map(_GROUP, request.items[begin:end])):
-            return None
-        places = range(positions[0], positions[0] + len(parts))
+        count, size = len(parts), parts[0].size
+        indices = range(frame.first, frame.first + count)
+        positions = request.positions[indices.start : indices.stop]
+        places = range(positions[0], positions[0] + count)
         is_consecutive = positions == places or list(positions) == list(places)
         if not is_consecutive or (request.claim and not all(map(request.claim, positions))):
             return None
         try:
-            targets = request.destination.place(places.start, places.stop, sizes[0])
+            targets = request.destination.place(places.start, places.stop, size)
         except KvorumError:
             return None  # each item gets its own outcome
-        indices = range(begin, end)
-        return _Payload(indices, parts, indices, targets, FrameSums(shape * len(parts)))
+        sums = FrameSums(parts[0].frame_sizes * count)
+        return _Payload(indices, parts, indices, targets, sums, size * count, checksums)
 
     def _accept(self, index: int, part: Part) -> bool:
         """Return whether an item matches the request and this request may write it."""
@@ -475,8 +497,8 @@ class BulkGet:
     def _finish(self, payload: _Payload) -> None:
         """Report the outcome of each kept item of a fully received frame."""
         done, positions, actual = self._request.done, self._request.positions, payload.sums.packed
-        self.payload_bytes += sum(map(_SIZE, payload.parts))
-        if actual == b"".join(map(_CHECKSUMS, payload.parts)):
+        self.payload_bytes += payload.size
+        if actual == payload.checksums:
             for index in payload.kept:
                 done(positions[index], True)
             return

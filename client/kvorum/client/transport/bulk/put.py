@@ -10,6 +10,7 @@ from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.store_messages import PutBatch
+from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -26,6 +27,7 @@ from kvorum.v1.bulk import (
     pack_put,
     parse_results,
 )
+from kvorum.v1.bulk.frame_sizes import CRC_BYTES
 from kvorum.v1.bulk.writes import store_bytes_of
 
 PENDING_MAX: Final = 8
@@ -72,7 +74,7 @@ def put_one(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutRe
     size, count, sums, trailer_bytes = batch.size, len(batch.items), None, 0
     if size >= TRAILER_BYTES_MIN and _allows_trailer(conn, batch):
         items, flags = batch.items, TRAILER
-        sums, trailer_bytes = batch.new_sums(), batch.checksum_bytes
+        sums, trailer_bytes = FrameSums(batch.frames), CRC_BYTES * len(batch.frames)
     else:
         items, flags = batch.with_checksums(), 0
     body = pack_put(items, batch.writer, batch.condition)
@@ -224,11 +226,11 @@ def _send_with_trailer(
     """Send a batch followed by its checksums, computed while the node receives."""
     items, send = batch.items, conn.stream.send
     body = pack_put(items, batch.writer, batch.condition)
-    size += batch.checksum_bytes
+    size += CRC_BYTES * len(batch.frames)
     frame = conn.frame(_PUT, TRAILER, batch.handle, len(items), body, timeouts.deadline, size)
     # Send the header alone: the node allocates while the kernel copies the first bytes.
     send((frame,), timeouts)
-    sums = batch.new_sums()
+    sums = FrameSums(batch.frames)
     send(batch.pieces, timeouts, sums)
     if before_end is not None:
         before_end()

@@ -39,7 +39,8 @@ def _noop() -> None:
 class BulkPut:
     """One store at one node. `sent` counts payload bytes by transport.
 
-    `is_hung` is as in `Timeouts`, and None if there is no other replica.
+    `is_hung` is as in `Timeouts`, and None if there is no other replica. A caller that may abort
+    the store from another thread sets `cancel_handle` first.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class BulkPut:
         is_hung: Callable[[], bool] | None = None,
     ) -> None:
         self.sent: dict[str, int] = {}
-        self.cancel_handle = CancelHandle()
+        self.cancel_handle: CancelHandle | None = None
         self._bulk = bulk
         self._member = member
         self._context = context
@@ -74,21 +75,18 @@ class BulkPut:
         pool = None
         if is_large_store(source, indices, self._context.first_block) and not conn.endpoint.is_unix:
             pool = self._bulk.pool(self._member)
-
-        def store(conn: Connection) -> list[PutResult]:
-            if pool is None:
-                return self._put(conn, chain, source, indices, timeouts)
-            return self._put_striped(pool, conn, chain, source, indices, timeouts)
-
+        store = partial(self._put, chain, source, indices, timeouts)
+        if pool is not None:
+            store = partial(self._put_striped, pool, chain, source, indices, timeouts)
         return run_on_connection(self._bulk, self._member, conn, store, self.cancel_handle)
 
     def _put(
         self,
-        conn: Connection,
         chain: Chain,
         source: Source,
         indices: Sequence[int],
         timeouts: Timeouts,
+        conn: Connection,
     ) -> list[PutResult]:
         meta, context = self._context.meta, self._context
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
@@ -117,16 +115,16 @@ class BulkPut:
 
     def _flight_bytes(self, conn: Connection) -> int:
         """Return how much the node lets this store reserve. All ranks store at the same time."""
-        return conn.store_bytes // self._context.meta.fingerprint.parts
+        return conn.store_bytes // self._context.meta.parts
 
     def _put_striped(
         self,
         pool: ConnectionPool,
-        conn: Connection,
         chain: Chain,
         source: Source,
         indices: Sequence[int],
         timeouts: Timeouts,
+        conn: Connection,
     ) -> list[PutResult]:
         """Store windows in parallel, and then everything from the first failure on `conn` alone.
 
@@ -141,7 +139,7 @@ class BulkPut:
 
         def move(conn: Connection, window: slice) -> bool:
             if transfer.width == 1:
-                results[window] = self._put(conn, chain, source, indices, timeouts)
+                results[window] = self._put(chain, source, indices, timeouts, conn)
             else:
                 handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
                 batch = context.batch(chain, source, indices[window], handle, sent.append)
@@ -157,7 +155,7 @@ class BulkPut:
         outcomes = list(map(_OUTCOME, results))
         if REFUSED in outcomes and transfer.width > 1:
             failed = outcomes.index(REFUSED)
-            again = self._put(conn, chain, source, indices[failed:], timeouts)
+            again = self._put(chain, source, indices[failed:], timeouts, conn)
             for at, result in enumerate(again, failed):
                 if result.outcome != StoreOutcome.ALREADY_STORED or results[at].outcome == REFUSED:
                     results[at] = result

@@ -113,8 +113,10 @@ class SocketStream:
         Returns the next frame; None if that is not complete within `wait_s` after the request.
         """
         stream, polling = self._stream, self._polling
-        slice_s = min(self._slice_s(timeouts, 0.0), wait_s)
         self.progress_at = started_at = _now()
+        slice_s = min(timeouts.deadline - started_at, timeouts.stall_s, timeouts.slice_s, wait_s)
+        if slice_s <= 0:
+            self._slice_s(timeouts, 0.0)  # raises unless the reason is `wait_s`
         poll_s = polling.span_s if polling.begin(started_at) else 0.0
         try:
             sent, frame = stream.request(pieces, sums, slice_s, poll_s)
@@ -153,13 +155,16 @@ class SocketStream:
         sums: FrameSums | None = None,
         skip: int = 0,
     ) -> None:
-        """Send all but the first `skip` bytes without copying them, and add them to `sums`."""
+        """Send all but the first `skip` bytes without copying them.
+
+        With `sums`, they are added to them, and the last ones leave with the trailer that follows.
+        """
         done, total, quiet_s = skip, byte_count(pieces), 0.0
         self.moved_bytes += max(total - skip, 0)
         while done < total:
             wait_s = self._slice_s(timeouts, quiet_s)
             try:
-                done += self._stream.send(pieces, done, sums, wait_s)
+                done += self._stream.send(pieces, done, sums, wait_s, sums is not None)
                 self.progress_at, quiet_s = _now(), 0.0
             except BlockingIOError:
                 quiet_s += wait_s
@@ -184,6 +189,7 @@ class SocketStream:
             except OSError as error:
                 self._fail(error)
             polling.record(stream.poll_outcome, _now())
+        self._fresh_until = self.progress_at + _FRESH_S
 
     def receive_frame(self, timeouts: Timeouts) -> RawFrame:
         """Receive the next frame, without its payload."""

@@ -3,6 +3,8 @@
 Reads and writes come in batches: one event and one grant cover many parts. All items of a
 batch count as used at the same time, so a batch never evicts its own blocks; it fails as full
 instead.
+
+The events and replies of every request are not frozen, which would take as long as finding a block.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class ReadBatch(NamedTuple):
     answers: list[PartSpan | Miss | Cold]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BeginReadBatch(Event[ReadBatch]):
     """Open one read of several (key, part, group) items; group 0 matches any. Counts as access.
 
@@ -112,7 +114,7 @@ class WriteBatch(NamedTuple):
     answers: list[WriteSpan | WriteReply | KvorumError]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BeginWriteBatch(Event[WriteBatch]):
     """Reserve memory for parts under one grant.
 
@@ -130,7 +132,7 @@ class BeginWriteBatch(Event[WriteBatch]):
     may_wait: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CommitWriteBatch(Event["list[WriteReply | KvorumError]"]):
     """Commit the items at `positions`, whose bytes are verified. One answer per position.
 
@@ -176,7 +178,7 @@ class SetQuota(Event[None]):
     quota_bytes: int
 
 
-@dataclass(slots=True)  # freezing it would take as long as finding a block
+@dataclass(slots=True)
 class LookupReply:
     """Length of the present prefix, and the state of each block.
 
@@ -192,7 +194,7 @@ class LookupReply:
     states: bytes = field(default=b"", compare=False, repr=False)
 
 
-@dataclass(slots=True)  # likewise
+@dataclass(slots=True)
 class Lookup(Event[LookupReply]):
     """Look up a prompt's blocks; `owned[i]` is whether this shard owns the segment of block i.
 
@@ -215,7 +217,7 @@ class Lookup(Event[LookupReply]):
     shard: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class EndRead(Event[None]):
     """Release a read grant."""
 

@@ -119,11 +119,11 @@ class SegmentLinks:
 
     def _ends(self, namespace: Namespace, segments: Sequence[Sequence[bytes]]) -> list[int]:
         """Return the last reachable block of each segment that has one."""
-        found = []
+        rows, found = namespace.rows, []
         for keys in segments:
-            for row in map(namespace.rows.get, reversed(keys)):
-                if row is not None and self._rows.flags[row] & REACHABLE:
-                    found.append(row)
+            for key in filter(rows.__contains__, reversed(keys)):
+                if self._rows.flags[rows[key]] & REACHABLE:
+                    found.append(rows[key])
                     break
         return found
 

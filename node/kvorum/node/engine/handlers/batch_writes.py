@@ -51,7 +51,7 @@ class _Columns(NamedTuple):
 
     def at(self, positions: Sequence[int]) -> _Columns:
         """Return the columns of some items."""
-        if list(positions) == list(range(len(self.keys))):
+        if positions == list(range(len(self.keys))):
             return self
         columns: list[Any] = [tuple(map(column.__getitem__, positions)) for column in self]
         return _Columns(*columns)
@@ -254,7 +254,7 @@ class BatchWriteHandler:
             runs = list(map(batch.runs.__getitem__, positions))
         else:
             runs = [self._writes.run_of(batch.singles[position]) for position in positions]
-        sizes = map(len, map(self._parts.checksums, runs))
+        sizes = list(map(len, map(self._parts.checksums, runs)))
         self._parts.set_checksums_many(runs, split(checksums, sizes))
 
     def _commit_direct(
@@ -271,8 +271,8 @@ class BatchWriteHandler:
             return None
         runs = list(map(batch.runs.pop, positions))
         if trailer:
-            checksums = split(trailer, map(len, checksums))
-            self._parts.set_checksums_many(runs, checksums)
+            checksums = split(trailer, list(map(len, checksums)))
+            self._access_buffer.defer(partial(self._parts.set_checksums_many, runs, checksums))
         groups = groups_of(keys, event.writer, frames, checksums)
         first_clock = self._clock.tick_many(count)
         clocks, stored_ms = range(first_clock, first_clock + count), (self._clock.now_ms,) * count

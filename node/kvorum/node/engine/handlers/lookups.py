@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from itertools import compress
+from operator import or_
 from typing import Any, Final, cast
 
 import numpy as np
@@ -13,6 +14,7 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.block_states import STATE, count_present, pack_missing
 from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
+from kvorum.core.columns import gather
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
@@ -293,19 +295,11 @@ class LookupHandler:
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
         """Return the locations of single-part blocks, or () if any is cold."""
         table, parts = self._rows, self._parts
-        if namespace.parts > 1:
+        if namespace.parts > 1 or reduce(or_, gather(table.flags, rows), 0) & COLD:
             return ()
-        if len(rows) >= _VECTORIZE_MIN:
-            many = np.array(rows)
-            if (table.all_flags[many] & COLD).any():
-                return ()
-            return tuple(parts.spans(table.all_run[many], table.all_group[many].tolist()))
-        spans = []
-        for row in rows:
-            if table.flags[row] & COLD:
-                return ()
-            spans.append(parts.span(table.run[row], table.group[row]))
-        return tuple(spans)
+        if len(rows) == 1:
+            return (parts.span(table.run[rows[0]], table.group[rows[0]]),)
+        return tuple(parts.spans(gather(table.run, rows), gather(table.group, rows)))
 
     def _count_reads(self, rows: list[int]) -> None:
         """Count a read of each row: clients read located blocks without another request."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from functools import partial, reduce
+from operator import or_
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,6 +35,7 @@ from kvorum.node.engine.tiers.read_buffers import Buffer
 
 # From this many rows on, NumPy is faster than a loop.
 _VECTORIZE_MIN: Final = 12
+_ONE: Final = np.uint32(1)  # `ufunc.at` is much slower if it must convert
 _SCAN_MAX: Final = 4_096
 _HELD_MAX: Final = 64
 
@@ -71,29 +74,30 @@ class ReadHandler:
 
     def begin_batch(self, event: BeginReadBatch) -> ReadBatch:
         """Open a read of several parts under one grant."""
+        items = event.items
+        if len(items) == 1 and (
+            one := self.read_one(event.namespace, event.fingerprint_digest, items[0])
+        ):
+            return ReadBatch(one[0], [one[1]])
         namespace = self._namespaces.get(event.namespace)
         self._check_open()
-        items = event.items
-        if len(items) == 1:
-            one = self.read_one(event.namespace, event.fingerprint_digest, items[0])
-            return ReadBatch(one[0], [one[1]]) if one else self._begin_mixed(namespace, event)
         is_plain = namespace.parts == 1 and not namespace.has_ttl and len(items) >= _VECTORIZE_MIN
         if not is_plain or namespace.digest != event.fingerprint_digest:
             return self._begin_mixed(namespace, event)
         keys, numbers, groups = zip(*items, strict=True)
-        rows = list(map(namespace.rows.get, keys))
+        rows: list[Any] = list(map(namespace.rows.get, keys))
         if None in rows or any(numbers):
             return self._begin_mixed(namespace, event)
-        many = np.array(rows)
-        stored: list[int] = self._rows.all_group[many].tolist()
+        table = self._rows
+        stored = gather(table.group, rows)
         is_wrong = groups != tuple(stored) and any(map(_group_differs, groups, stored))
-        if is_wrong or (self._rows.all_flags[many] & COLD).any():
+        if is_wrong or reduce(or_, gather(table.flags, rows)) & COLD:
             return self._begin_mixed(namespace, event)
-        runs = self._rows.all_run[many]
+        runs = gather(table.run, rows)
         answers: list[PartSpan | Miss | Cold] = [*self._parts.spans(runs, stored)]
-        self._read_many(many)
+        self._read_many(np.array(rows))
         grant_id = next(self._grant_ids)
-        grant = self._grants[grant_id] = _Grant(many.tolist(), runs.tolist(), len(items))
+        grant = self._grants[grant_id] = _Grant(rows, runs, len(items))
         if self._unread.rows:
             self._unread.remove(grant.rows)
         return ReadBatch(grant_id, answers)
@@ -120,7 +124,7 @@ class ReadHandler:
         self._grants[grant_id] = _Grant([row], [run], 1)
         if self._unread.rows:
             self._unread.remove((row,))
-        self._access_buffer.read((row,))
+        self._access_buffer.defer(partial(self._retention.read, row))
         return grant_id, self._parts.span(run, stored)
 
     def end(self, event: EndRead) -> None:
@@ -289,9 +293,9 @@ class ReadHandler:
         return self._buffers.find(self._store.copies.handle(row))
 
     def _read_many(self, rows: NDArray[np.int64]) -> None:
-        readers = self._rows.all_readers
-        np.add.at(readers, rows, 1)
-        self._retention.use_many(rows, is_end=True, is_read=True)
+        np.add.at(self._rows.all_readers, rows, _ONE)
+        use = partial(self._retention.use_many, rows, is_end=True, is_read=True)
+        self._access_buffer.defer(use)
 
     def _end_many(self, grant: _Grant) -> None:
         table = self._rows
@@ -302,7 +306,7 @@ class ReadHandler:
             for row, run in zip(grant.rows, grant.runs, strict=True):
                 self._store.end_read(row, run)
             return
-        np.subtract.at(table.all_readers, rows, 1)
+        np.subtract.at(table.all_readers, rows, _ONE)
         idle = (table.all_readers[rows] == 0) & (table.all_hot[rows] == 0)
         idle &= table.all_flags[rows] & (CANDIDATE | PARKED) == 0
         for row in rows[idle].tolist():

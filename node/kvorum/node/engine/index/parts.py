@@ -9,15 +9,12 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
 from kvorum.core.checksum import crc32c
-from kvorum.core.columns import fill, gather, scatter
+from kvorum.core.columns import fill, gather, records, scatter
 from kvorum.native import accelerated
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW
@@ -31,7 +28,7 @@ _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
 _CRC_BYTES: Final = 4
-_NEW_SPAN: Final = partial(tuple.__new__, PartSpan)  # twice as fast as `PartSpan(...)`
+_CRC: Final = struct.Struct("<I")
 
 
 class Shape(NamedTuple):
@@ -243,29 +240,20 @@ class PartTable:
             runs.codec[run],
         )
 
-    def spans(self, numbers: NDArray[np.int64], groups: Iterable[int]) -> list[PartSpan]:
-        """Vectorised `span`."""
+    def spans(self, numbers: Sequence[int], groups: Iterable[int]) -> list[PartSpan]:
+        """`span` for many runs."""
         runs = self.runs
-        chosen: list[int] = numbers.tolist()
-        offsets = runs.all_start[numbers].astype(np.int64) * GRANULE_BYTES
-        packed_crcs = runs.all_crc[numbers].tobytes()
-        shapes: list[int] = runs.all_shape[numbers].tolist()
-        frames = list(map(self.shapes.sizes.__getitem__, shapes))
+        shapes = gather(runs.shape, numbers)
+        frames = gather(self.shapes.sizes, shapes)
         if NO_SHAPE in shapes:
-            frames = list(map(self.frame_sizes, chosen))
-        crcs = [packed_crcs[at : at + 4] for at in range(0, len(packed_crcs), 4)]
-        if runs.crcs:
-            crcs = list(map(self.checksums, chosen))
-        columns = zip(
-            offsets.tolist(),
-            runs.all_length[numbers].tolist(),
-            frames,
-            crcs,
-            groups,
-            runs.all_codec[numbers].tolist(),
-            strict=True,
-        )
-        return list(map(_NEW_SPAN, columns))
+            frames = list(map(self.frame_sizes, numbers))
+        if runs.crcs.keys().isdisjoint(numbers):
+            crcs = list(map(_CRC.pack, gather(runs.crc, numbers)))
+        else:
+            crcs = list(map(self.checksums, numbers))
+        offsets = [start * GRANULE_BYTES for start in gather(runs.start, numbers)]
+        lengths, codecs = gather(runs.length, numbers), gather(runs.codec, numbers)
+        return records(PartSpan, zip(offsets, lengths, frames, crcs, groups, codecs, strict=True))
 
     def digest(self, first: int) -> int:
         """Return the CRC-32C of all packed frame checksums, as originally written."""

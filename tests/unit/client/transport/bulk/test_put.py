@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import struct
+from dataclasses import replace
 
 import pytest
 
@@ -169,8 +170,9 @@ def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
     sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
     large = batch(*[bytes(data)] * count)
     shape = {"parts": parts, "frame_sizes": (1_500_000, 1_000_000), "frame_crc32c": bytes(8)}
-    large.items = [item._replace(**shape) for item in large.items]
-    large.runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]] * count
+    items = [item._replace(**shape) for item in large.items]
+    runs = [[data[:7], data[7:2_000_000], data[2_000_000:]]] * count
+    large = replace(large, items=items, runs=runs)
 
     def script(peer: Peer) -> None:
         got.append(peer.take())

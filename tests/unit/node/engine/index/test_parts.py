@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import tracemalloc
 
-import numpy as np
 import pytest
 
 from kvorum.core.checksum import crc32c
@@ -145,7 +144,7 @@ def test_reused_run_keeps_no_metadata_of_the_previous_part() -> None:
         else:
             parts.describe(run, frames, packed(checksums), 0)
         assert parts.extent(run) == Extent(0, frames, checksums, 0)
-        [span] = parts.spans(np.array([run]), [1])
+        [span] = parts.spans([run], [1])
         assert (span.frame_sizes, span.frame_crc32c) == (frames, packed(checksums))
         away = parts.offload(parts.join([run], owner=1))
         parts.free(run)
