@@ -147,16 +147,19 @@ class _Queue:
     Attributes:
         entries: a heap that may contain stale entries.
         threshold: the largest sampled entry; later rows join only if they sort before it.
+        ranked_ms: the time of all entries' indexes. They fall with age, so a row that was ranked
+            later would overtake older ones.
         until_request: the queue is stale from this request on,
         until_ms: but not before this time.
         cursor: where the next sample starts.
     """
 
-    __slots__ = ("cursor", "entries", "threshold", "until_ms", "until_request")
+    __slots__ = ("cursor", "entries", "ranked_ms", "threshold", "until_ms", "until_request")
 
     def __init__(self) -> None:
         self.entries: list[_Entry] = []
         self.threshold = _BEFORE_ALL
+        self.ranked_ms = 0
         self.until_request = 0
         self.until_ms = 0
         self.cursor = 0
@@ -203,7 +206,7 @@ class CandidatePool:
         self._at += array("i", [NO_ROW]) * more
         self._first.frombytes(bytes(more * self._first.itemsize))
 
-    def add(self, row: int, state: int, now_ms: int) -> None:
+    def add(self, row: int, state: int) -> None:
         """Add a candidate, and queue it if it sorts before a queued row."""
         ns_id, used_ms = self._ns_id[row], self._used_ms[row]
         if ns_id not in self._rows:
@@ -212,11 +215,10 @@ class CandidatePool:
         self._at[row] = len(rows)
         rows.append(row)
         first = self._first[row] = state * AGES
-        place = self._indices[first + bisect_right(FINE_AFTER, now_ms - used_ms)], used_ms, row
-        if place < self._all.threshold:
-            self._all.join(place)
-        if ns_id in self._queues and place < self._queues[ns_id].threshold:
-            self._queues[ns_id].join(place)
+        for queue in (self._all, self._queues[ns_id]) if ns_id in self._queues else (self._all,):
+            age = bisect_right(FINE_AFTER, queue.ranked_ms - used_ms)
+            if (place := (self._indices[first + age], used_ms, row)) < queue.threshold:
+                queue.join(place)
 
     def remove(self, row: int) -> None:
         """Remove a candidate."""
@@ -274,7 +276,7 @@ class CandidatePool:
         is_few = len(rows) <= _FEW
         places = self._entries(rows, now_ms) if is_few else self._lowest_entries(rows, now_ms)
         places.sort()
-        queue.entries, queue.threshold = places, places[-1]
+        queue.entries, queue.threshold, queue.ranked_ms = places, places[-1], now_ms
         queue.until_request = self._usage.now + 1 + (len(rows) >> _STALE_SHIFT)
         queue.until_ms = now_ms + ((now_ms - places[0][1]) >> _OLDER_SHIFT)
 
@@ -469,7 +471,7 @@ class LearnedPolicy:
             self._abandoned[row], usage.uses[row], self._pace[row], self._depth[row]
         )
         self._sampler.enter(self._key[row], state, usage.used_ms[row], usage.now_ms)
-        self._pool.add(row, state, usage.now_ms)
+        self._pool.add(row, state)
 
     def _abandon(self, row: int) -> None:
         if self._abandoned[row]:

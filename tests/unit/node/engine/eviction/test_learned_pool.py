@@ -24,7 +24,7 @@ def filled(
     made.grow(ROWS)
     for row, then_ms in enumerate(used_ms):
         usage.store(then_ms, 1, NO_ROW, [row])
-        made.add(row, row % (len(worths) // AGES), 0)
+        made.add(row, row % (len(worths) // AGES))
     return made
 
 
@@ -49,7 +49,7 @@ def test_row_reused_by_another_namespace_is_not_a_victim_for_the_old_one() -> No
     assert first is not None
     rows.remove(first)
     rows._ns_id[first] = 2  # dropped, and stored by the other one in the same millisecond
-    rows.add(first, 0, 0)
+    rows.add(first, 0)
     chosen = rows.lowest(1, 0)
     assert chosen is not None
     assert chosen != first
@@ -69,7 +69,7 @@ def test_the_queue_is_bounded_even_if_every_row_is_worth_less_than_the_one_befor
     for step in range(2 * learned._WINDOW_MAX):
         rows.remove(0)
         rows._used_ms[0] = -step
-        rows.add(0, 0, 0)
+        rows.add(0, 0)
     assert len(rows._all.entries) <= learned._WINDOW_MAX
 
 
@@ -94,7 +94,7 @@ def test_rows_added_after_the_queue_was_built_are_evicted_in_order(ns_id: int | 
         rows.remove(row)
     assert rows.lowest(ns_id, 0) == 1
     for row in late:
-        rows.add(row, 0, 0)
+        rows.add(row, 0)
     assert drain(rows, ns_id) == list(range(ROWS))
 
 
