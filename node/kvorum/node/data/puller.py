@@ -42,6 +42,7 @@ _ARENA_SHARES: Final = 4
 _WINDOWS_MIN: Final = 2
 """A share is reserved in at least so many windows, and exceeded by less than one."""
 _SIZE: Final = attrgetter("size")
+_PARENT: Final = attrgetter("parent")
 _MISSES: Final = {bytes((miss,)): miss for miss in Miss}
 
 
@@ -119,10 +120,11 @@ class ReplicaPuller:
         """Reserve memory for the new blocks of a window, and add the others to `results`."""
         blocks = all_blocks[window]
         parts = [(block.key, size) for block in blocks for size in map(sum, block.frame_sizes)]
+        namespace, parents = blocks[-1].namespace, list(map(_PARENT, blocks))
         freed: int | None = 0
         while freed is not None:
             await asyncio.sleep(0)  # evictions take time
-            freed = self._driver.apply(EvictAhead(blocks[-1].namespace, parts, freed))
+            freed = self._driver.apply(EvictAhead(namespace, parts, freed, parents=parents))
         targets = []
         for position, reply in enumerate(self._driver.apply(BeginReplicas(blocks)), window.start):
             if isinstance(reply, ReplicaGrant):

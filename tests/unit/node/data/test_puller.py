@@ -52,9 +52,9 @@ class Link:
         self.queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)
         self.random = random.Random(1)
 
-    async def store(self, size, key=None):
+    async def store(self, size, key=None, **fields):
         data = self.random.randbytes(size)
-        one = item(data, size // 2, size - size // 2, key=key)
+        one = item(data, size // 2, size - size // 2, key=key, **fields)
         await self.rig.call(self.client.put, one, payload=data, condition=bulk.OVERWRITE)
         return one, data
 
@@ -146,6 +146,15 @@ async def test_a_batch_larger_than_the_arena_is_stored_in_rounds():
         await link.receive(await link.encode())
         assert link.stream.pop_rejected() == []
         assert link.copy_of(blocks[-1][0]) == blocks[-1][1]
+
+
+async def test_a_large_block_does_not_evict_its_parent_although_that_is_the_oldest():
+    async with linked(16 * MIB) as link:
+        (parent, parent_data), *_ = [await link.store(MIB) for _ in range(16)]
+        await link.receive(await link.encode())
+        child, data = await link.store(6 * MIB, parent=parent.key, index=1, slot=parent.slot)
+        await link.receive(await link.encode())
+        assert (link.copy_of(parent) == parent_data, link.copy_of(child) == data) == (True, True)
 
 
 async def test_a_block_deleted_before_the_pull_is_skipped_and_a_replaced_one_is_rejected():

@@ -91,13 +91,15 @@ class EvictAhead(Event["int | None"]):
 
     The driver repeats this event and yields in between. `parts` holds the key and size of each
     part; `freed_bytes` is the previous reply, 0 at first. Reply: bytes evicted or moved so far, or
-    None if the write should proceed. `may_wait` is as in `BeginWriteBatch`.
+    None if the write should proceed. `may_wait` is as in `BeginWriteBatch`. `parents` are the keys
+    of the blocks that the write extends, which are not evicted.
     """
 
     namespace: NamespaceId
     parts: Sequence[tuple[bytes, int]]
     freed_bytes: int = 0
     may_wait: bool = False
+    parents: Sequence[bytes] = ()
 
 
 class WriteSpan(NamedTuple):

@@ -155,7 +155,7 @@ class BatchWriteHandler:
         sizes = [size for key, size in event.parts if key not in namespace.rows]
         if not sizes or self._parts.allocator.fits(sum(map(granule_bytes, sizes))):
             return None
-        held = self._hold(namespace, event.parts[-1][0], ())
+        held = self._hold(namespace, event.parts[-1][0], event.parents)
         if event.may_wait:
             held += self._hold_unwritten(namespace, event.parts[-1][0])
         try:

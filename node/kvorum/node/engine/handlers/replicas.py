@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice
-from operator import attrgetter, itemgetter
+from itertools import islice
+from operator import attrgetter
 from typing import Any, Final
 
 import numpy as np
 
+from kvorum.core.columns import scatter
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     AbortReplica,
@@ -91,14 +92,13 @@ class ReplicaHandler:
 
     def begin_many(self, event: BeginReplicas) -> list[ReplicaGrant | Outcome | KvorumError]:
         """`begin` for several blocks."""
-        answers: list[Any] = []
-        admitted = zip(map(self._admit, event.blocks), event.blocks, strict=True)
-        for answer, pairs in groupby(list(admitted), itemgetter(0)):
-            blocks = list(map(itemgetter(1), pairs))
-            if isinstance(answer, Namespace):
-                answers += self._grant(answer, blocks)
-            else:
-                answers += [answer] * len(blocks)
+        answers: list[Any] = list(map(self._admit, event.blocks))
+        # A namespace's blocks are granted together, so that none evicts the parent of another.
+        for namespace in dict.fromkeys(answers):
+            if isinstance(namespace, Namespace):
+                wanted = [at for at, answer in enumerate(answers) if answer is namespace]
+                blocks = list(map(event.blocks.__getitem__, wanted))
+                scatter(answers, wanted, self._grant(namespace, blocks))
         return answers
 
     def _admit(self, block: ReplicaBlock) -> Namespace | Outcome | KvorumError:

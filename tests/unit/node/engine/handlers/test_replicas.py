@@ -37,7 +37,7 @@ from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot, words
-from tests.unit.node.engine.steps import WriteGrant, define, put, write_answers
+from tests.unit.node.engine.steps import WriteGrant, define, lookup, put, write_answers
 
 SPACE = NamespaceId("t", "chat")
 NODES = 3
@@ -258,3 +258,16 @@ def test_a_batch_of_replicas_equals_the_same_blocks_one_by_one(case: str) -> Non
         stored = engine.handle(DescribeReplicas([(SPACE, block.key) for block in blocks]), 3)[0]
         results.append((list(map(type, answers)), outcomes, stored, engine.status()))
     assert results[0] == results[1]
+
+
+def test_a_batch_of_replicas_does_not_evict_the_parent_of_a_later_block() -> None:
+    """Method: the parent is the next victim, and in the batch it separates two new blocks."""
+    engine = Engine(EngineSettings(capacity_bytes=4 * PAGE, eviction="radix-lru"))
+    define(engine, "chat")
+    for word in "awxy":
+        put(engine, "chat", word, now_ms=1)
+    answers, _ = engine.handle(BeginReplicas(replicas_of("c", "ab")), 2)
+    assert answers[1] is Outcome.ALREADY_STORED
+    engine.handle(CommitReplicas([answers[0].id, answers[2].id]), 2)
+    check_invariants(engine)
+    assert lookup(engine, "chat", "ab", 2).present == 2
