@@ -57,6 +57,9 @@ from kvorum.core.errors import (
 
 log = logging.getLogger(__name__)
 
+_BROADCAST_ENTRIES_MIN: Final = 4
+"""A commit of this many entries is announced at once. Followers would otherwise learn of it with
+the next entries, and apply it while the leader waits for their acknowledgement."""
 _NEXT_INDEX_MIN: Final = 2
 """Lowest index ever sent: every log starts with the same entry 1."""
 
@@ -275,6 +278,7 @@ class Raft(SyncObj):
         """Make all possible progress: append, commit, apply, serve reads, flush and replicate."""
         self._elect_sole_voter()
         self.proposals.append_queued()
+        commit_index = self.commit_index
         if self.is_leader:
             self._advance_commit()
         self.proposals.apply_committed()
@@ -285,6 +289,8 @@ class Raft(SyncObj):
         self.wal.flush()
         if self.is_leader:
             self._replicate(heartbeat=False)
+        if self.commit_index - commit_index >= _BROADCAST_ENTRIES_MIN:
+            self.broadcast_commit()
         self._advance_transfer()
         self._announce_leader()
 

@@ -170,7 +170,7 @@ def header_of(command: bytes) -> Header:
         )
     if len(command) < HEADER_BYTES:
         raise MalformedError(f"invalid command size {len(command)}")
-    header = Header._make(_HEADER.unpack_from(command))
+    header = tuple.__new__(Header, _HEADER.unpack_from(command))  # faster than `_make`
     if header.kind not in KINDS:
         raise UnknownCommandError(
             f"unknown command kind {header.kind}",

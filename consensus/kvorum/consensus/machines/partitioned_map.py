@@ -43,15 +43,17 @@ class PartitionedMap(Generic[V]):
         """Return a value, or None."""
         return self._parts[self._partition_of(key)].get(key)
 
-    def put(self, key: bytes, value: V) -> None:
-        """Set a value."""
+    def put(self, key: bytes, value: V) -> V | None:
+        """Set a value, and return the previous one."""
         number = self._partition_of(key)
         part = self._parts[number]
         if self._unread[number]:
             self._copy(number, part)
-        if key not in part:
+        previous = part.get(key)
+        if previous is None:
             self._count += 1
         part[key] = value
+        return previous
 
     def remove(self, key: bytes) -> None:
         """Remove a value if it exists."""

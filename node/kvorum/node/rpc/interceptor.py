@@ -318,10 +318,9 @@ def behavior_of(handler: Handler) -> _Serve:
 
 
 def _kind(handler: Handler) -> str:
-    return "_".join(
-        "stream" if streaming else "unary"
-        for streaming in (handler.request_streaming, handler.response_streaming)
-    )
+    if handler.request_streaming:
+        return "stream_stream" if handler.response_streaming else "stream_unary"
+    return "unary_stream" if handler.response_streaming else "unary_unary"
 
 
 def _operation(method: str) -> str:

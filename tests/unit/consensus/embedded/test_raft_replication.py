@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvorum.consensus.embedded.pysyncobj_loader import NO_OP
 from kvorum.consensus.embedded.transport.messages import (
     AppendEntries,
@@ -268,11 +270,13 @@ def test_follower_that_acknowledges_unsent_entries_is_disconnected() -> None:
     assert rig.replica.raft.commit_index == 1
 
 
+SLOW_TIMERS = {
+    "heartbeat_s": 1.0, "election_min_s": 4.0, "election_max_s": 8.0, "quorum_silence_s": 6.0,
+}  # fmt: skip
+
+
 def test_broadcast_commit_updates_followers_immediately() -> None:
-    slow_timers: dict[str, object] = {
-        "heartbeat_s": 1.0, "election_min_s": 4.0, "election_max_s": 8.0, "quorum_silence_s": 6.0,
-    }  # fmt: skip
-    world = World(settings=slow_timers)
+    world = World(settings=SLOW_TIMERS)
     world.boot()
     world.connect_all()
     leader = world.leader(60.0)
@@ -296,3 +300,21 @@ def test_broadcast_commit_updates_followers_immediately() -> None:
         world.replicas[leader].raft.broadcast_commit()  # followers are up to date
         assert len(world.sent) == sent
     assert lagged
+
+
+@pytest.mark.parametrize(("count", "is_announced"), [(1, False), (8, True)])
+def test_only_a_large_commit_is_announced_before_the_next_heartbeat(count, is_announced) -> None:
+    world = World(settings=SLOW_TIMERS)
+    world.boot()
+    world.connect_all()
+    leader = world.leader(60.0)
+    world.write(leader, "a=1")
+    in_step = []
+    for _ in range(3):  # a heartbeat may fall into one of them
+        outcomes = [world.propose(leader, f"b={number}") for number in range(count)]
+        while not all(outcomes):
+            world.run(0.01)
+        world.run(0.05)
+        applied = {replica.raft.applied_index for replica in world.replicas.values()}
+        in_step.append(len(applied) == 1)
+    assert all(in_step) == is_announced

@@ -16,7 +16,6 @@ from kvorum.consensus.machines.shard.named_values import (
     INLINE_BYTES_MAX,
     NAME_BYTES_MAX,
     NAMED_SIZE_MAX,
-    REFERENCE_BYTES,
     Reference,
 )
 from kvorum.core import limits
@@ -27,8 +26,8 @@ _COMMIT: Final = struct.Struct("<I64sBQ32sQHHHIQ16s")
 _DELETE: Final = struct.Struct("<I64sHBQ")
 _CONFIRM: Final = struct.Struct("<I64sQHH")
 _ITEM_RESULT: Final = struct.Struct("<BQH")
-_NAMED_HEAD: Final = struct.Struct("<QIIH")  # epoch, namespace, generation, slot
-_NAMED_OPTIONS: Final = struct.Struct("<BQQ")  # condition, if_version, ttl_ms
+_NAMED_HEAD: Final = struct.Struct("<QIIHH")  # epoch, namespace, generation, slot, name bytes
+_NAMED_OPTIONS: Final = struct.Struct("<BQQBI")  # condition, if_version, ttl_ms, flag, data bytes
 _TTL_MS_MAX: Final = 2**62
 SLOT_BITS_BYTES: Final = limits.SLOTS // 8
 
@@ -113,21 +112,31 @@ class NamedPut(NamedTuple):
                 field="value",
                 limit=f"{INLINE_BYTES_MAX} bytes",
             )
-        head = _NAMED_HEAD.pack(self.epoch, self.namespace, self.generation, self.slot)
-        options = _NAMED_OPTIONS.pack(self.condition, self.if_version, self.ttl_ms)
-        return head + Writer().text(self.name).raw(options).u8(is_reference).data(data).finish()
+        name = self.name.encode()
+        head = _NAMED_HEAD.pack(self.epoch, self.namespace, self.generation, self.slot, len(name))
+        options = self.condition, self.if_version, self.ttl_ms, is_reference, len(data)
+        return b"".join((head, name, _NAMED_OPTIONS.pack(*options), data))
 
     @classmethod
     def decode(cls, body: bytes) -> NamedPut:
         """Decode the body of a `PUT_NAMED`."""
-        reader = Reader(body)
-        epoch, namespace, generation, slot = reader.fields(_NAMED_HEAD)
-        name = reader.text(NAME_BYTES_MAX)
-        condition, if_version, ttl_ms = reader.fields(_NAMED_OPTIONS)
+        # Every replica decodes every write, so this does without a `Reader`.
+        try:
+            epoch, namespace, generation, slot, name_bytes = _NAMED_HEAD.unpack_from(body)
+            name_end = _NAMED_HEAD.size + name_bytes
+            name = body[_NAMED_HEAD.size : name_end].decode()
+            options = _NAMED_OPTIONS.unpack_from(body, name_end)
+        except (struct.error, UnicodeDecodeError) as error:
+            raise MalformedError(f"invalid named value: {error}") from error
+        condition, if_version, ttl_ms, is_reference, data_bytes = options
+        raw = body[name_end + _NAMED_OPTIONS.size :]
+        if not 1 <= name_bytes <= NAME_BYTES_MAX:
+            raise MalformedError(f"invalid name length {name_bytes}")
+        if is_reference > 1:
+            raise MalformedError(f"invalid flag {is_reference}")
+        if len(raw) != data_bytes or data_bytes > INLINE_BYTES_MAX:
+            raise MalformedError(f"invalid value length {data_bytes}: {len(raw)} bytes follow")
         slot, condition = _slot(slot), _condition(condition)
-        is_reference = reader.flag()
-        raw = reader.data(REFERENCE_BYTES if is_reference else INLINE_BYTES_MAX)
-        reader.end()
         data: bytes | Reference = Reference.decode(raw) if is_reference else raw
         if isinstance(data, Reference) and data.size_bytes > NAMED_SIZE_MAX:
             raise MalformedError(f"value is too large: {data.size_bytes} bytes")

@@ -372,12 +372,12 @@ class ShardMachine(Machine):
         ):
             return Result(Outcome.FORBIDDEN)
         key = named_key(put.namespace, put.name)
-        present = self.named.find(key, self.clock_ms)
-        version = present.version if present is not None else 0
-        if (put.condition == Condition.IF_ABSENT and version) or (
-            put.condition == Condition.IF_VERSION and version != put.if_version
-        ):
-            return _versioned(Outcome.CONDITION, version)
+        if put.condition != Condition.OVERWRITE:
+            present = self.named.find(key, self.clock_ms)
+            version = present.version if present is not None else 0
+            expected = put.if_version if put.condition == Condition.IF_VERSION else 0
+            if version != expected:
+                return _versioned(Outcome.CONDITION, version)
         is_reference = isinstance(put.data, Reference)
         data = put.data.encode() if isinstance(put.data, Reference) else put.data
         expires_ms = self.clock_ms + put.ttl_ms if put.ttl_ms else 0
@@ -388,8 +388,8 @@ class ShardMachine(Machine):
         if not self.named.has_room_for(key, value):
             return Result(Outcome.CAPACITY)
         self.next_revision()
-        self.named.put(key, value)
-        self.feed.add(Change(self.revision, NAMED, key, value.encode()))
+        record = self.named.put(key, value)
+        self.feed.add(Change(self.revision, NAMED, key, record))
         return _versioned(Outcome.OK, value.version)
 
     def _delete_named(self, _header: Header, body: bytes) -> Result:
@@ -521,4 +521,4 @@ class ShardMachine(Machine):
 
 
 def _versioned(outcome: Outcome, version: int) -> Result:
-    return Result(outcome, Writer().u64(version).finish())
+    return Result(outcome, version.to_bytes(8, "little"))

@@ -26,6 +26,7 @@ NAMED_SIZE_MAX: Final = 64 << 20
 
 _RECORD: Final = struct.Struct("<QQQIHB")
 _SLOT: Final = slice(28, 30)  # within a record
+_NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 _LENGTHS: Final = struct.Struct("<HI")
 _REFERENCE: Final = struct.Struct("<16s32sQH")
 REFERENCE_BYTES: Final = _REFERENCE.size
@@ -94,7 +95,7 @@ NAMED_RECORD_BYTES: Final = _RECORD.size
 
 def named_of(record: bytes) -> NamedValue:
     """Decode a record."""
-    return NamedValue._make((*_RECORD.unpack_from(record), record[_RECORD.size :]))
+    return _NEW(NamedValue, (*_RECORD.unpack_from(record), record[_RECORD.size :]))
 
 
 def named_key(namespace: int, name: str) -> bytes:
@@ -155,16 +156,16 @@ class NamedValues:
 
     def has_room_for(self, key: bytes, value: NamedValue) -> bool:
         """Whether the table can store `value` under `key`."""
-        old = self._records.get(key)
         grown = self._bytes + len(key) + _RECORD.size + len(value.data)
-        if old is not None:
-            return grown - len(key) - len(old) <= NAMED_BYTES_MAX
-        return len(self._records) < NAMED_MAX and grown <= NAMED_BYTES_MAX
-
-    def put(self, key: bytes, value: NamedValue) -> None:
-        """Store a value."""
+        if grown <= NAMED_BYTES_MAX and len(self._records) < NAMED_MAX:
+            return True
         old = self._records.get(key)
+        return old is not None and grown - len(key) - len(old) <= NAMED_BYTES_MAX
+
+    def put(self, key: bytes, value: NamedValue) -> bytes:
+        """Store a value, and return its record."""
         record = value.encode()
+        old = self._records.put(key, record)
         if old is None:
             insort(self._order, key)
             self._bytes += len(key) + len(record)
@@ -172,7 +173,7 @@ class NamedValues:
             self._bytes += len(record) - len(old)
             self._count(key, old, -1)
         self._count(key, record, 1)
-        self._records.put(key, record)
+        return record
 
     def remove(self, key: bytes) -> None:
         """Remove an entry if it exists."""
