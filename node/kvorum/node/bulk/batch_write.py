@@ -54,6 +54,7 @@ _SLOT: Final = attrgetter("slot")
 _FRAMES: Final = attrgetter("frame_sizes")
 _CHECKSUMS: Final = attrgetter("frame_crc32c")
 _KEY_AND_SIZE: Final = attrgetter("key", "size")
+_PARENT: Final = attrgetter("parent")
 _NO_MEMORY: Final = (ArenaFullError, QuotaError)
 _TIER_EVENTUAL: Final = 1
 _CRC: Final = struct.Struct("<I")
@@ -126,8 +127,9 @@ class BatchWrite:
             return True
         if context.driver.engine.has_room(size + (end - start) * GRANULE_BYTES):
             return True
-        parts = list(map(_KEY_AND_SIZE, self.items[start:end]))
-        event = EvictAhead(self._ns.namespace, parts, self._freed, self._may_wait)
+        items = self.items[start:end]
+        parts, parents = list(map(_KEY_AND_SIZE, items)), list(map(_PARENT, items))
+        event = EvictAhead(self._ns.namespace, parts, self._freed, self._may_wait, parents)
         freed = context.driver.apply(event)
         self._freed = freed or 0
         return freed is None

@@ -178,3 +178,15 @@ async def test_a_response_says_how_much_of_the_grant_limit_a_store_may_take() ->
 def test_the_grant_limit_grows_with_a_large_arena() -> None:
     limits = [BulkSettings().grant_limit(gib << 30) / 2**30 for gib in (1, 8, 64, 256, 1_024)]
     assert limits == [0.5, 1, 1, 4, 8]
+
+
+async def test_a_large_block_does_not_evict_its_parent_although_that_is_the_oldest() -> None:
+    async with running() as rig:
+        client, data = await rig.client(), DATA[:MIB]
+        parent, *_ = blocks = [item(data) for _ in range(16)]
+        for one in blocks:
+            await rig.call(client.put, one, payload=data)
+        child = item(data * 6, parent=parent.key, index=1, slot=parent.slot)
+        assert refused(await rig.call(client.put, child, payload=data * 6)) == [None]
+        found = await rig.call(client.lookup, parent.key, child.key)
+        assert found.present == 2
