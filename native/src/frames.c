@@ -144,7 +144,28 @@ static PyObject *checked_body(PyObject *const *context, const Body *body) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+/* context: Header */
+static PyObject *parse_frame(PyObject *const *context, PyObject *const *args) {
+    PyObject *header = parse_header(context, args);
+    PyObject *checked = header ? parse_body(checked_body, NULL, (PyObject *[]){header, args[1]}) : NULL;
+    bool ok = checked;
+    Py_XDECREF(checked);
+    return keep_if(ok, header);
+}
+
 /* LOOKUP. */
+
+static PyObject *pack_lookup(PyObject *const *context, PyObject *const *args) {
+    size_t count;
+    PyObject *body, **keys = items_of(args[0], &count);
+    LookupHead *head = keys ? new_zeroed(&body, sizeof *head + count * KEY_BYTES) : NULL;
+    if (!head)
+        return NULL;
+    bool ok = SET(head->lease_ms, args[1]);
+    for (size_t at = 0; ok && at < count; at++)
+        ok = set_key((char *)(head + 1) + at * KEY_BYTES, keys[at]);
+    return keep_if(ok, body);
+}
 
 static PyObject *parsed_lookup(PyObject *const *context, const Body *body) {
     const LookupHead *head = (const LookupHead *)body->data;
@@ -666,7 +687,8 @@ const FrameCodec frame_codecs[] = {
     CODEC(hash_blocks, 0, 4),  CODEC(hash_groups, 0, 3),   CODEC(pack_token_ids, 0, 1),
     CODEC(pack_present, 0, 5), CODEC(full_hit, 2, 8),      CODEC(byte_count, 0, 1),
     CODEC(get_items, 1, 3),    CODEC(put_items, 1, 7),     CODEC(uniform_parts, 0, 4),
-    CODEC(split, 0, 2),        CODEC(whole_parts, 2, 2),
+    CODEC(split, 0, 2),        CODEC(whole_parts, 2, 2),  CODEC(parse_frame, 1, 2),
+    CODEC(pack_lookup, 0, 2),
     CODEC(pack_read, 0, 3),    CODEC(parse_read, 2, 2),    CODEC(pack_parts, 0, 1),
     CODEC(parse_parts, 3, 2),  CODEC(pack_put, 0, 3),      CODEC(parse_put, 3, 2),
     CODEC(pack_results, 0, 1), CODEC(parse_results, 2, 2), {0},

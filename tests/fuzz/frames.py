@@ -28,7 +28,7 @@ from kvorum.core.runs import byte_count
 from kvorum.node.bulk.get import whole_parts
 from kvorum.node.engine.events import Miss, PartSpan
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX
+from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX, parse_frame
 from kvorum.v1.bulk.lookups import split_found
 from kvorum.v1.bulk.reads import LEASE_MS_MAX
 from kvorum.v1.bulk.writes import INDEX_MAX
@@ -127,7 +127,9 @@ class Fuzzer:
     def lookup(self):
         count = self.count(limits.LOOKUP_BLOCKS_MAX)
         keys = self.keys[: count + self.random.choice((0, 0, 1, count))]
-        body = bulk.pack_lookup(keys, self.number(LEASE_MS_MAX) % 2**32)
+        body = self.compare(
+            bulk.pack_lookup, keys, -1 if self.is_odd() else self.number(LEASE_MS_MAX)
+        )
         return bulk.parse_lookup, body, count, self.random.choice((0, 128, 256)), 0
 
     def found(self):
@@ -255,6 +257,7 @@ class Fuzzer:
                 else body
             )
             self.compare(bulk.check_body, header, exact)
+            self.compare(parse_frame, head, exact)
             self.compare(parser, header, exact)
 
     def round(self) -> int:

@@ -24,8 +24,8 @@ def test_every_function_accepts_and_rejects_what_python_does():
         for name, value in vars(bulk).items()
         if isinstance(value, native.extension.Accelerated)
     }
-    names.add("split_found")
-    assert len(names) == 13
+    names |= {"split_found", "parse_frame"}
+    assert len(names) == 15
     others = {"locate_blocks", *(function.__name__ for function in ITEM_FUNCTIONS)}
     assert [name for name in others if not outcomes[name, "equal"] > 50] == []
     assert [name for name in names if not outcomes[name, "equal"] > 50] == []

@@ -16,8 +16,9 @@ _WASTE_SHARE: Final = 0.01
 """Share of one CPU that unsuccessful polls may use in the long run."""
 _CREDIT_SPANS: Final = 0.25
 """Budget that a successful poll earns, in spans."""
-_BUDGET_SPANS_MAX: Final = 4.0
-"""Largest budget, in spans."""
+_BUDGET_SPANS_FIRST: Final = 4.0
+_BUDGET_SPANS_MAX: Final = 16.0
+"""Largest budget, in spans. It outlasts a burst of other work on the peer's CPU."""
 _PREEMPTION_SPANS: Final = 2.0
 """Budget that a preemption costs. A single one may be due to a timer or an interrupt."""
 _PREEMPTED_S: Final = 100e-6
@@ -49,7 +50,8 @@ class PollBudget:
 
     def __init__(self, span_s: float) -> None:
         self.span_s = span_s
-        self._budget_s = self._budget_s_max = _BUDGET_SPANS_MAX * span_s
+        self._budget_s = _BUDGET_SPANS_FIRST * span_s
+        self._budget_s_max = _BUDGET_SPANS_MAX * span_s
         self._began_s = self._checked_s = self._refilled_s = 0.0
 
     def begin(self, now_s: float) -> bool:
@@ -57,6 +59,7 @@ class PollBudget:
         span_s = self.span_s
         if self._budget_s < span_s:
             self._budget_s += _WASTE_SHARE * (now_s - self._refilled_s)
+            self._budget_s = min(self._budget_s, _BUDGET_SPANS_FIRST * span_s)
             self._refilled_s = now_s
             if self._budget_s < span_s:
                 return False

@@ -35,8 +35,9 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.listeners import limit_unsent_bytes
 from kvorum.node.bulk.role import error_frame
 from kvorum.node.bulk.strong_put import StrongPutForwarder
-from kvorum.v1.bulk import Header, Opcode, check_body, parse_header
+from kvorum.v1.bulk import Header, Opcode
 from kvorum.v1.bulk.calls import CALLS_FIELD
+from kvorum.v1.bulk.header import parse_frame
 from kvorum.v1.bulk.stream import RawFrame, Stream
 from kvorum.v1.zone_traffic import counter_names
 
@@ -147,8 +148,7 @@ class Connection:
         started_s = monotonic()
         context, deliveries = self._context, self._deliveries
         read_bytes = self.channel.sent_bytes
-        header = parse_header(head)
-        check_body(header, body)
+        header = parse_frame(head, body)
         context.counters.frames_in += 1
         try:
             response = self._handler.handle(header, body)

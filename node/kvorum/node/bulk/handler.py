@@ -95,7 +95,8 @@ class RequestHandler:
         """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
         context = self._context
         if self.session is not None:
-            self.session.check(context.driver.clock.now_ms())
+            if (now_ms := context.driver.clock.now_ms()) >= self.session.expires_ms:
+                self.session.check(now_ms)
         elif header.opcode != bulk.Opcode.AUTH:
             raise UnauthenticatedError(
                 f"expected AUTH as the first frame, got opcode {header.opcode}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from kvorum.core.block_states import with_shards
@@ -17,7 +18,6 @@ from kvorum.v1.bulk.header import UNLEASE
 from kvorum.v1.bulk.lookups import FOUND, MODE_FLAGS, parse_lookup
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
-_PEEK: Final = LookupMode.PEEK
 _LAST_REPLY: Final = REPLY | LAST
 _MODE_BITS: Final = MODE | UNLEASE
 _MODES: Final = {
@@ -38,25 +38,22 @@ def lookup(
     keys, lease_ms = parse_lookup(header, body)
     count, flags = header.count, header.flags
     driver, role = context.driver, context.role
-    mode = _MODES[flags & _MODE_BITS]
-    describe = flags & DESCRIBE if mode <= _PEEK else 0
-    is_quiet = mode and flags & QUIET
-    locate = False
-    if can_locate and describe and flags & LOCATE:
+    mode, describe, is_quiet, locate = _options(flags)
+    if locate:
         # A client may map located blocks, but with a cold tier a lease lets them leave.
-        locate = not lease_ms or context.cold_tier is None
+        locate = can_locate and (not lease_ms or context.cold_tier is None)
     try:
         size = ns.segment_blocks or _segment_blocks(context, ns)
-        owned, shards = (True,) * count, None
-        for head in keys[:count:size]:
+        wanted, owned, shards = keys[:count], (True,) * count, None
+        for head in wanted[::size]:
             if role.shards[slot_of(head)] != role.shard:
-                shards = block_shards(keys[:count], size, role.shards.__getitem__)
+                shards = block_shards(wanted, size, role.shards.__getitem__)
                 owned = tuple(map(role.shard.__eq__, shards))
                 break
         event = Lookup(
             ns.namespace,
             ns.fingerprint_digest,
-            keys[:count],
+            wanted,
             owned,
             lease_ms,
             False,  # the states stay packed
@@ -96,6 +93,14 @@ def lookup(
         0,
         response,
     )
+
+
+@lru_cache(maxsize=64)
+def _options(flags: int) -> tuple[LookupMode, int, bool, bool]:
+    """Return a request's mode and DESCRIBE flag, whether it is quiet, and whether it locates."""
+    mode = _MODES[flags & _MODE_BITS]
+    describe = flags & DESCRIBE if mode <= LookupMode.PEEK else 0
+    return mode, describe, bool(mode and flags & QUIET), bool(describe and flags & LOCATE)
 
 
 def _segment_blocks(context: ServerContext, ns: NamespaceHandle) -> int:

@@ -111,9 +111,10 @@ class ReuseSampler:
         """Record a lookup. Without `hits` and `misses` it only refreshes the blocks."""
         tokens = namespace.record.fingerprint.block_tokens
         self._counters.hit_tokens += hits * tokens
-        self._counters.missed_tokens += misses * tokens
         self._tokens += (hits + misses) * tokens
-        self._compulsory += misses * tokens
+        if misses:
+            self._counters.missed_tokens += misses * tokens
+            self._compulsory += misses * tokens
         for entry in filter(None, map(self._entries.get, keys)):
             at = bisect_left(self._stamps, entry.stamp)
             if (hits or misses) and self._represented[at]:

@@ -256,6 +256,14 @@ def check_body(header: Header, body: Octets) -> None:
         )
 
 
+@accelerated(Header)
+def parse_frame(head: Octets, body: Octets) -> Header:
+    """Parse a header and check its body; raises as `parse_header` and `check_body` do."""
+    header = parse_header(head)
+    check_body(header, body)
+    return header
+
+
 def check_length(body: Octets, wanted: int) -> None:
     """Raise `InvalidArgumentError` unless the body has `wanted` bytes."""
     if len(body) != wanted:

@@ -62,6 +62,7 @@ class LookupResult(NamedTuple):
     places: bytes = b""
 
 
+@accelerated()
 def pack_lookup(keys: Sequence[bytes], lease_ms: int = 0) -> bytes:
     """Return the body of LOOKUP; `count` of the header is the number of keys."""
     return _LOOKUP.pack(lease_ms, 0) + b"".join(keys)

@@ -35,18 +35,16 @@ from kvorum.v1.bulk import (
     Header,
     Opcode,
     ViewLease,
-    check_body,
     pack_auth,
     pack_open,
     pack_plain,
     pack_release,
     pack_stage,
     parse_error,
-    parse_header,
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, parse_frame
 from kvorum.v1.bulk.stream import RawFrame
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
@@ -178,11 +176,9 @@ class Connection:
         head, body = self._frame or self.stream.receive_frame(timeouts)
         self._frame = None
         try:
-            header = parse_header(head)
-            check_body(header, body)
+            return parse_frame(head, body), body
         except KvorumError as error:
             self.fail(error)
-        return header, body
 
     def receive_with_descriptors(self, timeouts: Timeouts) -> tuple[Header, bytes, list[int]]:
         """Receive a frame without its payload, and the file descriptors attached to it."""
@@ -250,14 +246,24 @@ class Connection:
         frame = self.frame(opcode, flags, handle, count, body, timeouts.deadline, size)
         first_wait_s = _FIRST_WAIT_S if wait_s is None else wait_s
         try:
-            self._frame = self.stream.request(
+            raw = self.stream.request(
                 (frame, *payload), len(frame) + size, sums, timeouts, first_wait_s
             )
         except (DeadlineError, UnavailableError):
             self.raise_node_error()
             raise
-        if self._frame is None and wait_s is not None and not self.stream.has_buffered_bytes:
-            return None
+        if raw is None:
+            if wait_s is not None and not self.stream.has_buffered_bytes:
+                return None
+            return self.receive(self.request_id, opcode, timeouts)
+        try:
+            header = parse_frame(*raw)
+        except KvorumError as error:
+            self.fail(error)
+        is_expected = header.request_id == self.request_id and header.opcode == opcode
+        if is_expected and header.flags & REPLY and header.incarnation == self.incarnation:
+            return header, raw[1]
+        self._frame = raw  # late, or an error
         return self.receive(self.request_id, opcode, timeouts)
 
     def send(  # noqa: PLR0913  # header fields
@@ -309,16 +315,7 @@ class Connection:
 
     def receive(self, request: int, opcode: int, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive and validate the next response frame of `request`, without its payload."""
-        head, body = self._frame or self.stream.receive_frame(timeouts)
-        self._frame = None
-        try:  # `receive_frame`, inlined because every request passes here
-            header = parse_header(head)
-            check_body(header, body)
-        except KvorumError as error:
-            self.fail(error)
-        is_expected = header.request_id == request and header.opcode == opcode
-        if is_expected and header.flags & REPLY and header.incarnation == self.incarnation:
-            return header, body
+        header, body = self.receive_frame(timeouts)
         if header.request_id in self._late_ids:
             self._late_ids.discard(header.request_id)
             return self.receive(request, opcode, timeouts)
