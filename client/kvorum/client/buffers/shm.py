@@ -19,6 +19,7 @@ from kvorum.client.buffers.tensors import Array
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, InternalError
 from kvorum.system import memfd
+from kvorum.system.huge_pages import map_aligned
 from kvorum.v1.bulk import (
     ARENA_HEAD_BYTES,
     AuthResult,
@@ -55,7 +56,7 @@ class SharedMemory:
         self.board_slots = welcome.board_slots
         self._bytes = self.arena.data
         slots = _map(board, welcome.board_slots * _SLOT_BYTES)
-        self._board = memoryview(slots).cast("B").cast("I")
+        self._board = slots.cast("I")
 
     def read(
         self, ranges: Iterable[tuple[int, int]], targets: Sequence[memoryview], sums: FrameSums
@@ -78,7 +79,7 @@ class SharedMemory:
         return True
 
 
-def _map(descriptor: int, size: int) -> mmap.mmap:
+def _map(descriptor: int, size: int) -> memoryview:
     """Map a file read-only. It must be sealed, because shrinking would SIGBUS the reader."""
     found = os.fstat(descriptor).st_size
     if not 0 < size <= found:
@@ -88,7 +89,7 @@ def _map(descriptor: int, size: int) -> mmap.mmap:
         )
     if not memfd.get_seals(descriptor) & memfd.SEAL_SHRINK:
         raise InternalError("shared memory is not sealed against shrinking", field="welcome")
-    return mmap.mmap(descriptor, size, mmap.MAP_SHARED, mmap.PROT_READ)
+    return map_aligned(descriptor, size, writable=False)
 
 
 class StagingArea:

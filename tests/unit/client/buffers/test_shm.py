@@ -154,3 +154,11 @@ def test_lookups_request_locations_only_while_they_are_used() -> None:
         assert lookup_flags() == bulk.DESCRIBE
         made.located.copy(HookedDestination(), None)
         assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE
+
+
+def test_the_arena_is_mapped_read_only_at_a_huge_page_boundary() -> None:
+    with memory() as made:
+        arena = made.shared.arena
+        assert (arena.ctypes.data - bulk.ARENA_HEAD_BYTES) % (2 << 20) == 0
+        with pytest.raises(ValueError, match="WRITEABLE"):
+            arena.flags.writeable = True

@@ -1,0 +1,46 @@
+"""Maps a memory file so that its huge pages are also huge in this process."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import weakref
+from typing import Final
+
+HUGE_PAGE_BYTES: Final = 2 << 20
+_PROT_NONE: Final = 0
+_MAP_FIXED: Final = 0x10
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+_LIBC.mmap.restype = ctypes.c_ssize_t
+
+
+def map_aligned(file: int, size: int, *, writable: bool) -> memoryview:
+    """Map `size` bytes of a file, which must have them, until the last view is dropped.
+
+    The address is a multiple of the huge page size. Elsewhere each huge page would take 512 entries
+    of the page table, which are slow to fault in and to access. Python's `mmap` takes no address,
+    so the file replaces a part of a larger reserved range.
+
+    Raises:
+        OSError: the mapping failed.
+    """
+    reserved_bytes = size + HUGE_PAGE_BYTES
+    start = _map(0, reserved_bytes, _PROT_NONE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1)
+    address = start + -start % HUGE_PAGE_BYTES
+    memory = (ctypes.c_ubyte * size).from_address(address)
+    place = ctypes.c_void_p(start), ctypes.c_size_t(reserved_bytes)
+    unmap = weakref.finalize(memory, _LIBC.munmap, *place)
+    unmap.atexit = False  # other threads may still be using it
+    protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
+    _map(address, size, protection, mmap.MAP_SHARED | _MAP_FIXED, file)
+    view = memoryview(memory).cast("B")
+    return view if writable else view.toreadonly()
+
+
+def _map(address: int, size: int, protection: int, flags: int, file: int) -> int:
+    place = ctypes.c_void_p(address), ctypes.c_size_t(size)
+    mapped: int = _LIBC.mmap(*place, protection, flags, file, ctypes.c_long(0))
+    if mapped == -1:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return mapped
