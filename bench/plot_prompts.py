@@ -30,13 +30,14 @@ def main(path: Path) -> None:
         for row in json.load(sys.stdin)["prompts"]
         if row["model"] == "llama-3-8b"
     }
-    colors = ["C0" if system == "kvorum" else "0.7" for system in _SYSTEMS]
+    systems = {key: name for key, name in _SYSTEMS.items() if key in {one[3] for one in rates}}
+    colors = ["C0" if system == "kvorum" else "0.7" for system in systems]
     with open_figure(path, (10, 4.6)) as figure:
         grid = figure.subplots(2, len(_PANELS), sharex=True, sharey=True)
         for panels, transport in zip(grid, ("tcp", "tls"), strict=True):
             for axes, (title, op, copies) in zip(panels, _PANELS, strict=True):
-                values = [rates.get((transport, op, copies, system), 0) for system in _SYSTEMS]
-                bars = axes.barh(list(_SYSTEMS.values()), values, color=colors)
+                values = [rates.get((transport, op, copies, system), 0) for system in systems]
+                bars = axes.barh(list(systems.values()), values, color=colors)
                 labels = [f"{value:.2f}" if value else "not measured" for value in values]
                 axes.bar_label(bars, labels, padding=3, bbox={"color": "white", "pad": 0})
                 axes.axvline(_GPU_GB_S, color="C3", linestyle="--", zorder=0)
