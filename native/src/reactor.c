@@ -225,21 +225,29 @@ void reactor_remove(Channel *channel) {
     pthread_mutex_unlock(&self->lock);
 }
 
+static bool is_on_loop(Channel *channel) {
+    pthread_mutex_lock(&channel->reactor->lock);
+    bool result = channel->place == ON_LOOP;
+    pthread_mutex_unlock(&channel->reactor->lock);
+    return result;
+}
+
+/* Whether the next step of a channel that is on the loop may take long. */
+static bool has_long_step(const Channel *channel) {
+    return channel->handshake_events || channel->unsent_bytes >= GIL_FREE_BYTES_MIN ||
+           channel_receive_bytes(channel) >= GIL_FREE_BYTES_MIN;
+}
+
 /* Handles socket `events` of a channel, or none if it was ready. */
 static bool serve(Channel *channel, uint32_t events, PyObject *results) {
-    pthread_mutex_lock(&channel->reactor->lock);
-    bool is_on_loop = channel->place == ON_LOOP;
-    pthread_mutex_unlock(&channel->reactor->lock);
-    if (!is_on_loop || channel->error)
+    if (!is_on_loop(channel) || channel->error)
         return true;
     bool may_read = events & ~EPOLLOUT;
     if (may_read && !(channel_interest(channel) & EPOLLIN))
         watch(channel, channel_interest(channel));
     bool should_offload = reactor_should_offload(channel);
     if (!should_offload) {
-        bool is_long = channel->handshake_events || channel->unsent_bytes >= GIL_FREE_BYTES_MIN ||
-                       channel_receive_bytes(channel) >= GIL_FREE_BYTES_MIN;
-        PyThreadState *thread = is_long ? PyEval_SaveThread() : NULL;
+        PyThreadState *thread = has_long_step(channel) ? PyEval_SaveThread() : NULL;
         channel_step(channel, may_read);
         if (thread)
             PyEval_RestoreThread(thread);
@@ -277,13 +285,21 @@ static PyObject *reactor_poll(Reactor *self, PyObject *unused) {
     struct epoll_event events[EVENTS_MAX];
     int count = epoll_wait(self->loop_epoll, events, EVENTS_MAX, 0);
     PyObject *results = PyList_New(0);
+    int long_count = 0;
     for (int at = 0; results && at < count; at++) {
         int fd = events[at].data.fd;
-        bool ok = fd == self->ready_event ? serve_ready(self, results)
-                                          : serve(self->channels[fd], events[at].events, results);
-        if (!ok)
+        Channel *channel = fd == self->ready_event ? NULL : self->channels[fd];
+        if (channel && is_on_loop(channel) && has_long_step(channel))
+            events[long_count++] = events[at];
+        else if (!(channel ? serve(channel, events[at].events, results) : serve_ready(self, results)))
             Py_CLEAR(results);
     }
+    /* Requests are answered before the long steps, whose sockets stay ready. But those wait for at
+     * most one call. */
+    self->has_postponed = results && long_count && PyList_GET_SIZE(results) && !self->has_postponed;
+    for (int at = 0; results && !self->has_postponed && at < long_count; at++)
+        if (!serve(self->channels[events[at].data.fd], events[at].events, results))
+            Py_CLEAR(results);
     self->is_in_call = false;
     return results;
 }

@@ -80,6 +80,7 @@ struct Reactor {
     pthread_t *threads;
     size_t thread_count;
     bool is_in_call;
+    bool has_postponed; /* the last poll left long steps undone */
     const Channel *last_large; /* only compared */
     _Atomic uint64_t thread_transfers, thread_cpu_ns;
     atomic_size_t offloaded;

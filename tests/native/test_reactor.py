@@ -205,3 +205,23 @@ def test_random_connections_get_the_right_responses():
     outcomes = connections.run(seed=1, connections=24)
     assert all(outcomes[name] for name in ("intact", "damaged", "blocks read", "error"))
     assert bool(outcomes["thread transfers"]) == HAS_THREADS
+
+
+@pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
+def test_requests_precede_a_long_step_but_do_not_starve_it():
+    """Method: before each poll, a request arrives and the long frame's socket has room."""
+    rig = Rig("native", copies=True)
+    near, asking = socket.socketpair()
+    with asking, rig.peer, contextlib.closing(rig.arena), contextlib.closing(rig.reactor):
+        rig.reactor.add(native.extension.Stream(near), "asking", copies=True)
+        rig.channel.send(frame(1), [(0, len(DATA))])
+        has_stepped = []
+        for number in range(4):
+            with contextlib.suppress(BlockingIOError):
+                while rig.peer.recv(MIB):
+                    pass
+            asking.send(frame(number))
+            sent_bytes = rig.channel.sent_bytes
+            assert [owner for owner, request in rig.reactor.poll() if request] == ["asking"]
+            has_stepped.append(rig.channel.sent_bytes > sent_bytes)
+        assert has_stepped == [False, True, False, True]
