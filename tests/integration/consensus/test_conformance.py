@@ -107,15 +107,14 @@ async def test_invalid_and_excess_requests_are_refused(group: Group) -> None:
         await leader.propose(b"a=1", 0.0)
     with pytest.raises(TooLargeError):
         await leader.propose(bytes(101), 5.0)
-    outcomes = await asyncio.gather(
-        *(leader.propose(f"k{n}=v".encode(), 10.0) for n in range(3)), return_exceptions=True
-    )
-    assert [type(each) for each in outcomes].count(OverloadedError) == 1
-    outcomes = await asyncio.gather(
-        *(leader.propose(f"k{n}=".encode() + bytes(60), 10.0) for n in range(2)),
-        return_exceptions=True,
-    )
-    assert [type(each) for each in outcomes].count(OverloadedError) == 1
+    for commands in ([b"a=1", b"b=1", b"c=1"], [b"a=" + bytes(60), b"b=" + bytes(60)]):
+        for _ in range(5):  # a stall of the machine can cause an election
+            leader = await group.leader()
+            proposals = [leader.propose(command, 10.0) for command in commands]
+            kinds = list(map(type, await asyncio.gather(*proposals, return_exceptions=True)))
+            if NotLeaderError not in kinds:
+                break
+        assert kinds.count(OverloadedError) == 1
     reads = await asyncio.gather(
         *(leader.read_barrier(10.0) for _ in range(2)), return_exceptions=True
     )
