@@ -263,7 +263,9 @@ class Fuzzer:
     def round(self) -> int:
         """Return the number of frames that were parsed."""
         self.odds = self.random.choice((0.0, 0.0, 0.01, 0.1))
-        self.items()
+        # These inputs cost more to build than a round of frames.
+        if self.random.random() < 0.25:
+            self.items()
         makers = (self.lookup, self.found, self.read, self.parts, self.put, self.results)
         parser, body, count, flags, payload = self.random.choice(makers)()
         if body is DECLINED:

@@ -37,10 +37,9 @@ class AccessBuffer:
     the update runs first and at the original event's time, so the outcome is the same.
     """
 
-    __slots__ = ("_retention", "_updates", "pending")
+    __slots__ = ("_updates", "pending")
 
-    def __init__(self, retention: Retention) -> None:
-        self._retention = retention
+    def __init__(self) -> None:
         self._updates: list[Callable[[], None]] = []
         self.pending = False
 
@@ -116,7 +115,7 @@ class State:
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
-        self.access_buffer = AccessBuffer(self.retention)
+        self.access_buffer = AccessBuffer()
         self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
         self.inserter = BatchInserter(context, self.retention, self.history, self.store)
         self.reservations = Reservations(

@@ -89,17 +89,13 @@ class RunTable(ColumnTable):
     crc: array[int]
     codec: array[int]
     shape: array[int]
-    all_start: NDArray[np.uint32]
     all_size: NDArray[np.uint32]
     all_below: NDArray[np.int32]
     all_above: NDArray[np.int32]
     all_newer: NDArray[np.int32]
     all_older: NDArray[np.int32]
     all_state: NDArray[np.uint8]
-    all_length: NDArray[np.uint32]
-    all_crc: NDArray[np.uint32]
     all_codec: NDArray[np.uint8]
-    all_shape: NDArray[np.uint32]
 
     def __init__(self) -> None:
         super().__init__()
