@@ -95,8 +95,14 @@ static int can_mix;
 static uint32_t mixed_low, mixed_high;
 
 /* The CRC instruction and PCLMULQDQ run in different units of a core. So of every five lanes, three
- * are summed as in `sum_lanes`, while the other two are folded as in `fold`. */
-MIXED_TARGET static uint32_t sum_mixed(uint32_t crc, const uint8_t *data, size_t size) {
+ * are summed as in `sum_lanes`, while the other two are folded as in `fold`.
+ *
+ * `source` is NULL, or where `data` was just copied from. `data` is then in the cache, so the memory
+ * bus is free to prefetch both sides of the next copy. */
+MIXED_TARGET static uint32_t sum_mixed(uint32_t crc, const uint8_t *data, size_t size,
+                                       const uint8_t *source) {
+    const uint8_t *next = data + (source ? COPY_BYTES : MIXED_BYTES);
+    const uint8_t *next_source = source ? source + COPY_BYTES : NULL;
     const __m128i factor = _mm_set_epi64x(mixed_high, mixed_low);
     for (; size >= MIXED_BYTES; data += MIXED_BYTES, size -= MIXED_BYTES) {
         uint32_t second = 0, third = 0, rest = 0;
@@ -104,7 +110,9 @@ MIXED_TARGET static uint32_t sum_mixed(uint32_t crc, const uint8_t *data, size_t
         const uint8_t *wide = data + 3 * LANE_BYTES;
         for (const uint8_t *line = data; line < data + LANE_BYTES; line += LINE_BYTES) {
             for (size_t lane = 0; lane < 5; lane++)
-                __builtin_prefetch(line + MIXED_BYTES + lane * LANE_BYTES, 0, 2);
+                __builtin_prefetch(next + (line - data) + lane * LANE_BYTES, 0, 2);
+            for (size_t lane = 0; source && lane < 5; lane++, next_source += LINE_BYTES)
+                __builtin_prefetch(next_source, 0, 2);
 #pragma GCC unroll 8
             for (size_t at = 0; at < MIXED_SUMS; at++, wide += 16) {
                 crc = step8(crc, word_at(line + 8 * at));
@@ -120,15 +128,16 @@ MIXED_TARGET static uint32_t sum_mixed(uint32_t crc, const uint8_t *data, size_t
             rest = step8(step8(rest, (uint64_t)sums[at][0]), (uint64_t)sums[at][1]);
         crc = skip_lane(skip_lane(crc) ^ second) ^ third;
         crc = skip_lane(skip_lane(crc)) ^ rest;
+        next += MIXED_BYTES;
     }
     return sum_lanes(crc, data, size);
 }
 #endif
 
-static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size) {
+static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size, const uint8_t *source) {
 #ifdef MIXED_TARGET
     if (can_mix && size >= MIXED_BYTES)
-        return sum_mixed(crc, data, size);
+        return sum_mixed(crc, data, size, source);
 #endif
     return sum_lanes(crc, data, size);
 }
@@ -192,7 +201,7 @@ uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     if ((done = foldable(size)))
         crc = sum_folded(crc, data, done);
 #endif
-    return ~sum(crc, (const uint8_t *)data + done, size - done);
+    return ~sum(crc, (const uint8_t *)data + done, size - done, NULL);
 }
 
 uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size) {
@@ -205,7 +214,7 @@ uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size
     for (; done < size; done += COPY_BYTES) {
         size_t piece = size - done < COPY_BYTES ? size - done : COPY_BYTES;
         memmove((uint8_t *)target + done, (const uint8_t *)source + done, piece);
-        crc = sum(crc, (uint8_t *)target + done, piece);
+        crc = sum(crc, (uint8_t *)target + done, piece, (const uint8_t *)source + done);
     }
     return ~crc;
 }
