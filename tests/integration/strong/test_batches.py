@@ -102,7 +102,8 @@ async def error_of(call):
 
 @pytest.mark.parametrize("zone", "abc")
 async def test_concurrent_calls_share_messages_and_keep_their_results(cluster, zone):
-    async with connected(cluster.endpoints, zone) as client:
+    # A node that waits for a CPU longer than `hedge_max_s` would lose calls to the other zones.
+    async with connected(cluster.endpoints, zone, hedge_max_s=10.0) as client:
         values, names = await batching(client, zone), [f"{zone}/{at}" for at in range(100)]
         calls, batches = await counted(client, "batched_calls"), await counted(client, "batches")
         puts = await asyncio.gather(*(values.put(name, name.encode()) for name in names))
@@ -117,6 +118,8 @@ async def test_concurrent_calls_share_messages_and_keep_their_results(cluster, z
         assert all(one.applied for one in await asyncio.gather(*map(values.delete, names)))
         call_count = (await counted(client, "batched_calls"))[zone] - calls[zone]
         assert call_count >= 400
+        # They also show the hang detector that a node which misses a ping is only busy.
+        assert client.use().health.of(f"kvorum-{zone}-0").responses >= 400
         assert (await counted(client, "batches"))[zone] - batches[zone] < call_count / 4
 
 

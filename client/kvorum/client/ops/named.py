@@ -297,6 +297,7 @@ class NamedValueOps:
             try:
                 async with self._hangs.watch(member, replicas):
                     found = await attempt(member, max(share_s, 0.001))
+                    self._rpc.health.record_result(member.name)
             except (grpc.aio.AioRpcError, KvorumError):
                 continue  # if all fail, the retry below raises the error
             except asyncio.CancelledError:
@@ -477,7 +478,9 @@ class NamedValueOps:
                 share_s = left_s / (len(replicas) - position)
                 try:
                     async with self._hangs.watch(member, replicas, abandon=not writes):
-                        return await attempt(member, max(share_s, 0.001))
+                        result = await attempt(member, max(share_s, 0.001))
+                        self._rpc.health.record_result(member.name)
+                        return result
                 except grpc.aio.AioRpcError as error:
                     last = from_rpc_error(error, member.name)
                 except asyncio.CancelledError:

@@ -161,6 +161,10 @@ class HealthTracker:
         node.responses += 1
         node.breaker.record_success()
 
+    def record_result(self, name: str) -> None:
+        """Record a successful call whose response states no incarnation."""
+        self.of(name).responses += 1
+
     def record_failure(self, name: str, error: KvorumError, now: float) -> None:
         """Record a failed call. Most errors that a node sends prove that it is alive."""
         node = self.of(name)
