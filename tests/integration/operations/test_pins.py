@@ -55,12 +55,22 @@ def wait_healthy(cluster):
     assert passes(administer(cluster, lambda it: wait_for(it, (), ["ready"], 90)), ["ready"])
 
 
+def store_others(client, count):
+    """Store new prompts, and return their tokens."""
+    prompts = [Prompt.draw(BLOCKS, next(SEEDS), fingerprint=FINGERPRINT) for _ in range(count)]
+    for prompt in prompts:
+        client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
+    return [prompt.tokens for prompt in prompts]
+
+
 def check_under_pressure(client, kept, lost):
-    """Store other prompts until `lost` have been evicted; `kept` must then be whole."""
+    """Store other prompts until `lost` have been evicted; `kept` must then be whole.
+
+    Returns the tokens of those others.
+    """
+    others = []
     for _ in range(40):
-        for _ in range(20):
-            prompt = Prompt.draw(BLOCKS, next(SEEDS), fingerprint=FINGERPRINT)
-            client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)
+        others += store_others(client, 20)
         if all(any(stat.reason for stat in client.stat(one.tokens)) for one in lost):
             break
     else:
@@ -69,6 +79,7 @@ def check_under_pressure(client, kept, lost):
         fetched = load(client, prompt.tokens)
         assert fetched.tokens == len(prompt.tokens)
         assert same_kv(fetched, prompt)
+    return others
 
 
 def moves(cluster):
@@ -133,9 +144,13 @@ def test_pins_move_to_a_new_shard_and_back_with_the_changes_made_meanwhile(tmp_p
             for old, new in zip(unpinned, late, strict=True):
                 client.unpin(old.tokens)
                 assert client.pin(new.tokens) == BLOCKS
+            others = store_others(client, 60)  # the move ends in full arenas
             administer(cluster, lambda it: it.shards.throttle(1 << 30))
             wait_moved(cluster)
             wait_pinned(cluster, 2 * len(kept))
             nodes = administer(cluster, lambda it: it.status())
             assert sum(one.pinned_bytes > 0 for one in nodes) == (4 if "add" in plan else 2)
-            check_under_pressure(client, kept, unpinned)
+            others += check_under_pressure(client, kept, unpinned)
+            # A full arena may evict any unpinned prompt, including the next round's `late` ones.
+            for tokens in others:
+                client.delete(tokens)
