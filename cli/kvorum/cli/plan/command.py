@@ -11,15 +11,14 @@ import click
 
 from kvorum.autoscaler.cost import CostSettings
 from kvorum.autoscaler.signals.settings import SignalSettings
-from kvorum.cli.commands.analyze import open_log
 from kvorum.cli.errors import UsageError
 from kvorum.cli.output import FunctionT, common_options, print_result
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, duration
 from kvorum.cli.plan import report
-from kvorum.cli.plan.estimate import ReuseCurve, Workload, curve_of_rates
+from kvorum.cli.plan.estimate import Workload
 from kvorum.cli.plan.model import Model, describe, read_config
+from kvorum.cli.plan.reuse import ReuseCurve, curve_of_rates, traffic_of_log
 from kvorum.cli.plots import plot_option
-from kvorum.client.prompts.analysis import analyze
 from kvorum.core import limits
 from kvorum.core.zone_prices import ZonePrices
 
@@ -180,14 +179,9 @@ def _read_log(log: str, tokenizer: str | None, flags: dict[str, Any]) -> tuple[R
         if source(name) is not click.core.ParameterSource.DEFAULT:
             option = report.flag_of(name)
             raise UsageError(f"--log and {option} are mutually exclusive", field=option)
-    with open_log(log) as file:
-        found = analyze(file, tokenizer=tokenizer, percents=range(101))
-    reuse, sizes = found.current.tokens / max(found.tokens, 1), found.current.cache_tokens
-    flags.update(
-        prompt_tokens=max(found.tokens // found.requests, 1), reuse=reuse, reuse_after=None
-    )
-    hit_ratios = [reuse * percent / 100 for percent in sizes]
-    return ReuseCurve(list(sizes.values()), hit_ratios), found.bad_line_count
+    traffic = traffic_of_log(log, tokenizer, limits.BLOCK_TOKENS_DEFAULT)
+    flags.update(prompt_tokens=traffic.prompt_tokens, reuse=traffic.reuse, reuse_after=None)
+    return traffic.kvorum, traffic.bad_line_count
 
 
 def _sized_model(config: Mapping[str, Any], flags: dict[str, Any]) -> Model:

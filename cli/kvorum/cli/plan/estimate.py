@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import MissRatioCurve
 from kvorum.cli.plan.model import Model
+from kvorum.cli.plan.reuse import ReuseCurve
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
 from kvorum.node.memory_budget import chart_arena_bytes
@@ -21,24 +22,6 @@ ZONES: Final = 3
 PLACEMENTS: Final = ("spread", "local")
 HOURS_PER_MONTH: Final = 730
 _MIB: Final = 1 << 20
-
-
-class ReuseCurve(NamedTuple):
-    """The share of prompt tokens that an LRU cache has, by its size in tokens; both ascending."""
-
-    tokens: Sequence[float]
-    hit_ratios: Sequence[float]
-
-
-def curve_of_rates(tokens_per_s: float, reuse: float, reuse_after_s: float) -> ReuseCurve:
-    """Return the curve of traffic whose times between uses are exponentially distributed.
-
-    A cache that keeps a block for T after its last use holds what was used in that time.
-    """
-    kept_s = reuse_after_s * np.concatenate(([0.0], np.geomspace(1e-3, 10, 200)))
-    hit_ratios = -reuse * np.expm1(-kept_s / reuse_after_s)
-    tokens = tokens_per_s * ((1 - reuse) * kept_s + reuse_after_s * hit_ratios)
-    return ReuseCurve(tokens.tolist(), hit_ratios.tolist())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
