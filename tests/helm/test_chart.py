@@ -12,7 +12,7 @@ from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.core.parsing.values import parse_duration
+from kvorum.core.parsing.values import parse_duration, parse_size
 from kvorum.node.config import load_config
 from kvorum.node.edge.server import edge_member
 from kvorum.node.engine.settings import default_index_bytes
@@ -22,6 +22,7 @@ from kvorum.node.memory_budget import (
     RESIDENT_BYTES,
     bound_bytes,
     chart_arena_bytes,
+    chart_cold_max,
 )
 from tests.helm.support import (
     NEEDS_HELM,
@@ -213,6 +214,8 @@ def test_the_arena_leaves_room_for_the_index_and_the_buffers_of_the_disk(limit, 
     config = load_config({}, environment(objects[FIRST]))
     spare = config.memory_limit - bound_bytes(config) - RESIDENT_BYTES
     assert 0 <= spare < config.memory_limit // 16
+    assert config.memory == chart_arena_bytes(parse_size(limit), parse_size(size))
+    assert config.cold_max == chart_cold_max(parse_size(size))
 
 
 def test_a_smaller_arena_can_be_set_and_a_setting_removed():

@@ -14,7 +14,11 @@ from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
+from kvorum.node.engine.settings import (
+    CAPACITY_BYTES_MAX,
+    READ_BUFFER_BYTES_MAX,
+    default_cold_index_bytes,
+)
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20
@@ -83,12 +87,26 @@ def limits_of(config: NodeConfig) -> Limits:
     return Limits(for_clients // CLIENT_BYTES, (resident - for_clients) // STATE_COPIES)
 
 
-def chart_arena_bytes(limit_bytes: int) -> int:
-    """Return the arena that the Helm chart gives a pod with default settings and this limit."""
+def chart_cold_max(cold_bytes: int) -> int:
+    """Return the `cold_max` that the Helm chart sets for cold volumes of this total size."""
+    return cold_bytes * 9 // 10
+
+
+def chart_arena_bytes(limit_bytes: int, cold_bytes: int = 0) -> int:
+    """Return the arena that the Helm chart gives a pod with default settings.
+
+    Args:
+        limit_bytes: the pod's memory limit.
+        cold_bytes: the total size of its cold volumes; 0 without a cold tier.
+    """
     calls = _buffer_bytes(NodeConfig(name="default")) - BUFFER_BYTES
     usable = limit_bytes - PROCESSES_BYTES - COMMAND_BYTES - calls
     arena = min((usable - 48 * _MIB) * 256 // 257, usable * 256 // 273) // _MIB * _MIB
-    left = max(arena - min(BUFFER_BYTES + RESIDENT_BYTES + arena // 64, arena // 4), 64 * _MIB)
+    left = arena - min(BUFFER_BYTES + RESIDENT_BYTES + arena // 64, arena // 4)
+    if cold_bytes:
+        left -= default_cold_index_bytes(chart_cold_max(cold_bytes), limit_bytes - COMMAND_BYTES)
+        left -= min(READ_BUFFER_BYTES_MAX, left // 3)
+    left = max(left, 64 * _MIB)
     return min(arena, -(-left // _MIB) * _MIB, CAPACITY_BYTES_MAX)
 
 
