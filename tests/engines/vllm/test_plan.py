@@ -5,7 +5,7 @@ import math
 import pytest
 from vllm.v1.kv_cache_interface import MambaSpec, SlidingWindowSpec
 
-from kvorum.cli.plan.model import describe, read_config
+from kvorum.cli.plan.model import Checkpoint, describe, read_checkpoint
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import FAMILIES, save_family
 
@@ -25,10 +25,10 @@ def test_sizes_equal_those_of_vllm(cluster, tmp_path, kind):
             else:
                 name = "window" if isinstance(spec, SlidingWindowSpec) else "full"
                 found[name] += layers * spec.page_size_bytes // spec.block_size
-    config = read_config(str(directory))
+    config = dict(read_checkpoint(str(directory)).config)
     if state_dtype == "float32" and kind != "nemotron_h":  # vLLM chooses that on some CPUs
         config["mamba_ssm_dtype"] = state_dtype
-    model = describe(config)
+    model = describe(Checkpoint(config))
     assert (model.token_bytes, model.window_token_bytes, model.recurrent_bytes) == (
         *found.values(),
     )

@@ -16,7 +16,7 @@ from kvorum.cli.output import FunctionT, common_options, print_result
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, duration
 from kvorum.cli.plan import report
 from kvorum.cli.plan.estimate import Workload
-from kvorum.cli.plan.model import Model, describe, read_config
+from kvorum.cli.plan.model import Checkpoint, Model, describe, read_checkpoint
 from kvorum.cli.plan.reuse import ReuseCurve, curve_of_rates, traffic_of_log
 from kvorum.cli.plots import plot_option
 from kvorum.core import limits
@@ -148,7 +148,7 @@ def command(
     may be in any one currency.
     """
     _check(flags)
-    config = read_config(model)
+    config = read_checkpoint(model)
     if log is None:
         tokens_per_s = flags["requests_per_s"] * flags["prompt_tokens"]
         curve, skipped = curve_of_rates(tokens_per_s, flags["reuse"], flags["reuse_after"]), 0
@@ -184,7 +184,7 @@ def _read_log(log: str, tokenizer: str | None, flags: dict[str, Any]) -> tuple[R
     return traffic.kvorum, traffic.bad_line_count
 
 
-def _sized_model(config: Mapping[str, Any], flags: dict[str, Any]) -> Model:
+def _sized_model(config: Checkpoint, flags: dict[str, Any]) -> Model:
     """Return the model on its GPUs, and fill in the assumptions that were not given."""
     gpu, weight_bytes, gpus = _GPUS[flags["gpu"]], describe(config).weight_bytes, 1
     while weight_bytes > _WEIGHTS_SHARE_MAX * gpus * gpu.memory_gb * 1e9:
@@ -197,7 +197,10 @@ def _sized_model(config: Mapping[str, Any], flags: dict[str, Any]) -> Model:
             field="--gpus",
             hint="give more GPUs, or a measured --prefill-rate",
         )
-    model = describe(config, flags["kv_bits"] // 8, gpus)
+    model = describe(config, flags["kv_bits"], gpus)
+    for doubt in model.doubts:
+        if doubt.is_fatal:
+            raise UsageError(doubt.text, field="MODEL")
     flops = gpus * gpu.tflops * 1e12 * flags["gpu_utilization"]
     derived = {
         "gpus": gpus,

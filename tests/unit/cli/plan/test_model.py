@@ -5,15 +5,19 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.errors import UsageError
-from kvorum.cli.plan.model import describe, read_config
+from kvorum.cli.plan.model import Checkpoint, describe, read_checkpoint
 
 EXAMPLES = Path(__file__).parents[4] / "examples/models"
 SMALL = {"hidden_size": 64, "num_hidden_layers": 12, "num_attention_heads": 4}
 LAYER_BYTES = 2 * 64 * 2
 
 
+def sized(config, **options):
+    return describe(Checkpoint(config), **options)
+
+
 def example(name, **options):
-    return describe(read_config(str(EXAMPLES / f"{name}.json")), **options)
+    return describe(read_checkpoint(str(EXAMPLES / f"{name}.json")), **options)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +38,7 @@ def test_sizes_match_those_of_published_models(name, kib, billions, active):
 
 def test_ranks_copy_kv_heads_but_not_latent_kv():
     assert example("llama-3-70b", ranks=8).token_bytes == 320 << 10
-    assert example("llama-3-70b", ranks=16, element_bytes=1).token_bytes == 320 << 10
+    assert example("llama-3-70b", ranks=16, kv_bits=8).token_bytes == 320 << 10
     assert example("deepseek-v3", ranks=16).token_bytes == 70_272
 
 
@@ -51,7 +55,7 @@ def test_ranks_copy_kv_heads_but_not_latent_kv():
     ],
 )
 def test_sliding_window_layers_count_as_bounded_state(config, full, window):
-    model = describe({"model_type": "multimodal", "text_config": SMALL | config})
+    model = sized({"model_type": "multimodal", "text_config": SMALL | config})
     assert model.token_bytes == full * LAYER_BYTES
     assert model.state_bytes(100) == 8 * window * LAYER_BYTES
     assert model.state_bytes(5) == 5 * window * LAYER_BYTES
@@ -59,9 +63,9 @@ def test_sliding_window_layers_count_as_bounded_state(config, full, window):
 
 def test_experts_are_gated_without_an_intermediate_size():
     config = SMALL | {"num_experts": 8, "moe_intermediate_size": 32}
-    assert describe(config) == describe(config | {"intermediate_size": 1})
-    quantized = describe(config | {"quantization_config": {"quant_method": "mxfp4"}})
-    assert quantized.weight_bytes == describe(config).weight_bytes // 4
+    assert sized(config) == sized(config | {"intermediate_size": 1})
+    quantized = sized(config | {"quantization_config": {"quant_method": "mxfp4"}})
+    assert quantized.weight_bytes == sized(config).weight_bytes // 4
 
 
 def test_recurrent_layers_count_as_state():
@@ -72,14 +76,18 @@ def test_recurrent_layers_count_as_state():
     ("config", "message"),
     [
         ({"hidden_size": None}, "no hidden_size"),
-        ({"num_hidden_layers": "many"}, "not a whole number"),
-        ({"num_key_value_heads": [2, 4]}, "not a whole number"),
         ({"layer_types": ["full_attention", "future"]}, "future"),
         ({"layer_types": 3}, "not supported"),
         ({"mamba_d_state": 16}, "which layers"),
         ({"compress_ratios": [4]}, "compress_ratios"),
     ],
 )
-def test_unknown_shapes_are_refused(config, message):
-    with pytest.raises(UsageError, match=message):
-        describe(SMALL | config)
+def test_unknown_shapes_are_fatal_doubts(config, message):
+    (doubt,) = sized(SMALL | config).doubts
+    assert doubt.is_fatal
+    assert message in doubt.text
+
+
+def test_malformed_values_are_refused():
+    with pytest.raises(UsageError, match="not a whole number"):
+        sized(SMALL | {"num_hidden_layers": "many"})

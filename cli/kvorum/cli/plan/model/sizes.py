@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.parameters import read_file
+from kvorum.core import limits
 from kvorum.core.errors import install_hint, shown
 from kvorum.core.parsing.documents import parse_json
 
@@ -48,6 +49,32 @@ _STATE_KEYS: Final = ("mamba_d_state", "ssm_state_size", "state_size", "linear_k
 _LAYERS_MAX: Final = 1_024
 
 
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """What is known of a model without its weights."""
+
+    config: Mapping[str, Any]
+
+    @property
+    def kv_bits(self) -> int:
+        """The width of a KV element that vLLM uses by default."""
+        quantization = self.config.get("quantization_config")
+        return 8 if isinstance(quantization, dict) and quantization.get("kv_cache_scheme") else 16
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """Something that the checkpoint does not tell, and the assumptions that settle it together."""
+
+    text: str
+    flags: tuple[str, ...]
+    is_fatal: bool
+
+
+class _UnknownShapeError(Exception):
+    """The configuration is incomplete, or its layers are of an unknown kind."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Model:
     """The sizes of one model, over all ranks.
@@ -60,15 +87,22 @@ class Model:
         active_parameters: weights that one token uses, without the embeddings.
     """
 
-    token_bytes: int
-    window_token_bytes: int
-    window_tokens: int
-    recurrent_bytes: int
-    full_layers: int
-    window_layers: int
-    attention_flops: int
-    active_parameters: int
-    weight_bytes: int
+    token_bytes: int = 0
+    window_token_bytes: int = 0
+    window_tokens: int = 0
+    recurrent_bytes: int = 0
+    full_layers: int = 0
+    window_layers: int = 0
+    attention_flops: int = 0
+    active_parameters: int = 0
+    total_parameters: int = 0
+    weight_bytes: int = 0
+    kv_bits: int = 16
+    gpu_copies: float = 1
+    has_experts: bool = False
+    block_tokens: int = limits.BLOCK_TOKENS_DEFAULT
+    notes: tuple[str, ...] = ()
+    doubts: tuple[Doubt, ...] = ()
 
     def state_bytes(self, tokens: float) -> float:
         """Return the window and the recurrent state, which a hit needs at its last token."""
@@ -100,11 +134,11 @@ class _Config:
             if value:
                 return value
         if default is None:
-            raise _invalid(f"it has no {names[0]}")
+            raise _UnknownShapeError(f"it has no {names[0]}")
         return default
 
 
-def read_config(name: str) -> Mapping[str, Any]:
+def read_checkpoint(name: str) -> Checkpoint:
     """Return the configuration in a file, in a model directory, or of a model on the Hub."""
     path = Path(name).expanduser()
     if not path.exists() and path.suffix != ".json":
@@ -113,7 +147,7 @@ def read_config(name: str) -> Mapping[str, Any]:
     document = parse_json(read_file(path, "MODEL"), str(path), "MODEL")
     if not isinstance(document, dict):
         raise _invalid("it is not a JSON object")
-    return document
+    return Checkpoint(document)
 
 
 def _download(name: str) -> Path:
@@ -132,17 +166,26 @@ def _download(name: str) -> Path:
         ) from error
 
 
-def describe(document: Mapping[str, Any], element_bytes: int = 2, ranks: int = 1) -> Model:
-    """Return a model's sizes, with KV elements of `element_bytes` on tensor-parallel `ranks`.
+def describe(checkpoint: Checkpoint, kv_bits: int | None = None, ranks: int = 1) -> Model:
+    """Return a model's sizes, with KV elements of `kv_bits` on tensor-parallel `ranks`.
 
     Raises:
-        UsageError: the configuration is incomplete, or its layers are of an unknown kind.
+        UsageError: a value of the configuration is malformed.
     """
-    config = _Config(document)
+    kv_bits = kv_bits or checkpoint.kv_bits
+    try:
+        return _sizes(_Config(checkpoint.config), kv_bits, ranks)
+    except _UnknownShapeError as error:
+        text = f"cannot use the model's configuration: {error}"
+        doubt = Doubt(text, ("kv_bytes_per_token", "prefill_rate"), is_fatal=True)
+        return Model(kv_bits=kv_bits, doubts=(doubt,))
+
+
+def _sizes(config: _Config, kv_bits: int, ranks: int) -> Model:
     if unsupported := [key for key in _UNSUPPORTED if config.values.get(key)]:
-        raise _invalid(f"models with {unsupported[0]} are not supported")
+        raise _UnknownShapeError(f"models with {unsupported[0]} are not supported")
     kinds, hidden = _layer_kinds(config), config.count("hidden_size", "n_embd", "d_model")
-    layer_bytes, attention_flops, attention_weights = _attention(config, element_bytes, ranks)
+    layer_bytes, attention_flops, attention_weights = _attention(config, kv_bits // 8, ranks)
     state_bytes, state_weights = _recurrent(config) if kinds[_STATE] else (0, 0)
     mixers = (kinds[_FULL] + kinds[_WINDOW]) * attention_weights + kinds[_STATE] * state_weights
     active, total = _feed_forward(config, kinds)
@@ -157,7 +200,11 @@ def describe(document: Mapping[str, Any], element_bytes: int = 2, ranks: int = 1
         window_layers=kinds[_WINDOW],
         attention_flops=attention_flops,
         active_parameters=mixers + active,
+        total_parameters=weights,
         weight_bytes=weights * _weight_bits(config) // 8,
+        kv_bits=kv_bits,
+        gpu_copies=ranks if config.count("kv_lora_rank", default=0) else 1,
+        has_experts=active < total,
     )
 
 
@@ -174,13 +221,13 @@ def _layer_kinds(config: _Config) -> Counter[str]:
     if names := next((values[key] for key in keys if values.get(key)), None):
         if not isinstance(names, list | str) or (unknown := set(map(str, names)) - _KINDS.keys()):
             kind = min(unknown) if isinstance(names, list | str) else names
-            raise _invalid(f"layers of the kind {shown(kind)} are not supported")
+            raise _UnknownShapeError(f"layers of the kind {shown(kind)} are not supported")
         kinds = Counter(_KINDS[name] for name in names)
     else:
         kinds = _implied_kinds(config)
     has_state = any(values.get(key) for key in (*_STATE_KEYS, "linear_attn_config"))
     if (has_state and not kinds[_STATE]) or not 0 < kinds.total() - kinds[_OTHER] <= _LAYERS_MAX:
-        raise _invalid("it does not say which layers have attention and which are recurrent")
+        raise _UnknownShapeError("it does not say which layers are recurrent")
     return kinds
 
 
