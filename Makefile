@@ -78,7 +78,7 @@ fuzz: $(VENV)/dev.stamp ## Fuzz the C module under ASan and UBSan, 10 million fr
 	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
 
 docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards, and the chart's schema and versions
-	@$(BIN)/python docs/generate.py
+	@$(BIN)/python -m docs.generate
 	@$(BIN)/python deploy/grafana/generate.py
 	@$(BIN)/python deploy/helm/generate.py
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import click
 
+from docs import plans
 from kvorum.autoscaler.settings import SECTIONS as AUTOSCALER_SECTIONS
 from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.autoscaler.signals import SIGNALS, SignalSettings
@@ -41,7 +42,7 @@ ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = [
     ROOT / f"docs/reference/{name}.md"
     for name in ("api", "cli", "configuration", "limits", "metrics", "signals")
-]
+] + [ROOT / "docs/guides/sizing.md"]
 _SECTION: Final = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _EVERY_COMMAND: Final = {"--json", "--debug"}
 
@@ -374,6 +375,8 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     "signal settings": lambda: settings(SignalSettings),
     "api limits": api_limits,
     "machine limits": machine_limits,
+    "when it pays": lambda: table(plans.HEADER, plans.situations()),
+    "plan example": plans.example,
 }
 
 

@@ -16,7 +16,7 @@ def test_planned_values_give_the_planned_arena_and_price(memory, capsys):
     model = CHART.parents[2] / "examples/models/llama-3-70b.json"
     assert run(["plan", str(model), "--node-memory", memory, "--node-rate=1TB", "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)
-    option = plan["placements"][0]
+    option = plan["choices"][-1]
     variables = environment(render(plan["helm_values"])[f"StatefulSet/kv-kvorum-{ZONES[0]}"])
     assert int(variables["KVORUM_NODE_MEMORY"]) * 3 * option["shards"] == option["arena_bytes"]
     assert variables["KVORUM_NODE_CROSS_ZONE_PRICE"] == "0.02"

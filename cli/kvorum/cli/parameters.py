@@ -27,8 +27,8 @@ from kvorum.core.parsing.values import (
 )
 
 
-class _Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
-    """A value that one of the parsers in `kvorum.core.parsing.values` reads."""
+class Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
+    """A value that a parser reads, such as one of `kvorum.core.parsing.values`."""
 
     def __init__(self, name: str, parse: Callable[[str, str], object]) -> None:
         self.name = name
@@ -44,21 +44,21 @@ class _Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in clic
         return self._parse(value, param.opts[0] if param else self.name)
 
 
-SIZE: Final = _Parsed("size", parse_size)
+SIZE: Final = Parsed("size", parse_size)
 """Bytes, from text such as 512MiB."""
-ADDRESSES: Final = _Parsed("host:port,...", lambda text, _: split_list(text))
+ADDRESSES: Final = Parsed("host:port,...", lambda text, _: split_list(text))
 """A tuple of endpoints, from a comma-separated list. The client validates them."""
-HOST: Final = _Parsed("host", parse_host)
+HOST: Final = Parsed("host", parse_host)
 """A DNS name or an IP address."""
-NUMBER: Final = _Parsed("number", parse_number)
+NUMBER: Final = Parsed("number", parse_number)
 """A float, from text such as 0.7 or 70%."""
-RATE: Final = _Parsed("rate", parse_rate)
+RATE: Final = Parsed("rate", parse_rate)
 """Bytes per second, from text such as 4GB/s or 25Gbit."""
-GB_PRICE: Final = _Parsed("price", parse_unit_price)
-HOUR_PRICE: Final = _Parsed("price", lambda text, field: parse_unit_price(text, field, "hour|hr|h"))
+GB_PRICE: Final = Parsed("price", parse_unit_price)
+HOUR_PRICE: Final = Parsed("price", lambda text, field: parse_unit_price(text, field, "hour|hr|h"))
 
 
-def duration(min_s: float = 0.0, max_s: float = math.inf) -> _Parsed:
+def duration(min_s: float = 0.0, max_s: float = math.inf) -> Parsed:
     """Return the type of a number of seconds within a range, from text such as 90 or 5m."""
 
     def parse(text: str, field: str) -> float:
@@ -71,7 +71,7 @@ def duration(min_s: float = 0.0, max_s: float = math.inf) -> _Parsed:
             )
         return seconds
 
-    return _Parsed("duration", parse)
+    return Parsed("duration", parse)
 
 
 def read_file(path: Path, flag: str, bytes_max: int = limits.SETTINGS_FILE_BYTES_MAX) -> str:

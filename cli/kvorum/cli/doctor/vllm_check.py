@@ -28,7 +28,7 @@ from kvorum.cli.engine.process import EngineError
 from kvorum.cli.engine.server import Completion
 from kvorum.cli.options import run_admin
 from kvorum.cli.output import format_size
-from kvorum.cli.plan.report import flag_of, spelled
+from kvorum.cli.plan.flags import flag_of, spelled
 from kvorum.core.errors import KvorumError
 
 NAMESPACE_PREFIX: Final = "doctor-"

@@ -35,6 +35,7 @@ _SECONDS: Final = {
 }
 _DURATION_TERM: Final = re.compile(rf"{_NUMBER}\s*({'|'.join(_SECONDS)})(?![a-z])\s*")
 _DURATION: Final = re.compile(rf"(?:{_DURATION_TERM.pattern}){{1,7}}")
+_ETHERNET_GBIT_MIN: Final = 10
 _BOOLEANS: Final = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(
     ("false", "off", "no", "0"), False
 )
@@ -107,13 +108,47 @@ def parse_rate(text: str, field: str) -> float:
         InvalidArgumentError: the text is not a rate, or may mean either bits or bytes, like "10Gb".
     """
     text = text.strip().removesuffix("/s")
-    if bits := re.fullmatch(r"(.*?)(?:bps|bits?)", text):
+    if bits := re.fullmatch(r"(.*?)(?:bps|(?i:bits?|be|ige))", text):  # Ethernet: 100GbE, 10GigE
         return parse_size(bits[1], field) / 8
     if re.search(r"[KMGTP]i?b$", text):
         raise InvalidArgumentError(
             f"ambiguous rate {shown(text)}", field=field, hint="write bytes as 1GB, bits as 8Gbit"
         )
-    return parse_size(text, field)
+    return parse_size(text.removesuffix("ps"), field)
+
+
+def parse_link_rate(text: str, field: str) -> float:
+    """Parse the rate of a network link into bytes per second; "100G" and "100Gb" are in bits.
+
+    Below 10, a bare "G" is in bytes as for `parse_rate`: "3G" is a measured rate, not a link type.
+
+    Raises:
+        InvalidArgumentError: the text is not a rate.
+    """
+    link = re.fullmatch(rf"{_NUMBER}\s*([Gg]b?)(?:/s)?", text.strip())
+    if link and (link[2] == "Gb" or float(link[1]) >= _ETHERNET_GBIT_MIN):
+        return float(link[1]) * 1e9 / 8
+    return parse_rate(text, field)
+
+
+def parse_count(text: str, field: str, thousand: int = 1_000) -> float:
+    """Parse a count such as "15k", "1.5M" or "15,000". "k" stands for `thousand`.
+
+    Raises:
+        InvalidArgumentError: the text is not a count.
+    """
+    digits = text.strip()
+    power = {"k": 1, "m": 2}.get(digits[-1:].lower(), 0)
+    if power:
+        digits = digits[:-1]
+    if re.fullmatch(r"[0-9]{1,3}(?:,[0-9]{3})+", digits):
+        digits = digits.replace(",", "")
+    with contextlib.suppress(ValueError):
+        if math.isfinite(count := float(digits) * thousand**power):
+            return float(count)
+    raise InvalidArgumentError(
+        f"invalid number {shown(text)}", field=field, hint="use a number such as 8000 or 8k"
+    )
 
 
 def parse_number(text: str, field: str) -> float:

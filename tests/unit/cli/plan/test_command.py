@@ -1,6 +1,8 @@
 """`kvorum plan` from its flags to its outputs."""
 
 import json
+import math
+import random
 import shlex
 from pathlib import Path
 
@@ -9,36 +11,64 @@ import yaml
 
 from kvorum.cli.main import run
 
-ROOT = Path(__file__).parents[4]
-LLAMA = str(ROOT / "examples/models/llama-3-8b.json")
-# One prompt is 1 GiB and takes one GPU second, and every reuse hits.
+MODELS = Path(__file__).parents[4] / "examples/models"
+LLAMA = str(MODELS / "llama-3-8b.json")
+LLAMA_70B = str(MODELS / "llama-3-70b.json")
+DEEPSEEK = str(MODELS / "deepseek-v3.json")
+# One prompt is 1 GiB and takes one GPU second, every reuse hits, and only own nodes can cache.
 ROUND = shlex.split(
     "--prefill-rate 8192 --gpu-price 3 --requests-per-s 1 --reuse 50% --reuse-after 0.1s "
-    "--engine-cache 0 --same-zone 0.8 --link-rate 4GiB/s --node-price 0.1 --memory-price 0"
+    "--engine-cache 0 --host-memory 0 --same-zone 0.8 --link-rate 4GiB/s --node-rate 1TB/s "
+    "--node-price 0.1 --memory-price 0 --block-tokens 1 --engines 24"
 )
+# Three hosts with spare memory.
+HOSTS = (*ROUND, "--host-memory", "512GiB")
+# Reuse comes far too late for memory.
+LATE = (*HOSTS, "--reuse-after", "1d", "--disk-price", "0", "--disk-writes-per-day", "100")
+GIB = 2**30
 
 
 @pytest.fixture
 def plan(capsys):
     def call(*flags, model=LLAMA):
-        assert run(["plan", model, *flags, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
+        status = run(["plan", model, *flags, "--json"])
+        result = json.loads(capsys.readouterr().out)
+        assert status == 0, result
+        return result
 
     return call
+
+
+@pytest.fixture
+def config(tmp_path):
+    def write(base=LLAMA_70B, **changes):
+        path = tmp_path / "config.json"
+        path.write_text(json.dumps((json.loads(Path(base).read_text()) if base else {}) | changes))
+        return str(path)
+
+    return write
+
+
+def choice(result, name):
+    return next(one for one in result["choices"] if one["choice"] == name)
+
+
+def close_to(expected):
+    return pytest.approx(expected, rel=1e-3)
 
 
 def test_llama_8b_on_an_h100_breaks_even_at_4_gb_per_s(plan):
     found = plan()
     assert found["kv_bytes_per_token"] == 128 << 10
     assert found["break_even_bytes_per_s"] == pytest.approx(4e9, rel=0.02)
-    assert (found["pays"], found["placement"]) == (False, "local")
-    assert found["verdict"].startswith("Kvorum does not pay")
+    assert (found["pays"], found["recommended"]) == (False, "offload")
+    assert found["verdict"].startswith("Kvorum does not pay. Use a sticky router")
 
 
-def test_figures_equal_a_calculation_by_hand(plan):
+def test_own_nodes_equal_a_calculation_by_hand(plan):
     found = plan(*ROUND)
     spread, local = found["placements"]
-    crossed = (4 / 3 + 1 / 3) * 0.5 * 2**30
+    crossed = (4 / 3 + 1 / 3) * 0.5 * GIB
     expected = {
         "shards": 1,
         "hit_ratio": 0.5,
@@ -47,36 +77,183 @@ def test_figures_equal_a_calculation_by_hand(plan):
         "node_cost": 730 * 0.3,
         "transfer_cost": 730 * 3_600 * crossed / 1e9 * 0.02,
     }
-    assert {key: spread[key] for key in expected} == pytest.approx(expected, rel=1e-3)
-    assert local["net"] == pytest.approx(730 * (0.9 * 0.4 * 3 - 0.3), rel=1e-3)
-    assert (found["prefill_gpus_without"], found["prefill_gpus"]) == pytest.approx(
-        (1, 0.6), rel=1e-3
-    )
-    assert found["pays"]
+    assert {key: spread[key] for key in expected} == close_to(expected)
+    assert local["net"] == close_to(730 * (0.9 * 0.4 * 3 - 0.3))
+    assert (found["prefill_gpus_without"], found["prefill_gpus"]) == close_to((1, 0.6))
+    assert (found["pays"], found["recommended"]) == (True, "own_nodes")
     assert found["helm_values"]["node"]["settings"] == {"cross_zone_price": 0.02}
 
 
+def test_gpu_hosts_add_the_reuse_that_the_router_misses(plan):
+    found = plan(*HOSTS, "--sticky", "70%")
+    # On a random one of 24 engines, 1/25 of the tokens hit instead of half.
+    assert choice(found, "offload")["hit_ratio"] == close_to(0.7 * 0.5 + 0.3 / 25)
+    hosts = choice(found, "gpu_hosts")
+    assert (hosts["shards"], hosts["hit_ratio"], hosts["net"]) == close_to((1, 0.5, 730 * 1.5))
+    assert found["recommended"] == "gpu_hosts"
+    assert "settings" not in hosts["helm_values"]["node"]
+
+
+def test_offload_is_recommended_over_a_cluster_that_saves_no_more(plan):
+    found = plan(*HOSTS, "--sticky", "100%", "--same-zone", "100%")
+    assert all(one["net"] > 0 for one in found["choices"])
+    assert (found["pays"], found["recommended"]) == (False, "offload")
+
+
+def test_offload_has_a_sticky_router_even_if_routing_is_random_today(plan):
+    flags = (*HOSTS, "--engine-cache", "1TB", "--same-zone", "33%")
+    found = plan(*flags)
+    assert found["engine_hit_ratio"] == close_to(1 / 25)
+    assert choice(found, "offload")["hit_ratio"] == close_to(0.85 * (0.5 - 1 / 25))
+
+
+def test_two_hosts_cannot_run_kvorum(plan):
+    found = plan(*HOSTS, "--engines", "16")
+    assert [one["choice"] for one in found["choices"]] == ["offload", "own_nodes"]
+    assert "needs 3 of them" in found["obstacles"][0]
+
+
+def test_overloaded_hosts_are_not_recommended_and_name_the_rate_that_they_need(plan):
+    found = plan(*HOSTS, "--node-rate", "0.5GB/s")
+    assert choice(found, "gpu_hosts")["overloaded"]
+    assert found["recommended"] == "offload"
+    rate = found["obstacles"][0].removesuffix(".").split()[-1]
+    assert plan(*HOSTS, "--node-rate", rate)["recommended"] == "gpu_hosts"
+
+
+def test_links_must_carry_the_stores(plan):
+    found = plan(*ROUND, "--engines", "1", "--link-rate", "512MiB/s")
+    assert choice(found, "own_nodes")["link_load"] == close_to(0.6 / 0.5)
+    assert not found["pays"]
+    assert "links" in found["obstacles"][-1]
+
+
+def test_prices_of_zero_are_accepted(plan):
+    found = plan(*ROUND, "--node-price", "0", "--cross-zone-price", "0")
+    own = choice(found, "own_nodes")
+    assert (own["shards"], own["net"]) == close_to((1, 730 * 1.5))
+
+
 def test_shard_count_covers_the_traffic(plan):
-    _, local = plan(*ROUND, "--requests-per-s", "20")["placements"]
+    _, local = plan(*ROUND, "--requests-per-s", "20", "--node-rate", "1GB/s")["placements"]
     assert local["shards"] == 12  # 21.5 GB/s, at 65 % of 3 GB/s per shard
 
 
+def test_shards_flag_fixes_the_size(plan):
+    found = plan(*HOSTS, "--shards", "2")
+    assert [one["shards"] for one in found["choices"]] == [0, 2]
+    assert "needs 6 of them" in found["obstacles"][0]
+
+
+def test_disks_keep_what_returns_late(plan):
+    assert choice(plan(*LATE), "gpu_hosts")["hit_ratio"] < 0.01
+    hosts = choice(plan(*LATE, "--host-disk", "256TiB"), "gpu_hosts")
+    assert (hosts["hit_ratio"], hosts["disk_write_share"]) == close_to((0.5, 1))
+    assert hosts["helm_values"]["node"]["coldTier"] == {"enabled": True, "size": "256Ti"}
+    assert hosts["helm_values"]["node"]["settings"] == {"cold_daily_max": "25600Ti"}
+
+
+def test_endurance_limits_the_share_that_reaches_the_disks(plan):
+    # Three disks take a quarter of the 0.5 GiB/s that are new.
+    per_day = 0.125 * 86_400 / (3 * 256 * 1_024)
+    flags = (*LATE, "--host-disk", "256TiB", "--disk-writes-per-day", str(per_day))
+    hosts = choice(plan(*flags), "gpu_hosts")
+    assert hosts["disk_write_share"] == close_to(0.25)
+    assert hosts["hit_ratio"] == pytest.approx(0.25 * 0.5, abs=0.01)
+
+
+def test_disks_that_cost_more_than_they_save_are_left_out(plan):
+    flags = (*LATE, "--host-disk", "256TiB", "--node-disk", "256TiB")
+    priced = plan(*flags, "--disk-price", "1e-7")
+    for name in ("gpu_hosts", "own_nodes"):
+        assert choice(priced, name)["disk_cost"] == close_to(730 * 3 * 256 * 1_024 * 1e-7)
+        assert choice(plan(*flags, "--disk-price", "0.001"), name)["disk_bytes"] == 0
+
+
+def test_a_fetch_is_limited_by_its_nodes(plan):
+    """A hit of two segments is on one node with local placement, and on 5/3 of three otherwise."""
+    spread, local = plan(*ROUND, "--node-rate", "2GiB/s", "--node-price", "9")["placements"]
+    free = 2 * GIB * (1 - 1 / 6)
+    assert local["fetch_bytes_per_s"] == close_to(free)
+    assert spread["fetch_bytes_per_s"] == close_to(free * 5 / 3)
+    assert local["ttft_s"] == close_to(0.6 + 0.4 * GIB / free)
+
+
+def test_a_fetch_is_limited_by_its_disks(plan):
+    hosts = choice(plan(*LATE, "--host-disk", "256TiB", "--disk-rate", "1GiB/s"), "gpu_hosts")
+    # Writes and other reads each take 1/6 GiB/s of a disk.
+    assert hosts["fetch_bytes_per_s"] == pytest.approx(5 / 3 * 2 / 3 * GIB, rel=0.03)
+
+
 def test_hits_of_the_engines_own_cache_save_nothing(plan):
-    found = plan(*ROUND, "--engine-cache", "1TB")
-    assert [option["saving"] for option in found["placements"]] == pytest.approx([0, 0], abs=1e-6)
+    found = plan(*ROUND, "--engine-cache", "1TB", "--sticky", "1", "--same-zone", "1")
+    assert [option["saving"] for option in found["choices"]] == [0, 0]
 
 
-def test_slow_link_saves_nothing_unless_fetches_are_forced(plan):
+def test_a_slow_fetch_is_skipped_only_by_an_idle_engine(plan):
     flags = (*ROUND, "--link-rate", "512MiB/s")
-    skipped, forced = plan(*flags), plan(*flags, "--break-even", "false")
-    assert (skipped["pays"], skipped["placements"][1]["saving"]) == (False, 0)
-    assert "below the break-even" in skipped["verdict"]
-    assert forced["pays"]
-    assert "TTFT rises by 40%" in forced["verdict"]
+    idle = plan(*flags, "--running-requests", "1")
+    assert (idle["pays"], idle["placements"][1]["saving"]) == (False, 0)
+    assert "below the break-even" in idle["obstacles"][-1]
+    for found in (plan(*flags), plan(*flags, "--running-requests", "1", "--break-even", "false")):
+        assert found["pays"]
+        assert "TTFT is 40% longer" in found["verdict"]
 
 
-def test_no_helm_values_are_printed_for_a_cluster_that_restores_nothing(capsys):
-    assert run(["plan", LLAMA, *ROUND, "--link-rate", "512MiB/s"]) == 0
+def test_engine_caches_grow_with_the_fleet(plan):
+    small, large = (plan("--requests-per-s", rate, model=LLAMA_70B) for rate in ("10", "100"))
+    assert [one["assumptions"]["engines"] for one in (small, large)] == [10, 94]
+    assert large["engine_hit_ratio"] == pytest.approx(small["engine_hit_ratio"], abs=0.03)
+    assert large["prefill_gpus_without"] / (94 * 4) == pytest.approx(0.5, abs=0.02)
+
+
+def test_too_few_engines_get_a_warning(plan):
+    assert "more than --engines" in plan("--engines", "1", model=LLAMA_70B)["warnings"][0]
+
+
+def test_every_tensor_parallel_rank_holds_a_copy_of_latent_kv(plan):
+    flags = ("--gpu", "h200", "--engines", "1", "--weight-size", "671GB")
+    free = 0.9 * 8 * 141e9 - 671e9
+    assert plan(*flags, model=DEEPSEEK)["assumptions"]["engine_cache"] == close_to(free / 8)
+    data_parallel = plan(*flags, "--tensor-parallel", "1", model=DEEPSEEK)
+    assert data_parallel["assumptions"]["engine_cache"] == close_to(free)
+
+
+def test_an_engine_on_two_hosts_copies_no_kv_head(plan, config):
+    sizes = {"hidden_size": 16_384, "intermediate_size": 53_248, "num_attention_heads": 128}
+    found = plan(model=config(**sizes, num_hidden_layers=126))
+    assert (found["assumptions"]["gpus"], found["kv_bytes_per_token"]) == (16, 504 << 10)
+
+
+def test_experts_prefill_at_the_rate_that_deepseek_published(plan):
+    """DeepSeek reported about 32,000 computed tokens per second for eight H800s."""
+    found = plan("--gpu", "h200", "--prompt-tokens", "4k", model=DEEPSEEK)
+    assert found["assumptions"]["prefill_rate"] == pytest.approx(32_000, rel=0.2)
+
+
+@pytest.mark.parametrize(("tokens", "hit_ratio"), [(100, 0), (128, 0), (256, 0.375)])
+def test_only_whole_blocks_hit(plan, tokens, hit_ratio):
+    found = plan(*ROUND, "--block-tokens", "128", "--prompt-tokens", str(tokens))
+    assert found["placements"][0]["hit_ratio"] == close_to(hit_ratio)
+
+
+@pytest.mark.parametrize("base", [LLAMA_70B, None], ids=["unknown layers", "no sizes"])
+def test_measured_flags_suffice_for_an_unknown_model(plan, config, capsys, base):
+    model = config(base, model_type="future", layer_types=["future_attention"] * 80)
+    assert run(["plan", model, "--prefill-rate", "30k"]) == 2
+    assert "--kv-bytes-per-token" in capsys.readouterr().err
+    measured = ("--prefill-rate", "30k", "--kv-bytes-per-token", "8KiB")
+    assert plan(*measured, model=model)["prompt_bytes"] == 64 << 20
+    assert run(["plan", model, *measured]) == 0
+
+
+def test_flags_replace_the_sizes_of_the_model(plan):
+    found = plan("--weight-size", "100GB", "--state-size", "1GiB")
+    assert (found["assumptions"]["gpus"], found["prompt_bytes"]) == (2, 2 * GIB)
+
+
+def test_no_helm_values_are_printed_if_kvorum_does_not_pay(capsys):
+    assert run(["plan", LLAMA]) == 0
     assert "Helm values" not in capsys.readouterr().out
 
 
@@ -84,27 +261,48 @@ def test_log_replaces_the_rates(plan, tmp_path):
     log = tmp_path / "requests.jsonl"
     prompts = [json.dumps({"prompt": [n % 2] * 1_024}) for n in range(8)]
     log.write_text("\n".join([*prompts, "not JSON"]))
-    found = plan("--log", str(log), "--engine-cache", "0", "--cross-zone-price", "$0/GB")
+    found = plan("--log", str(log), "--cross-zone-price", "$0/GB")
     assert (found["assumptions"]["prompt_tokens"], found["bad_line_count"]) == (1_024, 1)
-    assert [option["hit_ratio"] for option in found["placements"]] == pytest.approx([0.75, 0.75])
+    assert [one["cached_ratio"] for one in found["placements"]] == pytest.approx([0.75, 0.75])
 
 
-def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys):
-    expected = plan(*ROUND)
-    assert run(["plan", LLAMA, *ROUND]) == 0
+@pytest.mark.parametrize("flags", [ROUND, (*LATE, "--host-disk", "256TiB")], ids=["own", "hosts"])
+def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys, flags):
+    expected = plan(*flags)
+    chosen = choice(expected, expected["recommended"])
+    assert run(["plan", LLAMA, *flags]) == 0
     *_, values, _, assumptions = capsys.readouterr().out.split("\n\n")
-    assert yaml.safe_load(values.partition("\n")[2]) == expected["helm_values"]
-    flags = assumptions.split()[1:]
-    assert len(flags) == sum(value is not None for value in expected["assumptions"].values())
-    assert plan(*flags)["placements"][1]["net"] == pytest.approx(expected["placements"][1]["net"])
+    assert yaml.safe_load(values.partition("\n")[2]) == chosen["helm_values"]
+    printed = assumptions.split()[1:]
+    assert len(printed) == sum(value is not None for value in expected["assumptions"].values())
+    assert choice(plan(*printed), chosen["choice"])["net"] == close_to(chosen["net"])
 
 
-def test_the_guide_shows_the_current_output(capsys, monkeypatch):
-    guide = (ROOT / "docs/guides/sizing.md").read_text()
-    line, _, shown = guide.partition("```console\n$ kvorum ")[2].partition("```")[0].partition("\n")
-    monkeypatch.chdir(ROOT)
-    assert run(shlex.split(line)) == 0
-    assert capsys.readouterr().out == shown
+@pytest.mark.parametrize(
+    ("flag", "text", "value"),
+    [
+        ("prompt-tokens", "32K", 32_768),
+        ("prompt-tokens", "12,000", 12_000),
+        ("prefill-rate", "15k", 15_000),
+        ("kv-bits", "fp8", 8),
+        ("kv-bits", "fp8_e4m3", 8),
+        ("kv-bits", "BF16", 16),
+        ("kv-bits", "auto", 16),
+        ("kv-bits", "32", 32),
+        ("link-rate", "100G", 12.5e9),
+        ("node-rate", "25GbE", 3.125e9),
+        ("gpu", "H100-SXM", "h100"),
+        ("gpu", "NVIDIA H100 80GB HBM3", "h100"),
+        ("gpu", "H100 PCIe", "h100-pcie"),
+        ("gpu", "h100-94gb", "h100-nvl"),
+        ("gpu", "A100-80GB", "a100"),
+        ("gpu", "NVIDIA-A100-PCIE-40GB", "a100-40gb"),
+        ("gpu", "AMD Instinct MI300X", "mi300x"),
+        ("gpu", "L40S", "l40s"),
+    ],
+)
+def test_values_as_people_write_them(plan, flag, text, value):
+    assert plan(f"--{flag}", text)["assumptions"][flag.replace("-", "_")] == value
 
 
 @pytest.mark.parametrize(
@@ -116,7 +314,13 @@ def test_the_guide_shows_the_current_output(capsys, monkeypatch):
         ["--link-rate", "200"],
         ["--node-rate", "nan"],
         ["--node-memory", "100Mi"],
+        ["--host-memory", "512"],
         ["--gpu-price", "2/GB"],
+        ["--gpu", "L40"],
+        ["--gpu", "H100-40GB"],
+        ["--gpu", "GH200"],
+        ["--prompt-tokens", "8x"],
+        ["--gpus", "2", "--tensor-parallel", "4"],
         ["--kv-bytes-per-token", "0"],
         ["--log", "requests.jsonl", "--reuse", "1%"],
     ],
@@ -127,11 +331,42 @@ def test_invalid_flags_are_named(flags, capsys):
 
 
 def test_weights_must_fit_in_the_gpus(capsys):
-    assert run(["plan", LLAMA.replace("8b", "70b"), "--gpus", "1"]) == 2
+    assert run(["plan", LLAMA_70B, "--gpus", "1"]) == 2
     assert "about 141 GB" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_extreme_flags_give_finite_figures(plan):
+    extremes = {
+        "reuse": ("0", "1"),
+        "reuse-after": ("1ms", "1000d"),
+        "requests-per-s": ("1e-6", "1e9"),
+        "prompt-tokens": ("1", "1M"),
+        "prefill-rate": ("1", "1e9"),
+        "sticky": ("0", "1"),
+        "same-zone": ("0", "1"),
+        "engines": ("1", "1000000"),
+        "engine-cache": ("0", "1PiB"),
+        "host-memory": ("0", "640Mi"),
+        "host-disk": ("640Mi", "1PiB"),
+        "node-memory": ("640Mi", "1PiB"),
+        "node-disk": ("640Mi", "1PiB"),
+        "disk-rate": ("1MB", "1TB"),
+        "cross-zone-price": ("0", "1000"),
+    }
+    draw = random.Random(0)
+    for _ in range(40):
+        names = draw.sample(sorted(extremes), 8)
+        flags = [f"--{name}={draw.choice(extremes[name])}" for name in names]
+        found = plan(*flags)
+        for one in found["choices"]:
+            assert math.isfinite(one["net"] + one["ttft_s"]), flags
+            assert 0 <= one["hit_ratio"] <= 1 + 1e-9 - found["engine_hit_ratio"], flags
 
 
 @pytest.mark.slow
 def test_plot_flag_writes_an_svg(plan, tmp_path):
     plan("--plot", str(tmp_path / "plan.svg"))
-    assert "local placement" in (tmp_path / "plan.svg").read_text()
+    drawn = (tmp_path / "plan.svg").read_text()
+    assert "local placement" in drawn
+    assert "offload, without Kvorum" in drawn

@@ -6,7 +6,10 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import (
     parse_addresses,
     parse_boolean,
+    parse_count,
     parse_duration,
+    parse_link_rate,
+    parse_rate,
     parse_size,
     parse_token,
 )
@@ -52,3 +55,30 @@ def test_invalid_text_is_rejected_with_the_field_name(parse, text) -> None:
     with pytest.raises(InvalidArgumentError) as caught:
         parse(text, "field")
     assert caught.value.field == "field"
+
+
+@pytest.mark.parametrize(
+    "text", ["100G", "100g", "100 G", "100Gb", "100gb/s", "100GbE", "100GBE", "100GigE", "100Gbps"]
+)
+def test_a_link_of_100g_carries_100_gbit(text):
+    assert parse_link_rate(text, "rate") == 12.5e9
+
+
+@pytest.mark.parametrize(("text", "value"), [("3G", 3e9), ("25GB/s", 25e9), ("8Gb", 1e9)])
+def test_a_link_rate_can_be_in_bytes(text, value):
+    assert parse_link_rate(text, "rate") == value
+
+
+def test_other_rates_read_a_bare_g_as_bytes():
+    assert parse_rate("10G", "rate") == parse_rate("10GBps", "rate") == 1e10
+
+
+@pytest.mark.parametrize(("text", "value"), [("1.5M", 1.5e6), ("15 k", 15e3), ("1,200", 1_200)])
+def test_counts_take_suffixes_and_separators(text, value):
+    assert parse_count(text, "count") == value
+
+
+@pytest.mark.parametrize("text", ["", "k", "1,5", "inf", "8kb"])
+def test_counts_that_would_have_to_be_guessed_are_rejected(text):
+    with pytest.raises(InvalidArgumentError):
+        parse_count(text, "count")

@@ -1,0 +1,196 @@
+"""Derives the assumptions of `kvorum plan` that were not given, and builds the plan's inputs."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from kvorum.cli.errors import UsageError
+from kvorum.cli.plan.estimate import Disks, Pods, Site
+from kvorum.cli.plan.flags import flag_of
+from kvorum.cli.plan.gpus import GPUS
+from kvorum.cli.plan.model import Checkpoint, Model, describe
+from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
+from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
+from kvorum.core.zone_prices import ZonePrices
+
+_WEIGHTS_SHARE_MAX: Final = 0.7
+_VLLM_MEMORY_SHARE: Final = 0.9
+_VLLM_BLOCK_TOKENS: Final = 16
+_UTILIZATION: Final = 0.5
+_EXPERTS_UTILIZATION: Final = 0.3
+"""Each expert multiplies small matrices, and tokens move between the GPUs."""
+_HOST_BYTES_PER_GPU: Final = 64 << 30
+_REQUESTS_PER_S: Final = 10.0
+_SAME_ZONE: Final = 0.9
+_GIB: Final = 1 << 30
+
+
+class Inputs(NamedTuple):
+    """What a plan is calculated from. `assumptions` has the value of every flag."""
+
+    model: Model
+    workload: Workload
+    site: Site
+    assumptions: dict[str, Any]
+    warnings: list[str]
+
+
+def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
+    """Return the inputs for these flags, of which those that are None are derived.
+
+    Raises:
+        UsageError: the flags do not say enough about the model, or its weights do not fit.
+    """
+    flags = dict(given)
+    model = _place_model(checkpoint, flags)
+    warnings = _unsettled_doubts(model, given)
+    traffic = _traffic(model, flags)
+    warnings += traffic.notes
+    workload = _workload(model, traffic, flags)
+    if workload.busy_gpus * (1 - workload.engine_hit_ratio) > workload.engines * workload.gpus:
+        warnings.append("Without a further cache, prefill alone needs more than --engines.")
+    if traffic.requests_per_s and not 0.5 < workload.requests_per_s / traffic.requests_per_s < 2:
+        warnings.append(
+            f"The log has {traffic.requests_per_s:.3g} requests per second. The cache sizes are "
+            "those for the log, and do not grow with --requests-per-s."
+        )
+    return Inputs(model, workload, _site(workload, flags), flags, warnings)
+
+
+def _default(flags: dict[str, Any], **values: object) -> None:
+    flags.update({name: value for name, value in values.items() if flags[name] is None})
+
+
+def _place_model(checkpoint: Checkpoint, flags: dict[str, Any]) -> Model:
+    """Return the model on the GPUs of one engine."""
+    _default(flags, weight_size=describe(checkpoint).weight_bytes, kv_bits=checkpoint.kv_bits)
+    gpu_bytes, gpus = GPUS[flags["gpu"]].memory_gb * 1e9, flags["tensor_parallel"] or 1
+    while flags["weight_size"] > _WEIGHTS_SHARE_MAX * gpus * gpu_bytes:
+        gpus *= 2
+    _default(flags, gpus=gpus)
+    # An engine that spans hosts runs pipeline stages, which divide the layers and copy no KV.
+    _default(flags, tensor_parallel=min(flags["gpus"], flags["host_gpus"]))
+    if flags["tensor_parallel"] > flags["gpus"]:
+        raise UsageError(
+            f"--tensor-parallel is {flags['tensor_parallel']}",
+            field="--tensor-parallel",
+            limit=f"at most --gpus, which is {flags['gpus']}",
+        )
+    if flags["weight_size"] > flags["gpus"] * gpu_bytes and flags["prefill_rate"] is None:
+        raise UsageError(
+            f"the weights take about {flags['weight_size'] / 1e9:.0f} GB, but the GPUs have "
+            f"{flags['gpus'] * gpu_bytes / 1e9:.0f} GB",
+            field="--gpus",
+            hint="give more GPUs, the real --weight-size, or a measured --prefill-rate",
+        )
+    model = describe(checkpoint, flags["kv_bits"], flags["tensor_parallel"])
+    _default(flags, kv_bytes_per_token=model.token_bytes, block_tokens=model.block_tokens)
+    return replace(model, weight_bytes=flags["weight_size"])
+
+
+def _unsettled_doubts(model: Model, given: dict[str, Any]) -> list[str]:
+    warnings = []
+    for doubt in model.doubts:
+        missing = [flag_of(name) for name in doubt.flags if given[name] is None]
+        if not missing:
+            continue
+        text, remedy = doubt.text.removesuffix("."), " and ".join(missing)
+        if doubt.is_fatal:
+            raise UsageError(
+                f"cannot use the model's configuration: {text}",
+                field="MODEL",
+                hint=f"give {remedy}",
+            )
+        warnings.append(f"{text[:1].upper()}{text[1:]}. Give {remedy} to settle it.")
+    return warnings
+
+
+def _traffic(model: Model, flags: dict[str, Any]) -> Traffic:
+    block_tokens = flags["block_tokens"]
+    if flags["log"] is not None:
+        traffic = traffic_of_log(flags["log"], flags["tokenizer"], block_tokens)
+        flags.update(prompt_tokens=traffic.prompt_tokens, reuse=traffic.reuse, reuse_after=None)
+        _default(flags, requests_per_s=traffic.requests_per_s or _REQUESTS_PER_S)
+        return traffic
+    _default(flags, requests_per_s=_REQUESTS_PER_S)
+    tokens = flags["prompt_tokens"]
+    traffic = traffic_of_rates(
+        flags["requests_per_s"], tokens, flags["reuse"], flags["reuse_after"]
+    )
+    # A recurrent state makes the engine's own blocks as large as the connector's.
+    page_tokens = block_tokens if model.recurrent_bytes else min(block_tokens, _VLLM_BLOCK_TOKENS)
+    return replace(
+        traffic,
+        lru=in_whole_blocks(traffic.lru, tokens, page_tokens),
+        kvorum=in_whole_blocks(traffic.kvorum, tokens, block_tokens),
+    )
+
+
+def _workload(model: Model, traffic: Traffic, flags: dict[str, Any]) -> Workload:
+    gpu, gpus, tokens = GPUS[flags["gpu"]], flags["gpus"], traffic.prompt_tokens
+    _default(
+        flags,
+        gpu_price=gpu.price,
+        gpu_utilization=_EXPERTS_UTILIZATION if model.has_experts else _UTILIZATION,
+        state_size=round(model.state_bytes(tokens)),
+        same_zone=max(_SAME_ZONE, flags["sticky"] + (1 - flags["sticky"]) / ZONES),
+    )
+    if not flags["kv_bytes_per_token"] + flags["state_size"]:
+        raise UsageError("the model has no KV", field="--kv-bytes-per-token", limit="above 0")
+    if flags["prefill_rate"] is None:
+        flops = gpus * gpu.tflops * 1e12 * flags["gpu_utilization"]
+        flags["prefill_rate"] = tokens * flops / model.prefill_flops(tokens)
+    workload = Workload(
+        token_bytes=flags["kv_bytes_per_token"],
+        state_bytes=flags["state_size"],
+        gpus=gpus,
+        gpu_price=flags["gpu_price"],
+        prefill_s=tokens / flags["prefill_rate"],
+        engines=flags["engines"] or 1,
+        engine_cache_bytes=flags["engine_cache"] or 0,
+        running_requests=flags["running_requests"],
+        link_bytes_per_s=flags["link_rate"],
+        break_even=flags["break_even"],
+        traffic=traffic,
+        requests_per_s=flags["requests_per_s"],
+        sticky=flags["sticky"],
+        same_zone=flags["same_zone"],
+    )
+    each = None
+    if flags["engine_cache"] is None:
+        each = _gpu_cache_bytes(model, workload, gpus * gpu.memory_gb * 1e9)
+        workload = replace(workload, engine_cache_bytes=workload.engines * each)
+    if flags["engines"] is None:
+        workload = workload.with_enough_engines(each)
+    _default(flags, engines=workload.engines, engine_cache=round(workload.engine_cache_bytes))
+    return workload
+
+
+def _gpu_cache_bytes(model: Model, workload: Workload, memory_bytes: float) -> float:
+    """Return the distinct KV that fits beside the weights. Every rank has a copy of latent KV."""
+    free_bytes = max(_VLLM_MEMORY_SHARE * memory_bytes - model.weight_bytes, 0)
+    distinct = workload.kv_bytes(workload.new_share, 1.0)
+    held = workload.kv_bytes(workload.new_share * model.gpu_copies, 1.0)
+    return free_bytes * distinct / held
+
+
+def _site(workload: Workload, flags: dict[str, Any]) -> Site:
+    _default(flags, host_memory=flags["host_gpus"] * _HOST_BYTES_PER_GPU)
+    memory_price = flags["memory_price"] * flags["node_memory"] / _GIB
+    return Site(
+        shards=flags["shards"],
+        hosts=math.ceil(workload.engines * workload.gpus / flags["host_gpus"]),
+        host_pods=Pods(flags["host_memory"], flags["host_disk"], 0.0),
+        own_pods=Pods(flags["node_memory"], flags["node_disk"], flags["node_price"] + memory_price),
+        node_bytes_per_s=flags["node_rate"],
+        disks=Disks(flags["disk_rate"], flags["disk_price"], flags["disk_writes_per_day"]),
+        prices=ZonePrices(
+            cross_zone_price=flags["cross_zone_price"],
+            gpu_price=workload.gpu_price,
+            prefill_bytes_per_s=min(
+                max(workload.prompt_bytes / workload.prefill_s / workload.gpus, 1), 1e15
+            ),
+        ),
+    )

@@ -1,0 +1,237 @@
+"""The assumptions of `kvorum plan`: their flags, limits and spellings."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+import click
+
+from kvorum.autoscaler.cost import CostSettings
+from kvorum.autoscaler.signals.settings import SignalSettings
+from kvorum.cli.errors import UsageError
+from kvorum.cli.output import FunctionT
+from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, Parsed, duration
+from kvorum.core import limits
+from kvorum.core.errors import shown
+from kvorum.core.parsing.values import parse_count, parse_link_rate
+from kvorum.core.zone_prices import GB
+
+POD_BYTES_MIN: Final = 640 << 20
+"""The lowest memory limit that the chart accepts."""
+FROM_LOG: Final = ("prompt_tokens", "reuse", "reuse_after")
+"""The assumptions that a log replaces."""
+
+_KV_TYPES: Final = {
+    8: r"(?:fp|float|int)?8(?:_\w{3,8})?",
+    16: r"(?:fp|float|bf|bfloat)?16|half",
+    32: r"(?:fp|float)?32|float",
+}
+
+
+def format_percent(share: float) -> str:
+    """Return a share in whole percent."""
+    return f"{share:.0%}"
+
+
+def format_rate(bytes_per_s: float) -> str:
+    """Return a rate as a flag takes it."""
+    if bytes_per_s >= 1_000 * GB:
+        return f"{bytes_per_s / GB:.0f}GB/s"
+    if bytes_per_s >= GB / 10:
+        return f"{bytes_per_s / GB:.3g}GB/s"
+    return f"{bytes_per_s / 1e6:.1f}MB/s"
+
+
+def _format_share(share: float) -> str:
+    return f"{100 * share:.4g}%"
+
+
+def _format_size(size_bytes: float) -> str:
+    """Return a size with enough digits to repeat a plan."""
+    for power, unit in zip(range(5, 0, -1), ("PiB", "TiB", "GiB", "MiB", "KiB"), strict=True):
+        if size_bytes >= 1_024**power:
+            return f"{round(size_bytes / 1_024**power, 3):g}{unit}"
+    return f"{size_bytes:.0f}"
+
+
+def _parse_tokens(text: str, field: str) -> int:
+    return round(parse_count(text, field, thousand=1_024))
+
+
+def _parse_kv_bits(text: str, field: str) -> int | None:
+    """Accept a number of bits, or a type as vLLM's `--kv-cache-dtype` names it."""
+    name = text.strip().lower().removeprefix("torch.")
+    if name == "auto":
+        return None
+    for bits, pattern in _KV_TYPES.items():
+        if re.fullmatch(rf"(?:{pattern})(?:[- ]?bits?)?", name):
+            return bits
+    raise UsageError(f"{field} is {shown(text)}", field=field, limit="8, 16, 32, fp8 or bf16")
+
+
+class _Kind(NamedTuple):
+    """How a value is read, and written so that it can be read again."""
+
+    parse: Any
+    spell: Callable[[Any], str]
+
+
+_WHOLE: Final = _Kind(int, str)
+_BOOLEAN: Final = _Kind(bool, json.dumps)
+_SHARE: Final = _Kind(NUMBER, _format_share)
+_COUNT: Final = _Kind(Parsed("number", parse_count), "{:g}".format)
+_TOKENS: Final = _Kind(Parsed("tokens", _parse_tokens), str)
+_BITS: Final = _Kind(Parsed("bits", _parse_kv_bits), str)
+_SIZE: Final = _Kind(SIZE, _format_size)
+_RATE: Final = _Kind(RATE, format_rate)
+_LINK_RATE: Final = _Kind(Parsed("rate", parse_link_rate), format_rate)
+_DURATION: Final = _Kind(duration(), "{:g}s".format)
+_HOURLY: Final = _Kind(HOUR_PRICE, "{:g}".format)
+_PER_GB: Final = _Kind(GB_PRICE, "{:g}".format)
+
+
+class _Flag(NamedTuple):
+    """An assumption. Without a default, it is derived from others."""
+
+    kind: _Kind
+    default: object
+    low: float
+    high: float
+    help: str
+
+
+_MODEL: Final = {
+    "kv_bits": _Flag(
+        _BITS, None, 8, 32, "Of an element of KV, or a type such as fp8; by default the model's."
+    ),
+    "kv_bytes_per_token": _Flag(
+        _SIZE, None, 0, 1 << 30, "Replaces that of the full-attention layers."
+    ),
+    "state_size": _Flag(
+        _SIZE, None, 0, 1 << 40, "Replaces the window and recurrent state of a prompt."
+    ),
+    "weight_size": _Flag(_SIZE, None, 0, 1 << 50, "Replaces the size of the weights."),
+    "block_tokens": _Flag(
+        _TOKENS, None, 1, 1 << 20, "Tokens of a cached block; by default the connector's."
+    ),
+}
+_ENGINES: Final = {
+    "gpus": _Flag(
+        _WHOLE, None, 1, 1_024, "GPUs per engine; by default the weights fill up to 70%."
+    ),
+    "tensor_parallel": _Flag(
+        _WHOLE, None, 1, 1_024, "Ranks that share a layer; by default an engine's GPUs on one host."
+    ),
+    "engines": _Flag(
+        _WHOLE, None, 1, 1_000_000, "By default, prefill takes up to half of their time."
+    ),
+    "gpu_price": _Flag(_HOURLY, None, 1e-6, 1e9, "Of one GPU for an hour; by default by --gpu."),
+    "gpu_utilization": _Flag(
+        _SHARE, None, 0.01, 1, "Of the peak FLOPS in prefill; by default 50%, or 30% with experts."
+    ),
+    "prefill_rate": _Flag(_COUNT, None, 1, 1e9, "Tokens per second of one engine, if measured."),
+    "engine_cache": _Flag(
+        _SIZE, None, 0, 1 << 60, "Prefix cache of all engines; by default their free GPU memory."
+    ),
+    "running_requests": _Flag(_COUNT, "8", 1, 1e6, "Requests that one engine runs at a time."),
+    "link_rate": _Flag(
+        _LINK_RATE, "100Gbit", 1e6, 1e12, "The most that one engine fetches or stores."
+    ),
+    "break_even": _Flag(
+        _BOOLEAN, True, 0, 1, "The connectors' option: skip fetches that cost more than prefill."
+    ),
+}
+_TRAFFIC: Final = {
+    "requests_per_s": _Flag(_COUNT, None, 1e-6, 1e9, "Of all engines; by default a log's, or 10."),
+    "prompt_tokens": _Flag(_TOKENS, "8k", 1, limits.PROMPT_TOKENS_MAX, "Mean length of a prompt."),
+    "reuse": _Flag(_SHARE, "70%", 0, 1, "Share of prompt tokens that an earlier request had."),
+    "reuse_after": _Flag(_DURATION, "2m", 1e-3, 1e9, "Mean time between two uses of a prefix."),
+    "sticky": _Flag(
+        _SHARE, "85%", 0, 1, "Share of the reuse that a sticky router sends to the same engine."
+    ),
+    "same_zone": _Flag(
+        _SHARE, None, 0, 1, "Share of the reuse within one zone: at least 90%; 33% if random."
+    ),
+}
+_HOSTS: Final = {
+    "host_gpus": _Flag(_WHOLE, 8, 1, 1_024, "GPUs of a host."),
+    "host_memory": _Flag(
+        _SIZE, None, 0, 1 << 50, "Spare memory of a GPU host; by default 64 GiB per GPU."
+    ),
+    "host_disk": _Flag(_SIZE, "0", 0, 1 << 60, "Spare disk space of a GPU host."),
+}
+_NODES: Final = {
+    "shards": _Flag(_WHOLE, None, 1, limits.SHARDS_MAX, "Of three pods each; by default the best."),
+    "node_memory": _Flag(
+        _SIZE, "64Gi", POD_BYTES_MIN, 1 << 50, "Memory limit of a cache pod on its own node."
+    ),
+    "node_disk": _Flag(_SIZE, "0", 0, 1 << 60, "Disk space that such a pod can have."),
+    "node_price": _Flag(
+        _HOURLY,
+        CostSettings().compute_per_node_hour,
+        0,
+        1e9,
+        "Of such a pod for an hour, without its memory.",
+    ),
+    "memory_price": _Flag(
+        _HOURLY, CostSettings().storage_per_gib_hour, 0, 1e9, "Of 1 GiB of its memory for an hour."
+    ),
+    "cross_zone_price": _Flag(_PER_GB, "0.02", 0, 1e9, "Of 1 GB between its zones."),
+    "node_rate": _Flag(
+        _LINK_RATE,
+        format_rate(SignalSettings().rated_bytes_per_s),
+        1e6,
+        1e12,
+        "Rated traffic of any cache pod; see `kvorum bench`.",
+    ),
+    "disk_rate": _Flag(_RATE, "3GB/s", 1e6, 1e12, "Of all disks of a cache pod together."),
+    "disk_price": _Flag(_HOURLY, 0.0001, 0, 1e9, "Of 1 GiB of disk for an hour."),
+    "disk_writes_per_day": _Flag(
+        _COUNT, "1", 1e-3, 1e6, "Endurance: how often a day a disk may be overwritten (DWPD)."
+    ),
+}
+_FLAGS: Final = _MODEL | _ENGINES | _TRAFFIC | _HOSTS | _NODES
+
+
+def flag_of(name: str) -> str:
+    """Return the flag of an assumption."""
+    return "--" + name.replace("_", "-")
+
+
+def spelled(name: str, value: object) -> str:
+    """Return an assumption's value as its flag takes it."""
+    return _FLAGS[name].kind.spell(value) if name in _FLAGS else shlex.quote(str(value))
+
+
+def assumption_options(function: FunctionT) -> FunctionT:
+    """Add a flag for each assumption."""
+    for name, flag in reversed(_FLAGS.items()):
+        function = click.option(
+            flag_of(name),
+            type=flag.kind.parse,
+            default=flag.default,
+            show_default=True,
+            help=flag.help,
+        )(function)
+    return function
+
+
+def check_limits(flags: Mapping[str, Any]) -> None:
+    """Raise `UsageError` for an assumption that is out of range."""
+    for name, flag in _FLAGS.items():
+        if (value := flags[name]) is not None and not flag.low <= value <= flag.high:
+            option = flag_of(name)
+            given, low, high = (spelled(name, one) for one in (value, flag.low, flag.high))
+            raise UsageError(f"{option} is {given}", field=option, limit=f"{low} to {high}")
+    for name in ("host_memory", "host_disk", "node_disk"):
+        if 0 < (flags[name] or 0) < POD_BYTES_MIN:  # most likely a number without its unit
+            option = flag_of(name)
+            raise UsageError(
+                f"{option} is {spelled(name, flags[name])}",
+                field=option,
+                limit=f"0, or at least {spelled(name, POD_BYTES_MIN)}",
+            )

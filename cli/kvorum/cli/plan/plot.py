@@ -1,0 +1,55 @@
+"""The plot of `kvorum plan`: each kind of Kvorum cluster by size, against offload."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from kvorum.cli.plan.estimate import GPU_HOSTS, PLACEMENTS, Option, Site, best, offload, options
+from kvorum.cli.plan.workload import Workload
+from kvorum.cli.plots import open_figure
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+_TITLES: Final = {GPU_HOSTS: "on the GPU hosts"} | {
+    placement: f"own nodes, {placement} placement" for placement in PLACEMENTS
+}
+_SHARDS_SHOWN_MIN: Final = 8
+
+
+def draw(workload: Workload, site: Site, path: Path) -> None:
+    """Plot the net saving and the hit ratio by the number of shards."""
+    free = offload(workload, site)
+    kinds = {name: found for name in _TITLES if (found := options(workload, site, name))}
+    with open_figure(path, (4.5 * len(kinds), 7)) as figure:
+        # The figures can differ by orders of magnitude, so each kind has its own axes.
+        panels = figure.subplots(2, len(kinds), sharex="col", squeeze=False)
+        for (money, hits), (name, found) in zip(panels.T, kinds.items(), strict=True):
+            _draw_figure(money, found, free, "net")
+            money.set(title=_TITLES[name], ylabel="net saving per month")
+            money.yaxis.set_major_formatter("{x:+,.0f}")
+            _draw_figure(hits, found, free, "hit_ratio")
+            hits.set(xlabel="shards", ylabel="share of prompt tokens restored", ylim=(0, 1))
+            hits.locator_params(axis="x", integer=True, min_n_ticks=1)
+        lines = {line.get_label(): line for axes in figure.axes for line in axes.get_lines()}
+        figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=len(lines))
+
+
+def _draw_figure(axes: Axes, found: Sequence[Option], free: Option, field: str) -> None:
+    chosen = best(found)
+    shown = [one for one in found if one.shards <= max(_SHARDS_SHOWN_MIN, 2 * chosen.shards)]
+
+    def add(points: Sequence[Option], style: str, label: str) -> None:
+        if points:
+            values = [getattr(one, field) for one in points]
+            axes.plot([one.shards for one in points], values, style, markersize=4, label=label)
+
+    add([one for one in shown if one.carries and not one.disk_bytes], "C0o-", "memory")
+    add([one for one in shown if one.carries and one.disk_bytes], "C1s-", "memory and disks")
+    add([one for one in shown if not one.carries], "C7x", "overloaded")
+    axes.axhline(getattr(free, field), color="C3", ls=":", label="offload, without Kvorum")
+    if chosen.carries:
+        axes.axvline(chosen.shards, color="C2", ls="--", label="best size")
+    axes.grid(alpha=0.3)

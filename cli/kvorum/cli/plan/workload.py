@@ -1,0 +1,138 @@
+"""A model on a fleet of engines with its traffic, and what their own caches achieve. No I/O."""
+
+from __future__ import annotations
+
+import bisect
+import math
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+
+from kvorum.cli.plan.reuse import ReuseCurve, Traffic
+
+ZONES: Final = 3
+_PREFILL_SHARE_MAX: Final = 0.5
+"""Of a derived fleet's time; the rest is for decoding and peaks."""
+_NEW_SHARE_MIN: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """Sizes count each byte of KV once, however many ranks hold a copy of it.
+
+    Attributes:
+        token_bytes: KV per token in the layers with full attention.
+        state_bytes: the window and recurrent state of one prompt.
+        gpus: of one engine.
+        prefill_s: time for one engine to compute a whole prompt.
+        engine_cache_bytes: the prefix caches of all engines together.
+        running_requests: requests that a prefill delays, itself included.
+        sticky: share of the reuse that a sticky router sends to the engine that has it.
+        same_zone: share of the reuse that happens in the zone that computed the prefix.
+    """
+
+    token_bytes: int
+    state_bytes: float
+    gpus: int
+    gpu_price: float
+    prefill_s: float
+    engines: int
+    engine_cache_bytes: float
+    running_requests: float
+    link_bytes_per_s: float
+    break_even: bool
+    traffic: Traffic
+    requests_per_s: float
+    sticky: float
+    same_zone: float
+
+    def kv_bytes(self, share: float, states: float) -> float:
+        """Return the size of a share of a prompt's tokens and of a number of states."""
+        return share * self.traffic.prompt_tokens * self.token_bytes + states * self.state_bytes
+
+    @property
+    def prompt_bytes(self) -> float:
+        """KV of a whole prompt."""
+        return self.kv_bytes(1.0, 1.0)
+
+    @property
+    def new_share(self) -> float:
+        """The share of the prompt tokens that no cache can have."""
+        return max(1 - self.traffic.reuse, _NEW_SHARE_MIN)
+
+    @property
+    def busy_gpus(self) -> float:
+        """The GPUs that prefill would keep busy without any cache."""
+        return self.requests_per_s * self.prefill_s * self.gpus
+
+    @property
+    def same_engine(self) -> float:
+        """The share of the reuse that is routed to its engine, which `same_zone` limits."""
+        return max(min(self.sticky, (ZONES * self.same_zone - 1) / (ZONES - 1)), 0.0)
+
+    @property
+    def engine_hit_ratio(self) -> float:
+        """The share of the tokens that the engines' prefix caches have."""
+        return self.routed_hit_ratio(self.engine_cache_bytes, self.same_engine)
+
+    def hit_ratio(self, curve: ReuseCurve, size_bytes: float) -> float:
+        """Return the hits of one cache that sees every request."""
+        # Each request adds its new tokens and one state.
+        new_tokens = self.new_share * self.traffic.prompt_tokens
+        tokens = size_bytes / self.kv_bytes(self.new_share, 1.0) * new_tokens
+        above = bisect.bisect_right(curve.tokens, tokens)
+        near = slice(max(above - 1, 0), above + 1)
+        return float(np.interp(tokens, curve.tokens[near], curve.hit_ratios[near]))
+
+    def routed_hit_ratio(self, size_bytes: float, same_engine: float) -> float:
+        """Return the hits of caches of this total size, of which each engine has its own."""
+        pooled = self.hit_ratio(self.traffic.lru, size_bytes)
+        return same_engine * pooled + (1 - same_engine) * self._scattered(pooled)
+
+    def shared_hit_ratio(self, near: float, far: float) -> float:
+        """Return the hits of the engines' caches together with a shared one.
+
+        That has the hit ratio `near` in the zone that computed a prefix, and `far` in the others.
+        """
+        pooled = self.hit_ratio(self.traffic.lru, self.engine_cache_bytes)
+        scattered, same_engine = self._scattered(pooled), self.same_engine
+        return (
+            same_engine * max(pooled, near)
+            + (self.same_zone - same_engine) * max(scattered, near)
+            + (1 - self.same_zone) * max(scattered, far)
+        )
+
+    def _scattered(self, pooled: float) -> float:
+        """Return the hits that remain of `pooled` if each request goes to a random engine.
+
+        A prefix with k further uses has a pooled hit ratio of k / (k + 1). On n engines, each has
+        to compute it once, which leaves about k / (k + n).
+        """
+        return pooled / (pooled + self.engines * (1 - pooled))
+
+    def with_enough_engines(self, cache_bytes_each: float | None) -> Workload:
+        """Return the workload on the smallest fleet that has time left for decoding.
+
+        With None, the size of all caches together stays as it is.
+        """
+
+        def fleet(engines: int) -> Workload:
+            if cache_bytes_each is None:
+                return replace(self, engines=engines)
+            return replace(self, engines=engines, engine_cache_bytes=engines * cache_bytes_each)
+
+        def is_enough(engines: int) -> bool:
+            busy_gpus = self.busy_gpus * (1 - fleet(engines).engine_hit_ratio)
+            return busy_gpus <= _PREFILL_SHARE_MAX * engines * self.gpus
+
+        without_hits = math.ceil(self.busy_gpus / self.gpus / _PREFILL_SHARE_MAX)
+        sizes = range(1, min(without_hits, 10**12))
+        return fleet(1 + bisect.bisect_left(sizes, True, key=is_enough))
+
+
+def in_whole_blocks(curve: ReuseCurve, prompt_tokens: int, block_tokens: int) -> ReuseCurve:
+    """Return a curve without the half block that a hit loses on average at its end."""
+    # An engine computes the last token of a prompt, so a prompt of one block has no hit.
+    kept = 1 - block_tokens / (2 * prompt_tokens) if prompt_tokens > block_tokens else 0.0
+    return ReuseCurve(curve.tokens, [kept * ratio for ratio in curve.hit_ratios])
