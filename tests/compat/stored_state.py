@@ -130,6 +130,8 @@ class Cluster:
         flags = [*command.split(), "--json"]
         if not command.startswith(_OFFLINE):
             flags += ["--endpoint", ",".join(self.endpoints), "--timeout", str(TIMEOUT_S)]
+        if command.startswith("drain "):  # the nodes' own limit is short, for a quick shutdown
+            flags += ["--for", str(TIMEOUT_S)]
         output = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
         with contextlib.chdir(self.directory), contextlib.redirect_stdout(output):
             status = run(flags)
