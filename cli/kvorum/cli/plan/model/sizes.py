@@ -1,101 +1,62 @@
-"""Derives a model's KV size and prefill work from its Hugging Face `config.json`."""
+"""Adds up a model's layers, and checks the sum against the checkpoint's files and name."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, Final
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
 
-from kvorum.cli.errors import FileError, UsageError
-from kvorum.cli.parameters import read_file
-from kvorum.core import limits
-from kvorum.core.errors import install_hint, shown
-from kvorum.core.parsing.documents import parse_json
-
-_FULL, _WINDOW, _STATE, _OTHER = "full", "window", "state", "other"
-_KINDS: Final = {
-    name: kind
-    for kind, names in (
-        (_FULL, "full_attention attention indexed_attention deepseek_sparse_attention *"),
-        (_WINDOW, "sliding_attention chunked_attention"),
-        (_STATE, "linear_attention mamba conv M"),
-        (_OTHER, "mlp moe - E"),
-    )
-    for name in names.split()
-}
-_OMITTED: Final[Mapping[str, Mapping[str, int]]] = {
-    "gemma2": {"sliding_window_pattern": 2},
-    "gemma3_text": {
-        "sliding_window_pattern": 6,
-        "head_dim": 256,
-        "num_attention_heads": 8,
-        "num_key_value_heads": 4,
-    },
-}
-"""Defaults of transformers that published files leave out, by `model_type`."""
-_UNSUPPORTED: Final = (
-    "compress_ratios",
-    "num_kv_shared_layers",
-    "global_head_dim",
-    "per_layer_config",
-    "swa_num_key_value_heads",
-    "block_configs",
-    "is_encoder_decoder",
+from kvorum.cli.plan.model.attention import Attention, Work, attention_of
+from kvorum.cli.plan.model.checkpoint import Checkpoint
+from kvorum.cli.plan.model.config import Config, UnknownShapeError
+from kvorum.cli.plan.model.doubts import KV, PREFILL, STATE, WEIGHTS, Doubt, doubts_of_unread
+from kvorum.cli.plan.model.families import FAMILIES
+from kvorum.cli.plan.model.layers import Kind, layers_of
+from kvorum.cli.plan.model.names import Measure, StatedSize, sizes_in, spelled
+from kvorum.cli.plan.model.quantization import Quantization, default_kv_bits
+from kvorum.cli.plan.model.recurrent import recurrent_of
+from kvorum.cli.plan.model.weights import (
+    EXPERT_KEYS,
+    Part,
+    Weights,
+    embeddings_of,
+    encoders_of,
+    feed_forward_of,
 )
-"""Keys of models whose KV follows other rules."""
-_STATE_KEYS: Final = ("mamba_d_state", "ssm_state_size", "state_size", "linear_key_head_dim")
-_LAYERS_MAX: Final = 1_024
+from kvorum.core import limits
+from kvorum.core.errors import shown
 
-
-@dataclass(frozen=True, slots=True)
-class Checkpoint:
-    """What is known of a model without its weights."""
-
-    config: Mapping[str, Any]
-
-    @property
-    def kv_bits(self) -> int:
-        """The width of a KV element that vLLM uses by default."""
-        quantization = self.config.get("quantization_config")
-        return 8 if isinstance(quantization, dict) and quantization.get("kv_cache_scheme") else 16
-
-
-@dataclass(frozen=True, slots=True)
-class Doubt:
-    """Something that the checkpoint does not tell, and the assumptions that settle it together."""
-
-    text: str
-    flags: tuple[str, ...]
-    is_fatal: bool
-
-
-class _UnknownShapeError(Exception):
-    """The configuration is incomplete, or its layers are of an unknown kind."""
+_TOLERANCE: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Model:
-    """The sizes of one model, over all ranks.
+    """The sizes of one model, over all ranks. A size that the checkpoint does not tell is 0.
 
     Attributes:
         token_bytes: KV per token in the layers with full attention.
         window_token_bytes: the same in the layers with a sliding window of `window_tokens`.
         recurrent_bytes: the state of the recurrent layers.
-        attention_flops: work of one layer for one pair of tokens.
-        active_parameters: weights that one token uses, without the embeddings.
+        attention_work: the work of all attention layers.
+        total_parameters: with vision and audio encoders, without layers for speculative decoding.
+        active_parameters: all of a dense language model's. With experts, those that a token is
+            multiplied by: the output head, but not the input embedding.
+        embedding_parameters: those of the active ones that prefill does not compute with.
+        gpu_copies: bytes in GPU memory per byte that Kvorum stores.
+        block_tokens: the block size of the vLLM connector, with vLLM's defaults on a GPU.
+        notes: what was assumed, and where the size of the weights is from.
     """
 
     token_bytes: int = 0
     window_token_bytes: int = 0
     window_tokens: int = 0
     recurrent_bytes: int = 0
-    full_layers: int = 0
-    window_layers: int = 0
-    attention_flops: int = 0
-    active_parameters: int = 0
+    attention_work: tuple[Work, ...] = ()
     total_parameters: int = 0
+    active_parameters: int = 0
+    embedding_parameters: int = 0
     weight_bytes: int = 0
     kv_bits: int = 16
     gpu_copies: float = 1
@@ -110,60 +71,11 @@ class Model:
 
     def prefill_flops(self, tokens: float) -> float:
         """Return the work of computing a prompt from its start."""
-        window = min(tokens, self.window_tokens)
-        pairs = self.full_layers * tokens**2 / 2
-        pairs += self.window_layers * window * (tokens - window / 2)
-        return 2 * self.active_parameters * tokens + self.attention_flops * pairs
-
-
-class _Config:
-    """The language model's part of a configuration."""
-
-    def __init__(self, document: Mapping[str, Any]) -> None:
-        inner = document.get("text_config") or document.get("llm_config")
-        given = {**document, **inner} if isinstance(inner, dict) else document
-        omitted = _OMITTED.get(str(given.get("model_type")), {})
-        self.values = {**omitted, **{key: one for key, one in given.items() if one is not None}}
-
-    def count(self, *names: str, default: int | None = None) -> int:
-        """Return the first of `names` that is set, or else `default`."""
-        for name in names:
-            value = self.values.get(name, 0)
-            if type(value) is not int or not 0 <= value <= 2**32:
-                raise _invalid(f"{name} is {shown(value)}, not a whole number")
-            if value:
-                return value
-        if default is None:
-            raise _UnknownShapeError(f"it has no {names[0]}")
-        return default
-
-
-def read_checkpoint(name: str) -> Checkpoint:
-    """Return the configuration in a file, in a model directory, or of a model on the Hub."""
-    path = Path(name).expanduser()
-    if not path.exists() and path.suffix != ".json":
-        path = _download(name)
-    path = path / "config.json" if path.is_dir() else path
-    document = parse_json(read_file(path, "MODEL"), str(path), "MODEL")
-    if not isinstance(document, dict):
-        raise _invalid("it is not a JSON object")
-    return Checkpoint(document)
-
-
-def _download(name: str) -> Path:
-    try:
-        from huggingface_hub import hf_hub_download  # noqa: PLC0415  # comes with an extra
-    except ImportError:
-        hint = f"give the path of a config.json, or {install_hint('prompts')}"
-        raise FileError(f"{shown(name)} is not a file", field="MODEL", hint=hint) from None
-    try:
-        return Path(hf_hub_download(name, "config.json"))
-    except Exception as error:  # the library's errors have no common base class
-        raise FileError(
-            f"{shown(name)} is not a file, and its download failed: {type(error).__name__}",
-            field="MODEL",
-            hint="a gated model needs HF_TOKEN; or give the path of its config.json",
-        ) from error
+        total = 2 * max(self.active_parameters - self.embedding_parameters, 0) * tokens
+        for flops, span in self.attention_work:
+            reach = min(tokens, span)
+            total += flops * reach * (tokens - reach / 2)
+        return total
 
 
 def describe(checkpoint: Checkpoint, kv_bits: int | None = None, ranks: int = 1) -> Model:
@@ -172,149 +84,224 @@ def describe(checkpoint: Checkpoint, kv_bits: int | None = None, ranks: int = 1)
     Raises:
         UsageError: a value of the configuration is malformed.
     """
-    kv_bits = kv_bits or checkpoint.kv_bits
+    config = Config(checkpoint.config)
+    default_bits = default_kv_bits(config, checkpoint.quantization)
     try:
-        return _sizes(_Config(checkpoint.config), kv_bits, ranks)
-    except _UnknownShapeError as error:
-        text = f"cannot use the model's configuration: {error}"
-        doubt = Doubt(text, ("kv_bytes_per_token", "prefill_rate"), is_fatal=True)
-        return Model(kv_bits=kv_bits, doubts=(doubt,))
+        return _known_model(checkpoint, config, kv_bits or default_bits, ranks)
+    except UnknownShapeError as error:
+        return _unknown_model(checkpoint, kv_bits or default_bits, str(error))
 
 
-def _sizes(config: _Config, kv_bits: int, ranks: int) -> Model:
-    if unsupported := [key for key in _UNSUPPORTED if config.values.get(key)]:
-        raise _UnknownShapeError(f"models with {unsupported[0]} are not supported")
-    kinds, hidden = _layer_kinds(config), config.count("hidden_size", "n_embd", "d_model")
-    layer_bytes, attention_flops, attention_weights = _attention(config, kv_bits // 8, ranks)
-    state_bytes, state_weights = _recurrent(config) if kinds[_STATE] else (0, 0)
-    mixers = (kinds[_FULL] + kinds[_WINDOW]) * attention_weights + kinds[_STATE] * state_weights
-    active, total = _feed_forward(config, kinds)
-    weights = mixers + total + 2 * hidden * config.count("vocab_size", default=0)
-    window = config.count("sliding_window", "attention_chunk_size") if kinds[_WINDOW] else 0
-    return Model(
-        token_bytes=kinds[_FULL] * layer_bytes,
-        window_token_bytes=kinds[_WINDOW] * layer_bytes,
-        window_tokens=window,
-        recurrent_bytes=kinds[_STATE] * state_bytes,
-        full_layers=kinds[_FULL],
-        window_layers=kinds[_WINDOW],
-        attention_flops=attention_flops,
-        active_parameters=mixers + active,
-        total_parameters=weights,
-        weight_bytes=weights * _weight_bits(config) // 8,
-        kv_bits=kv_bits,
-        gpu_copies=ranks if config.count("kv_lora_rank", default=0) else 1,
-        has_experts=active < total,
-    )
-
-
-def _weight_bits(config: _Config) -> int:
-    quantization = config.values.get("quantization_config")
-    if not isinstance(quantization, dict):
-        return 16
-    return 4 if quantization.get("bits") == 4 or "fp4" in str(quantization).lower() else 8
-
-
-def _layer_kinds(config: _Config) -> Counter[str]:
-    values = config.values
-    keys = ("layer_types", "layers_block_type", "hybrid_override_pattern")
-    if names := next((values[key] for key in keys if values.get(key)), None):
-        if not isinstance(names, list | str) or (unknown := set(map(str, names)) - _KINDS.keys()):
-            kind = min(unknown) if isinstance(names, list | str) else names
-            raise _UnknownShapeError(f"layers of the kind {shown(kind)} are not supported")
-        kinds = Counter(_KINDS[name] for name in names)
+def _known_model(checkpoint: Checkpoint, config: Config, kv_bits: int, ranks: int) -> Model:
+    model, weights = _add_layers(config, kv_bits, ranks)
+    quantization = Quantization(config, checkpoint.quantization, checkpoint.name)
+    stated_bytes = _stated_bytes(checkpoint, weights, quantization)
+    counted_bytes = quantization.size_bytes(weights)
+    stated_sizes = sizes_in(checkpoint.name) or sizes_in(_saved_name(checkpoint))
+    doubts = [
+        *_doubts_of_name(stated_sizes, model, weights, config),
+        *config.doubts,
+        *doubts_of_unread(config.unread()),
+        *_doubts_of_family(config, model, is_confirmed=bool(stated_bytes or stated_sizes)),
+    ]
+    if stated_bytes:
+        source = "weight files" if checkpoint.file_bytes else "index"
+        notes = [f"The size of the weights is from the checkpoint's {source}."]
+        doubts = _without_flag(doubts, WEIGHTS)
+        doubts += _doubts_of_files(stated_bytes, counted_bytes, weights)
     else:
-        kinds = _implied_kinds(config)
-    has_state = any(values.get(key) for key in (*_STATE_KEYS, "linear_attn_config"))
-    if (has_state and not kinds[_STATE]) or not 0 < kinds.total() - kinds[_OTHER] <= _LAYERS_MAX:
-        raise _UnknownShapeError("it does not say which layers are recurrent")
-    return kinds
-
-
-def _implied_kinds(config: _Config) -> Counter[str]:
-    """Return the layers of a configuration that does not list them."""
-    layers, values = config.count("num_hidden_layers", "n_layer", "num_layers"), config.values
-    full, rest = layers, _WINDOW
-    if interval := config.count("full_attention_interval", default=0):
-        full, rest = layers // interval, _STATE
-    elif pattern := config.count("sliding_window_pattern", default=0):
-        full = layers // pattern
-    elif config.count("attention_chunk_size", default=0):
-        full = layers // 4  # Llama 4
-    elif values.get("sliding_window") and values.get("use_sliding_window", True):
-        full = min(config.count("max_window_layers", default=0), layers)
-    return Counter({_FULL: full, rest: layers - full})
-
-
-def _attention(config: _Config, element_bytes: int, ranks: int) -> tuple[int, int, int]:
-    """Return one layer's KV bytes per token, work per pair of tokens, and weights."""
-    hidden = config.count("hidden_size", "n_embd", "d_model")
-    heads = config.count("num_attention_heads", "n_head")
-    if rank := config.count("kv_lora_rank", default=0):  # latent attention is stored once
-        rope, value = config.count("qk_rope_head_dim"), config.count("v_head_dim")
-        key, query_rank = config.count("qk_nope_head_dim"), config.count("q_lora_rank", default=0)
-        weights = hidden * query_rank + (query_rank or hidden) * heads * (key + rope)
-        weights += hidden * (rank + rope) + heads * (rank * (key + value) + value * hidden)
-        index = config.count("index_head_dim", default=0)  # in 8 bits, with a scale per 128
-        size = (rank + rope) * element_bytes + index + index // 128 * 4
-        return size, 2 * heads * (key + rope + value), weights
-    size = config.count("head_dim", "attention_head_dim", default=hidden // heads)
-    shared = 1 if config.values.get("multi_query") else heads
-    names = ("num_key_value_heads", "num_kv_heads", "multi_query_group_num")
-    kv_heads = config.count(*names, default=shared)
-    weights = 2 * hidden * size * (heads + kv_heads)
-    # With more ranks than KV heads, each rank stores its own copy of a head.
-    return 2 * max(kv_heads, ranks) * size * element_bytes, 4 * heads * size, weights
-
-
-def _recurrent(config: _Config) -> tuple[int, int]:
-    """Return one layer's state bytes as vLLM keeps them, and its weights."""
-    count, values = config.count, config.values
-    if "linear_key_head_dim" in values:  # gated delta net
-        key = count("linear_key_head_dim")
-        inner = count("linear_num_value_heads") * count("linear_value_head_dim")
-        width, state = inner + 2 * key * count("linear_num_key_heads"), inner * key
-        kernel = count("linear_conv_kernel_dim", default=4)
-    elif "conv_L_cache" in values:  # LFM2
-        inner = width = count("hidden_size")
-        state, kernel = 0, count("conv_L_cache")
-    else:  # Mamba2
-        size = count("mamba_d_state", "ssm_state_size")
-        if "mamba_head_dim" in values:
-            inner = count("mamba_num_heads") * count("mamba_head_dim")
-        else:
-            inner = count("mamba_expand") * count("hidden_size")
-        width, state = inner + 2 * size * count("mamba_n_groups", "n_groups"), inner * size
-        kernel = count("mamba_d_conv", "conv_kernel", default=4)
-    default = "float32" if values.get("model_type") == "nemotron_h" else ""
-    dtype = values.get("mamba_ssm_dtype") or values.get("mamba_ssm_cache_dtype", default)
-    state_bytes = 2 * width * (kernel - 1) + state * (4 if dtype == "float32" else 2)
-    return state_bytes, count("hidden_size") * (width + 2 * inner)
-
-
-def _feed_forward(config: _Config, kinds: Counter[str]) -> tuple[int, int]:
-    """Return the feed-forward weights that a token uses, and all of them. This is an estimate."""
-    count, values = config.count, config.values
-    hidden, layers = count("hidden_size", "n_embd", "d_model"), kinds[_OTHER] or kinds.total()
-    is_gated = not (kinds[_OTHER] or "n_embd" in values or "ffn_dim" in values)
-    per_unit = hidden * (3 if is_gated else 2)
-    dense = count("intermediate_size", "n_inner", "ffn_dim", default=4 * hidden)
-    experts = count("n_routed_experts", "num_local_experts", "num_experts", default=0)
-    if not experts:
-        return (layers * per_unit * count("shared_intermediate_size", default=dense),) * 2
-    expert = count("moe_intermediate_size", default=dense)
-    names = ("shared_expert_intermediate_size", "shared_intermediate_size")
-    shared = count(*names, default=expert * count("n_shared_experts", default=0))
-    sparse = layers - min(count("first_k_dense_replace", default=0), layers)
-    always = (layers - sparse) * dense + sparse * shared
-    chosen = count("num_experts_per_tok", "num_experts_per_token", default=1)
-    active, total = (per_unit * (always + sparse * expert * n) for n in (chosen, experts))
-    return active, total
-
-
-def _invalid(reason: str) -> UsageError:
-    return UsageError(
-        f"cannot use the model's configuration: {reason}",
-        field="MODEL",
-        hint="give a similar model, with --kv-bytes-per-token and --prefill-rate",
+        notes = ["The size of the weights is computed from the configuration."]
+        if quantization.format_in_name:
+            notes.append(
+                f"Only the name says {quantization.format_in_name}, which is assumed for the "
+                "weights of all layers, but not for the KV."
+            )
+        if quantization.uncertainty:
+            doubts.append(Doubt(f"quantization_config has {quantization.uncertainty}.", (WEIGHTS,)))
+    return replace(
+        model,
+        weight_bytes=stated_bytes or counted_bytes,
+        notes=(*notes, *model.notes),
+        doubts=tuple(doubts),
     )
+
+
+def _unknown_model(checkpoint: Checkpoint, kv_bits: int, reason: str) -> Model:
+    text = f"The plan cannot derive the model's KV and prefill work: {reason}."
+    doubts = [
+        Doubt(text, (KV, PREFILL), is_fatal=True),
+        Doubt("Any window or recurrent state of the model is left out.", (STATE,)),
+    ]
+    weight_bytes = checkpoint.file_bytes or checkpoint.index_bytes
+    if not weight_bytes:
+        doubts.append(Doubt("The size of the model's weights is unknown.", (WEIGHTS,)))
+    return Model(weight_bytes=weight_bytes, kv_bits=kv_bits, doubts=tuple(doubts))
+
+
+def _add_layers(config: Config, kv_bits: int, ranks: int) -> tuple[Model, list[Weights]]:
+    """Return the model without the size of its weights, and the parameters of each part."""
+    layers = layers_of(config)
+    weights = embeddings_of(config, len(layers)) + encoders_of(config)
+    attentions: list[Attention] = []
+    states: list[int] = []
+    for layer in layers:
+        parameters = 0
+        if layer.kind in (Kind.FULL, Kind.WINDOW):
+            attentions.append(attention_of(layer, kv_bits, ranks))
+            parameters += attentions[-1].parameters
+        if layer.kind is Kind.RECURRENT or config.get("parallel_mamba"):
+            recurrent = recurrent_of(layer.config)
+            states.append(recurrent.state_bytes)
+            parameters += recurrent.parameters
+        weights.append(Weights(Part.ATTENTION, parameters, parameters, layer.index))
+        weights += feed_forward_of(layer)
+    if not attentions and not states:
+        raise UnknownShapeError("it has neither attention nor recurrent layers")
+    model = _with_parameters(_cache_sizes(attentions, states, ranks), weights)
+    return replace(model, kv_bits=kv_bits), weights
+
+
+def _cache_sizes(attentions: Sequence[Attention], states: Sequence[int], ranks: int) -> Model:
+    window_token_bytes = sum(one.window_token_bytes for one in attentions)
+    window_bytes = sum(one.window_token_bytes * one.window_tokens for one in attentions)
+    flops_by_span: Counter[float] = Counter()
+    for attention in attentions:
+        for flops, span in attention.work:
+            flops_by_span[span] += round(flops)
+    copies = ranks if any(one.is_latent for one in attentions) else 1
+    model = Model(
+        token_bytes=math.ceil(sum(one.token_bytes for one in attentions)),
+        window_token_bytes=window_token_bytes,
+        window_tokens=window_bytes // max(window_token_bytes, 1),
+        recurrent_bytes=sum(states) + sum(one.state_bytes for one in attentions),
+        attention_work=tuple(Work(flops, span) for span, flops in flops_by_span.items()),
+        gpu_copies=copies,
+        block_tokens=_block_tokens(attentions, states, copies, ranks),
+    )
+    if states and copies > 1:
+        note = "Beside recurrent state, the latent KV of every rank is stored."
+        return replace(model, token_bytes=copies * model.token_bytes, gpu_copies=1, notes=(note,))
+    return model
+
+
+def _block_tokens(
+    attentions: Sequence[Attention], states: Sequence[int], copies: int, ranks: int
+) -> int:
+    """Return the connector's block size. On its tier route, that is vLLM's largest."""
+    layer_bytes = [
+        size for one in attentions if (size := one.token_bytes or one.window_token_bytes)
+    ]
+    if not layer_bytes:
+        return limits.BLOCK_TOKENS_DEFAULT
+    page_tokens = max(one.page_tokens for one in attentions)
+    if states:  # vLLM grows a page of KV until a layer's state fits in it
+        return page_tokens * math.ceil(max(states) / (page_tokens * copies * max(layer_bytes)))
+    if any(one.state_bytes for one in attentions):  # compressed layers have a fixed block size
+        return page_tokens
+    if any(one.window_tokens for one in attentions):  # vLLM gives all pages the same size
+        return page_tokens * int(max(layer_bytes) // min(layer_bytes))
+    rank_page_bytes = sum(layer_bytes) * copies / ranks * page_tokens
+    pages = min(limits.BLOCK_TOKENS_DEFAULT / page_tokens, limits.PART_BYTES_MAX / rank_page_bytes)
+    return page_tokens * max(int(pages), 1)
+
+
+def _with_parameters(model: Model, weights: Sequence[Weights]) -> Model:
+    total = sum(one.total for one in weights)
+    computed = sum(one.computed for one in weights)
+    has_experts = any(one.part is Part.EXPERTS for one in weights)
+    if has_experts:
+        active = computed + _parameters(weights, Part.HEAD)
+    else:
+        active = total - _parameters(weights, Part.ENCODER)
+    return replace(
+        model,
+        total_parameters=total,
+        active_parameters=active,
+        embedding_parameters=active - computed,
+        has_experts=has_experts,
+    )
+
+
+def _parameters(weights: Sequence[Weights], part: Part) -> int:
+    return sum(one.total for one in weights if one.part is part)
+
+
+def _is_close(value: float, expected: float) -> bool:
+    return abs(value - expected) <= _TOLERANCE * expected
+
+
+def _stated_bytes(
+    checkpoint: Checkpoint, weights: Sequence[Weights], quantization: Quantization
+) -> int:
+    """Return the size of the loaded weights by the checkpoint's files or index, or else 0."""
+    stated = checkpoint.file_bytes or checkpoint.index_bytes
+    in_16_bits = 2 * sum(one.total for one in weights)
+    if not quantization.is_configured:
+        # vLLM loads 32-bit weights in 16 bits.
+        return stated // 2 if _is_close(2 * in_16_bits, stated) else stated
+    is_inflated = _is_close(stated, in_16_bits) and not _is_close(
+        stated, quantization.size_bytes(weights)
+    )
+    # DeepSeek's index counts quantized weights as 16 bits.
+    return checkpoint.file_bytes if is_inflated else stated
+
+
+def _doubts_of_files(stated: int, counted: int, weights: Sequence[Weights]) -> list[Doubt]:
+    with_second_head = counted + 2 * _parameters(weights, Part.HEAD)  # some repeat a tied one
+    if _is_close(counted, stated) or counted <= stated <= with_second_head:
+        return []
+    text = (
+        f"The configuration accounts for {counted / 1e9:,.1f} GB of weights, but the checkpoint "
+        f"has {stated / 1e9:,.1f} GB, so the parameters may be miscounted."
+    )
+    return [Doubt(text, (PREFILL,))]
+
+
+def _saved_name(checkpoint: Checkpoint) -> str:
+    return str(checkpoint.config.get("_name_or_path")).rstrip("/").rpartition("/")[2]
+
+
+def _doubts_of_name(
+    sizes: Sequence[StatedSize], model: Model, weights: Sequence[Weights], config: Config
+) -> list[Doubt]:
+    routed = _parameters(weights, Part.EXPERTS)
+    experts = config.of_layer(0, {}).count(*EXPERT_KEYS, default=1)
+    counts = {
+        Measure.TOTAL: model.total_parameters,
+        Measure.ACTIVE: model.active_parameters,
+        Measure.EFFECTIVE: model.active_parameters - model.embedding_parameters,
+        Measure.ONE_EXPERT: model.total_parameters - routed + routed // experts,
+    }
+    outside = sum(_parameters(weights, part) for part in (Part.HEAD, Part.EMBEDDING, Part.ENCODER))
+    doubts = []
+    for size, measure, stated in sizes:
+        counted = counts[measure]
+        if _is_close(counted, stated):
+            continue
+        text = f"The name says {size}, but the plan counts {spelled(counted)} {measure.value}."
+        if measure is Measure.TOTAL and counted - outside <= stated <= counted:
+            text += (
+                f" The name may leave out embeddings or encoders, which have {spelled(outside)}."
+            )
+        doubts.append(Doubt(text, (WEIGHTS, PREFILL)))
+    return doubts
+
+
+def _doubts_of_family(config: Config, model: Model, *, is_confirmed: bool) -> list[Doubt]:
+    """Return the doubts about a family whose code may fix what its configuration does not say."""
+    if config.family in FAMILIES:
+        return []
+    prefix = f"The plan does not know the model_type {shown(config.family)}"
+    doubts = []
+    if not is_confirmed:
+        text = f"{prefix}, and has neither weight files nor a size in the name to check its count."
+        doubts.append(Doubt(text, (WEIGHTS, PREFILL)))
+    if model.window_token_bytes and not model.token_bytes:
+        text = f"{prefix}, and assumes that sliding_window applies to all of its layers."
+        doubts.append(Doubt(text, (KV, STATE)))
+    return doubts
+
+
+def _without_flag(doubts: Sequence[Doubt], settled: str) -> list[Doubt]:
+    reduced = [replace(one, flags=tuple(f for f in one.flags if f != settled)) for one in doubts]
+    return [doubt for doubt in reduced if doubt.flags]
