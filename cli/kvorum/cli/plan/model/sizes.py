@@ -127,9 +127,8 @@ def _known_model(checkpoint: Checkpoint, config: Config, kv_bits: int, ranks: in
 
 
 def _unknown_model(checkpoint: Checkpoint, kv_bits: int, reason: str) -> Model:
-    text = f"The plan cannot derive the model's KV and prefill work: {reason}."
     doubts = [
-        Doubt(text, (KV, PREFILL), is_fatal=True),
+        Doubt(reason, (KV, PREFILL), is_fatal=True),
         Doubt("Any window or recurrent state of the model is left out.", (STATE,)),
     ]
     weight_bytes = checkpoint.file_bytes or checkpoint.index_bytes
