@@ -7,15 +7,33 @@ from vllm.v1.kv_cache_interface import MambaSpec, SlidingWindowSpec
 
 from kvorum.cli.plan.model import Checkpoint, describe, read_checkpoint
 from tests.engines.vllm.engine import start
-from tests.engines.vllm.models import FAMILIES, save_family
+from tests.engines.vllm.models import FAMILIES, Family, save_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+MODELS = FAMILIES | {
+    "gemma4_text": Family(
+        {
+            "num_hidden_layers": 6,
+            "layer_types": ["sliding_attention", "full_attention"] * 3,
+            "sliding_window": 128,
+            "head_dim": 32,
+            "global_head_dim": 64,
+            "num_global_key_value_heads": 1,
+            "attention_k_eq_v": True,
+            "num_kv_shared_layers": 2,
+            "hidden_size_per_layer_input": 0,
+        },
+        {},
+    )
+}
 
-@pytest.mark.parametrize("kind", FAMILIES)
+
+@pytest.mark.parametrize("kind", MODELS)
 def test_sizes_equal_those_of_vllm(cluster, tmp_path, kind):
-    directory, found = save_family(tmp_path, kind), {"full": 0, "window": 0, "state": 0}
-    with start(directory, cluster, **FAMILIES[kind].arguments | {"dtype": "bfloat16"}) as engine:
+    directory = save_model(tmp_path, kind, **MODELS[kind].config)
+    found = {"full": 0, "window": 0, "state": 0}
+    with start(directory, cluster, **MODELS[kind].arguments | {"dtype": "bfloat16"}) as engine:
         state_dtype = engine.core.vllm_config.cache_config.mamba_ssm_cache_dtype
         for group in engine.core.scheduler.kv_cache_config.kv_cache_groups:
             spec, layers = group.kv_cache_spec, len(group.layer_names)
