@@ -18,6 +18,7 @@ from kvorum.core.zone_prices import ZonePrices
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9
 _VLLM_BLOCK_TOKENS: Final = 16
+_BLOCKS_PER_PROMPT_MIN: Final = 3
 _UTILIZATION: Final = 0.5
 _EXPERTS_UTILIZATION: Final = 0.3
 """Each expert multiplies small matrices, and tokens move between the GPUs."""
@@ -51,6 +52,11 @@ def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
     workload = _workload(model, traffic, flags)
     if workload.busy_gpus * (1 - workload.engine_hit_ratio) > workload.engines * workload.gpus:
         warnings.append("Without a further cache, prefill alone needs more than --engines.")
+    if traffic.prompt_tokens < _BLOCKS_PER_PROMPT_MIN * flags["block_tokens"]:
+        warnings.append(
+            f"Only whole blocks of {flags['block_tokens']:,} tokens are cached, so prompts this "
+            "short lose much of their reuse."
+        )
     if traffic.requests_per_s and not 0.5 < workload.requests_per_s / traffic.requests_per_s < 2:
         warnings.append(
             f"The log has {traffic.requests_per_s:.3g} requests per second. The cache sizes are "

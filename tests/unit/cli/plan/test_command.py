@@ -235,6 +235,7 @@ def test_experts_prefill_at_the_rate_that_deepseek_published(plan):
 def test_only_whole_blocks_hit(plan, tokens, hit_ratio):
     found = plan(*ROUND, "--block-tokens", "128", "--prompt-tokens", str(tokens))
     assert found["placements"][0]["hit_ratio"] == close_to(hit_ratio)
+    assert any("blocks of 128 tokens" in warning for warning in found["warnings"])
 
 
 @pytest.mark.parametrize("base", [LLAMA_70B, None], ids=["unknown layers", "no sizes"])
