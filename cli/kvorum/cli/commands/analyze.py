@@ -83,9 +83,10 @@ def command(  # noqa: PLR0913  # one per flag
     top: int,
     as_json: bool,
 ) -> None:
-    """Report the prefix reuse in a log of OpenAI-style requests, and what breaks it.
+    """Report the prefix reuse in a log of requests, and what breaks it.
 
-    LOG is JSON Lines or a JSON array and may be gzipped; the default is standard input. Bad lines
+    LOG has OpenAI-style requests, LiteLLM's spend logs or block hashes in Mooncake's format. It is
+    JSON Lines, a JSON array or CSV, and may be gzipped; the default is standard input. Bad lines
     are reported and skipped. No cluster is needed.
     """
     prices = PriceList(parse_price(list_price, "--list-price"))
@@ -94,7 +95,7 @@ def command(  # noqa: PLR0913  # one per flag
     value = {
         "requests": report.requests,
         "tokens": report.tokens,
-        "estimated": tokenizer is None,
+        "estimated": tokenizer is None and _has_text(report),
         "tokenizer": tokenizer,
         "models": report.models,
         "block_tokens": block_tokens,
@@ -109,6 +110,10 @@ def command(  # noqa: PLR0913  # one per flag
         ],
         "bad_line_count": report.bad_line_count,
         "bad_lines": [one._asdict() for one in report.bad_lines],
+        "hashed_requests": report.hashed_requests,
+        "shortened_requests": report.shortened_requests,
+        "requests_per_s": report.requests_per_s,
+        "notes": report.notes,
     }
     if as_json:  # ASCII, because a log may contain lone surrogates and C1 controls
         click.echo(json.dumps(value))
@@ -133,6 +138,10 @@ def open_log(name: str) -> Iterator[BinaryIO]:
         raise FileError(f"cannot read {name}: {error.strerror or error}", field="log") from error
 
 
+def _has_text(report: Report) -> bool:
+    return report.hashed_requests < report.requests
+
+
 def _reuse_json(reuse: Reuse, report: Report, kv_bytes: int) -> dict[str, Any]:
     return {
         "reused_tokens": reuse.tokens,
@@ -148,12 +157,16 @@ def _reuse_json(reuse: Reuse, report: Report, kv_bytes: int) -> dict[str, Any]:
 
 def _lines(report: Report, value: dict[str, Any], top: int) -> Iterator[str]:
     source = f"by {value['tokenizer']}" if value["tokenizer"] else "estimated; see --tokenizer"
-    yield f"Requests: {report.requests:,}"
+    if not _has_text(report):
+        source = "as logged"
+    rate = "" if report.requests_per_s is None else f" ({report.requests_per_s:.3g} per second)"
+    yield f"Requests: {report.requests:,}{rate}"
     yield f"Prompt tokens: {report.tokens:,} ({source})"
     if len(report.models) > 1:
         models = [f"{name or 'unnamed'} ({count:,})" for name, count in report.models.items()]
         more = ", ..." * (len(models) > _SHOWN_MAX)
         yield f"Models, with no reuse between them: {', '.join(models[:_SHOWN_MAX])}{more}"
+    yield from report.notes
     yield ""
     yield from _table(report, value).plain().split("\n")
     yield ""
@@ -162,7 +175,10 @@ def _lines(report: Report, value: dict[str, Any], top: int) -> Iterator[str]:
         f"{format_size(value['kv_bytes_per_token'])} of KV per token, one replica, and a list "
         f"price of {format_amount(Decimal(value['list_price']).scaleb(6))} per million tokens."
     )
-    if not report.causes:
+    if not _has_text(report):
+        yield ""
+        yield "Without text, nothing can be reordered, and what breaks reuse cannot be found."
+    elif not report.causes:
         yield ""
         yield "Found nothing that breaks reuse by a whole block."
     for number, cause in enumerate(report.causes[:top], 1):
@@ -177,7 +193,10 @@ def _lines(report: Report, value: dict[str, Any], top: int) -> Iterator[str]:
 
 
 def _table(report: Report, value: dict[str, Any]) -> Table:
-    cost, both = Decimal(value["list_cost"]), (report.current, report.reordered)
+    columns = {"as logged": report.current}
+    if _has_text(report):
+        columns["static text first"] = report.reordered
+    cost, reuses = Decimal(value["list_cost"]), columns.values()
     places = 2 if cost >= 1 else 2 - cost.adjusted()
 
     def size(tokens: int) -> str:
@@ -186,25 +205,25 @@ def _table(report: Report, value: dict[str, Any]) -> Table:
     rows = [
         (
             "reusable tokens",
-            *(f"{one.tokens:,} ({one.tokens / max(report.tokens, 1):.1%})" for one in both),
+            *(f"{one.tokens:,} ({one.tokens / max(report.tokens, 1):.1%})" for one in reuses),
         ),
         (
             "requests with a hit",
-            *(f"{one.requests:,} ({one.requests / report.requests:.1%})" for one in both),
+            *(f"{one.requests:,} ({one.requests / report.requests:.1%})" for one in reuses),
         ),
         (
             f"money saved, of {cost:,.{places}f}",
-            *(f"{one.saved:,.{places}f} ({one.saved / (cost or 1):.1%})" for one in both),
+            *(f"{one.saved:,.{places}f} ({one.saved / (cost or 1):.1%})" for one in reuses),
         ),
         *(
             (
                 f"cache for {percent}% of the reuse",
-                *(size(one.cache_tokens[percent]) for one in both),
+                *(size(one.cache_tokens[percent]) for one in reuses),
             )
             for percent in report.current.cache_tokens
         ),
     ]
-    return Table("", ("", "as logged", "static text first"), rows, left=("",))
+    return Table("", ("", *columns), rows, left=("",))
 
 
 def _cause_lines(number: int, cause: Cause, tokens: int) -> Iterator[str]:

@@ -58,3 +58,17 @@ def test_missing_log_and_invalid_price_are_usage_errors(log, capsys):
     first, second = capsys.readouterr().err.splitlines()
     assert "cannot read" in first
     assert "invalid price" in second
+
+
+def test_a_trace_has_no_column_and_no_causes_for_reordering(tmp_path, capsys):
+    path = tmp_path / "trace.jsonl"
+    rows = ({"timestamp": 500 * n, "input_length": 1_024, "hash_ids": [0, n]} for n in range(3))
+    path.write_text("\n".join(map(json.dumps, rows)))
+    assert run(["analyze", str(path)]) == 0
+    text = capsys.readouterr().out
+    for part in ("3 (2 per second)", "3,072 (as logged)", "of 512 tokens", "nothing can be reord"):
+        assert part in text
+    assert "static text first" not in text
+    assert run(["analyze", str(path), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["estimated"], found["hashed_requests"]) == (False, 3)

@@ -1,15 +1,22 @@
-"""Reads the records of a request log: JSON Lines, or JSON that spans lines."""
+"""Reads the records of a request log: JSON Lines, JSON that spans lines, or CSV."""
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import json
 import re
 import zlib
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Final, NamedTuple, TextIO
+from itertools import islice
+from typing import Any, BinaryIO, Final, NamedTuple, TextIO, TypeAlias
 
+from kvorum.client.prompts.analysis.block_hashes import (
+    HashedRequest,
+    infer_id_tokens,
+    with_id_tokens,
+)
 from kvorum.client.prompts.analysis.requests import Request, parse_requests, records_of
 from kvorum.core.errors import InvalidArgumentError
 
@@ -18,6 +25,12 @@ _READ_CHARS: Final = 1 << 20
 _PADDING: Final = "\ufeff\x1a \t\n,"
 _OPENING: Final = re.compile(r"\[\s*(\{|$)|\{$")
 _BETWEEN_RECORDS: Final = re.compile(r"[\s,\[\]\ufeff\x1a]*")
+_CSV_HEADER: Final = re.compile(
+    r'(?=.*\b(?:proxy_server_request|messages|hash_ids)\b)[\w" .-]+([,;\t])[\w" .,;\t-]*'
+)
+_HEADER_CHARS_MAX: Final = 4_096
+_SAMPLE_ENTRIES: Final = 1_000
+"""Entries from which a trace's tokens per id are inferred."""
 _DECODER: Final = json.JSONDecoder(strict=False)
 _ERRORS: Final = (InvalidArgumentError, RecursionError, ValueError)
 
@@ -29,8 +42,29 @@ class BadLine(NamedTuple):
     reason: str
 
 
-def read_log(file: BinaryIO) -> Iterator[Request | BadLine]:
+Entry: TypeAlias = Request | HashedRequest | BadLine
+
+
+def read_log(file: BinaryIO) -> Iterator[Entry]:
     """Yield the requests of a seekable file from its start. It may be gzipped, in any UTF."""
+    entries, id_tokens = _read_file(file), 0
+    for entry in entries:
+        batch = [entry]
+        if isinstance(entry, HashedRequest) and not id_tokens:
+            batch += islice(entries, _SAMPLE_ENTRIES)
+            id_tokens = infer_id_tokens([one for one in batch if isinstance(one, HashedRequest)])
+        for one in batch:
+            yield _sized(one, id_tokens) if isinstance(one, HashedRequest) else one
+
+
+def _sized(request: HashedRequest, id_tokens: int) -> Entry:
+    try:
+        return with_id_tokens(request, id_tokens)
+    except InvalidArgumentError as error:
+        return BadLine(request.line, error.message)
+
+
+def _read_file(file: BinaryIO) -> Iterator[Entry]:
     file.seek(0)
     is_gzip = file.read(2) == b"\x1f\x8b"
     file.seek(0)
@@ -51,7 +85,7 @@ def read_log(file: BinaryIO) -> Iterator[Request | BadLine]:
             text.detach()  # the caller owns the file
 
 
-def _read_lines(text: TextIO) -> Iterator[Request | BadLine]:
+def _read_lines(text: TextIO) -> Iterator[Entry]:
     number, is_first = 0, True
     while line := text.readline(LINE_CHARS_MAX):
         number += 1
@@ -62,6 +96,9 @@ def _read_lines(text: TextIO) -> Iterator[Request | BadLine]:
         except _ERRORS as error:
             if is_first and _OPENING.match(stripped):
                 yield from _read_stream(text, line, number)
+                return
+            if is_first and (header := _CSV_HEADER.fullmatch(stripped[:_HEADER_CHARS_MAX])):
+                yield from _read_csv(text, stripped, header[1], number)
                 return
             while line and not line.endswith("\n"):
                 line = text.readline(LINE_CHARS_MAX)
@@ -78,7 +115,7 @@ def _decode_line(line: str, *, is_cut: bool) -> object:
     return _DECODER.decode(line)
 
 
-def _read_stream(text: TextIO, buffer: str, number: int) -> Iterator[Request | BadLine]:
+def _read_stream(text: TextIO, buffer: str, number: int) -> Iterator[Entry]:
     """Read records that follow each other or are in arrays, whatever their line breaks."""
     at = 0
     while True:
@@ -99,7 +136,24 @@ def _read_stream(text: TextIO, buffer: str, number: int) -> Iterator[Request | B
         number, at = number + buffer.count("\n", at, end), end
 
 
-def _entries(number: int, value: object) -> Iterator[Request | BadLine]:
+def _read_csv(text: TextIO, header: str, delimiter: str, number: int) -> Iterator[Entry]:
+    """Read the rows below the header in line `number`, as a database exports them."""
+    names = [name.strip('" ') for name in header.split(delimiter)]
+    # The limit is one for the whole process, and its default is shorter than many prompts.
+    csv.field_size_limit(max(csv.field_size_limit(), LINE_CHARS_MAX))
+    rows = csv.reader(iter(lambda: text.readline(LINE_CHARS_MAX), ""), delimiter=delimiter)
+    line = number + 1
+    try:
+        for row in rows:
+            if any(row):
+                cells = zip(names, row, strict=False)
+                yield from _entries(line, {name: cell or None for name, cell in cells})
+            line = number + rows.line_num + 1
+    except csv.Error as error:
+        yield BadLine(line, f"the file is not read from here on: {error}")
+
+
+def _entries(number: int, value: object) -> Iterator[Entry]:
     for record in records_of(value):
         try:
             yield from parse_requests(number, record)

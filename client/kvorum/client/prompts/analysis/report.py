@@ -10,20 +10,17 @@ from decimal import Decimal
 from itertools import islice
 from typing import BinaryIO, Final, NamedTuple
 
-import numpy as np
-
+from kvorum.client.prompts.analysis.block_hashes import HashedRequest
 from kvorum.client.prompts.analysis.layout import Break, StaticFirst
 from kvorum.client.prompts.analysis.log import BadLine, read_log
 from kvorum.client.prompts.analysis.requests import Request
 from kvorum.client.prompts.analysis.reuse import BlockTrace, Replay
+from kvorum.client.prompts.analysis.scan import Scan, add_text, scan_log
 from kvorum.client.prompts.analysis.tokens import TOKEN_BYTES, Encoder
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pricing import EXACT, PriceList
-from kvorum.core.validation import check_range
 
-BAD_LINES_MAX: Final = 100
-"""Bad lines that are listed; all are counted."""
 CAUSES_MAX: Final = 10_000
 """Causes that are distinguished. Further ones are grouped by kind alone."""
 PERCENTS: Final = (50, 90, 99, 100)
@@ -76,7 +73,14 @@ class Reuse:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The analysis of a log. `models` counts requests, and `causes` has the costliest first."""
+    """The analysis of a log. `models` counts requests, and `causes` has the costliest first.
+
+    Attributes:
+        hashed_requests: requests with block hashes in place of text, which cannot be reordered.
+        shortened_requests: requests from whose prompts the logger has removed text.
+        requests_per_s: the mean rate, or None without usable timestamps.
+        notes: sentences on what limits the figures.
+    """
 
     requests: int
     tokens: int
@@ -86,6 +90,10 @@ class Report:
     causes: list[Cause]
     bad_line_count: int
     bad_lines: list[BadLine]
+    hashed_requests: int = 0
+    shortened_requests: int = 0
+    requests_per_s: float | None = None
+    notes: tuple[str, ...] = ()
 
 
 def analyze(
@@ -103,49 +111,33 @@ def analyze(
     Raises:
         InvalidArgumentError: an argument is invalid, or the log has no request.
     """
-    check_range(block_tokens, 1, limits.BLOCK_TOKENS_MAX, "block_tokens")
-    encoder, layouts, trace = Encoder(tokenizer), StaticFirst(), BlockTrace(block_tokens)
-    models, tokens, bad_lines, bad_count = Counter[str](), 0, list[BadLine](), 0
-    for entry in read_log(file):
-        if isinstance(entry, BadLine):
-            bad_count += 1
-            bad_lines += [entry][: BAD_LINES_MAX - len(bad_lines)]
-            continue
-        encoded = encoder.encode(entry.sections)
-        trace.add(entry.scope, encoded)
-        layouts.count(entry)
-        models[entry.model[: limits.NAME_CHARS_MAX]] += 1
-        tokens += len(encoded) // TOKEN_BYTES
-    if not models:
-        first = "".join(f"; line {line}: {reason}" for line, reason in bad_lines[:3])
-        raise InvalidArgumentError(
-            f"the log has no request{first}",
-            field="log",
-            hint="expected one JSON request per line, or a JSON array of requests",
-        )
-    layouts.freeze()
-    current = trace.replay()
-    reordered, causes = _reorder(
-        _again(file, models.total()), layouts, encoder, current, block_tokens
-    )
-    reuse = (
-        _reuse(one, block_tokens, prices or PriceList(), percents) for one in (current, reordered)
-    )
+    encoder, layouts = Encoder(tokenizer), StaticFirst()
+    scan = scan_log(file, encoder, block_tokens, layouts.count)
+    reordered, causes = scan.replay, list[Cause]()
+    if scan.hashed_requests < scan.requests:
+        layouts.freeze()
+        requests = _again(file, scan.requests)
+        reordered, causes = _reorder(requests, layouts, encoder, scan, block_tokens)
+    prices = prices or PriceList()
     return Report(
-        models.total(),
-        tokens,
-        dict(models.most_common()),
-        next(reuse),
-        next(reuse),
-        causes,
-        bad_count,
-        bad_lines,
+        requests=scan.requests,
+        tokens=scan.tokens,
+        models=scan.models,
+        current=_reuse(scan.replay, block_tokens, prices, percents),
+        reordered=_reuse(reordered, block_tokens, prices, percents),
+        causes=causes,
+        bad_line_count=scan.bad_line_count,
+        bad_lines=scan.bad_lines,
+        hashed_requests=scan.hashed_requests,
+        shortened_requests=scan.shortened_requests,
+        requests_per_s=scan.requests_per_s,
+        notes=scan.notes,
     )
 
 
-def _again(file: BinaryIO, count: int) -> Iterator[Request]:
+def _again(file: BinaryIO, count: int) -> Iterator[Request | HashedRequest]:
     """Yield the requests of the first pass again. The log may have grown since."""
-    for request in islice((one for one in read_log(file) if isinstance(one, Request)), count):
+    for request in islice((one for one in read_log(file) if not isinstance(one, BadLine)), count):
         count -= 1
         yield request
     if count:
@@ -153,17 +145,21 @@ def _again(file: BinaryIO, count: int) -> Iterator[Request]:
 
 
 def _reorder(
-    requests: Iterator[Request],
+    requests: Iterator[Request | HashedRequest],
     layouts: StaticFirst,
     encoder: Encoder,
-    current: Replay,
+    scan: Scan,
     block_tokens: int,
 ) -> tuple[Replay, list[Cause]]:
     """Replay the reordered log, and attribute each request's gain to what was moved in it."""
     trace, causes, moved = BlockTrace(block_tokens), _Causes(), list[Cause | None]()
     for request in requests:
+        if isinstance(request, HashedRequest):
+            trace.add_hashed(request)
+            moved.append(None)
+            continue
         layout = layouts.arrange(request)
-        trace.add(request.scope, encoder.encode(layout.sections))
+        add_text(trace, request, encoder.encode(layout.sections))
         moved.append(layout.moved and causes.find(layout.moved, request.line, is_fixed=True))
         if layout.unmoved is not None:
             blocks = len(encoder.encode(layout.repeated)) // TOKEN_BYTES // block_tokens
@@ -171,12 +167,13 @@ def _reorder(
                 _charge(
                     causes.find(layout.unmoved, request.line, is_fixed=False), blocks * block_tokens
                 )
-    reordered = trace.replay()
-    if sum(reordered.hits) <= sum(current.hits):
+    current, reordered = scan.replay, trace.replay(scan.order)
+    if reordered.hits.sum() <= current.hits.sum():
         reordered = current
-    for cause, before, after in zip(moved, current.hits, reordered.hits, strict=True):
-        if cause is not None and after > before:
-            _charge(cause, (after - before) * block_tokens)
+    gains = (reordered.hits - current.hits).tolist()
+    for number, gain in zip(scan.order.tolist(), gains, strict=True):
+        if (cause := moved[number]) is not None and gain > 0:
+            _charge(cause, gain * block_tokens)
     costly = (cause for cause in causes.by_key.values() if cause.lost_tokens)
     return reordered, sorted(costly, key=lambda cause: -cause.lost_tokens)
 
@@ -210,9 +207,9 @@ def _charge(cause: Cause, tokens: int) -> None:
 
 
 def _reuse(replay: Replay, block_tokens: int, prices: PriceList, percents: Sequence[int]) -> Reuse:
-    hits: Sequence[int] = [blocks * block_tokens for blocks in replay.hits if blocks]
-    wanted = [-(-sum(replay.hits) * percent // 100) for percent in percents]
-    sizes = (np.searchsorted(replay.hits_by_size, wanted) * block_tokens).tolist()
+    hits: Sequence[int] = [blocks * block_tokens for blocks in replay.hits.tolist() if blocks]
+    wanted = [-(-int(replay.hits.sum()) * percent // 100) for percent in percents]
+    sizes = [replay.lru.smallest_size(blocks) * block_tokens for blocks in wanted]
     with decimal.localcontext(EXACT):
         cost = sum(count * prices.cached_cost(tokens) for tokens, count in Counter(hits).items())
         saved = prices.list_cost(sum(hits)) - cost

@@ -12,6 +12,10 @@ import json
 import re
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from kvorum.client.prompts.analysis import shortened
+from kvorum.client.prompts.analysis.block_hashes import HashedRequest, parse_hashed, token_count
+from kvorum.client.prompts.analysis.shortened import Cut
+from kvorum.client.prompts.analysis.times import time_of
 from kvorum.core.errors import InvalidArgumentError, shown
 
 MEDIA_MAX: Final = 10_000
@@ -32,6 +36,7 @@ _WRAPPERS: Final = (
     *("input", "inputs", "body", "request", "params", "modelInput"),
     *("model_parameters", "modelParameters", "optional_params", "extra_body", "config"),
 )
+_SPEND_LOG_REQUEST: Final = "proxy_server_request"
 _MODELS: Final = ("model", "provided_model_name", "providedModelName", "model_name", "modelId")
 _TOOLS: Final = ("tools", "functions", "toolConfig")
 _SYSTEM: Final = (
@@ -58,6 +63,8 @@ _MEDIA: Final = re.compile(
 _DATA_URL: Final = re.compile(r"data:[\w/+.-]*;base64,")
 _SENTENCE_CHARS: Final = 40
 _PARAGRAPH_CHARS: Final = 400
+_TEMPLATE_TOKENS_MAX: Final = 512
+"""What a chat template may add to a single message."""
 
 
 class Section(NamedTuple):
@@ -69,12 +76,17 @@ class Section(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A request's sections in prompt order. Only requests of equal `scope` share prefixes."""
+    """A request's sections in prompt order. Only requests of equal `scope` share prefixes.
+
+    The sections of a shortened prompt end at its `cut`. For `time`, see `time_of`.
+    """
 
     line: int
     model: str
     scope: int
     sections: list[Section]
+    time: float
+    cut: Cut | None
 
 
 def records_of(value: object) -> list[object]:
@@ -84,18 +96,29 @@ def records_of(value: object) -> list[object]:
     return value if isinstance(value, list) else [value]
 
 
-def parse_requests(line: int, record: object) -> list[Request]:
+def parse_requests(line: int, record: object) -> list[Request] | list[HashedRequest]:
     """Return the requests of one record; raises `InvalidArgumentError`."""
     if not isinstance(record, dict):
         raise _unexpected("the request", record, "an object")
     if _OTHER_SPANS.fullmatch(kind := str(record.get("run_type") or record.get("type"))):
         raise InvalidArgumentError(f"a trace's {kind} is not a call of a model")
+    if "hash_ids" in record and not _prompt_name(record):
+        ids = _decoded(record["hash_ids"])
+        return [parse_hashed(line, _model(record), record | {"hash_ids": ids})]
+    if str(record.get("cache_hit")).lower() == "true" and "call_type" in record:
+        raise InvalidArgumentError("answered from LiteLLM's response cache, not by a model")
     body = _unwrap(record)
+    if _SPEND_LOG_REQUEST in record:
+        body = _unwrap_spend_log(body)
+    return _parse_text(line, body)
+
+
+def _parse_text(line: int, body: _Object) -> list[Request]:
     if not (name := _prompt_name(body)):
-        raise InvalidArgumentError('no "messages", "prompt" or "input"')
+        raise InvalidArgumentError('no "messages", "prompt", "input" or "hash_ids"')
     if stored := next(filter(body.get, _STORED), None):
         raise InvalidArgumentError(f"{stored} refers to text that is not in the log")
-    model = str(next(filter(None, map(body.get, _MODELS)), ""))
+    model = _model(body)
     value = body.pop(name)
     head, prompts = _pop_head(body), _prompts(value, name)
     head_chars = sum(len(one.text) + _SENTENCE_CHARS for one in head)
@@ -110,7 +133,54 @@ def parse_requests(line: int, record: object) -> list[Request]:
         if sum(one.text.count("\ufffcmedia ") for one in head + prompt) > MEDIA_MAX:
             raise InvalidArgumentError(f"more than {MEDIA_MAX} images or files")
     scope = hash((model, str(body.get("cache_salt") or "")))
-    return [Request(line, model, scope, head + prompt) for prompt in prompts]
+    time = time_of(body)
+    # The count of a batch is that of all its prompts.
+    prompt_tokens = (token_count(body.get("prompt_tokens")) or 0) if len(prompts) == 1 else 0
+    if _SPEND_LOG_REQUEST in body and _is_last_turn(head + prompts[0], prompt_tokens):
+        return [Request(line, model, scope, [], time, Cut("last_turn", 0, prompt_tokens))]
+    parts = (_split_at_marker(head + prompt, prompt_tokens) for prompt in prompts)
+    return [Request(line, model, scope, sections, time, cut) for sections, cut in parts]
+
+
+def _model(body: _Object) -> str:
+    return str(next(filter(None, map(body.get, _MODELS)), ""))
+
+
+def _unwrap_spend_log(row: _Object) -> _Object:
+    """Merge the client's request into a row of LiteLLM's spend logs, unless that has a prompt."""
+    row = {name: value for name, value in row.items() if value not in ({}, [], "{}", "[]", "")}
+    if _prompt_name(row):
+        return row
+    request = _decoded(row.get(_SPEND_LOG_REQUEST))
+    inner = _unwrap(request) if isinstance(request, dict) else {}
+    if not _prompt_name(inner):
+        raise InvalidArgumentError(
+            f"{_SPEND_LOG_REQUEST} has no prompt; LiteLLM needs store_prompts_in_spend_logs"
+        )
+    return inner | row
+
+
+def _is_last_turn(sections: list[Section], prompt_tokens: int) -> bool:
+    """Return whether a single message is too short for the prompt. A token has a byte at least."""
+    if len(sections) != 1 or PLACEHOLDER.search(text := sections[0].text):
+        return False
+    tokens_max = len(text.encode(errors="replace")) + _TEMPLATE_TOKENS_MAX
+    return prompt_tokens > tokens_max and not shortened.find_marker(text)
+
+
+def _split_at_marker(
+    sections: list[Section], prompt_tokens: int
+) -> tuple[list[Section], Cut | None]:
+    """Return the sections up to the first place where the logger removed text, and the rest."""
+    for at, section in enumerate(sections):
+        if marker := shortened.find_marker(section.text):
+            known = sections[:at]
+            if text := section.text[: marker.start()]:
+                known.append(section._replace(text=text))
+            rest = [section.text[marker.start() :], *(one.text for one in sections[at + 1 :])]
+            tokens = sum(map(shortened.original_tokens, rest))
+            return known, Cut(str(marker.lastgroup), tokens, prompt_tokens)
+    return sections, None
 
 
 def _prompt_name(body: _Object) -> str | None:
@@ -132,9 +202,10 @@ def _unwrap(record: _Object) -> _Object:
 
 
 def _decoded(value: object) -> object:
-    if isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+    """Decode JSON text. An export of a database's JSON column may have encoded it twice."""
+    if isinstance(value, str) and value.lstrip().startswith(("{", "[", '"{')):
         with contextlib.suppress(json.JSONDecodeError):
-            return json.loads(value, strict=False)
+            return _decoded(json.loads(value, strict=False))
     return value
 
 
@@ -157,6 +228,9 @@ def _pop_head(body: _Object) -> list[Section]:
 def _prompts(value: object, name: str) -> list[list[Section]]:
     if value == []:
         raise InvalidArgumentError(f"{name} is empty")
+    if isinstance(value, str) and shortened.find_marker(value):
+        # In place of a list of messages, this is the start of its text form.
+        return [[Section(PROMPT, name, value)]]
     if name in ("messages", "conversations") or (name != "prompt" and _is_list_of(value, dict)):
         if not isinstance(value, list):
             raise _unexpected(name, value, "a list")
@@ -248,14 +322,18 @@ def _is_media(value: object, *, is_part: bool = False) -> bool:
 
 
 def _placeholder(media: object) -> str:
-    digest = hashlib.sha256(json.dumps(_without_marks(media), sort_keys=True).encode())
+    text = json.dumps(_without_marks(media), sort_keys=True)
+    if shortened.IMAGE_MARKER in text:
+        return shortened.IMAGE_MARKER
+    digest = hashlib.sha256(text.encode())
     return f"\ufffcmedia {digest.hexdigest()[:16]}\n"
 
 
 def _prose_chars(value: object) -> int:
     """Return the length of the strings at any depth that are not ids, URLs or base64."""
     if isinstance(value, str):
-        return len(value) if " " in value or not value.isascii() else 0
+        text = shortened.without_markers(value)
+        return len(text) if " " in text or not text.isascii() else 0
     if isinstance(value, dict | list):
         return sum(map(_prose_chars, value.values() if isinstance(value, dict) else value))
     return 0

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.client.prompts.analysis import analyze, log, report, tokens
+from kvorum.client.prompts.analysis import analyze, log, report, scan, tokens
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pricing import PriceList
 
@@ -264,7 +264,7 @@ def test_a_log_without_a_request_is_an_error(data):
 
 def test_lists_and_caches_are_bounded(monkeypatch):
     found = run_bytes(b"x\n" * 500 + TEXT.encode())
-    assert (found.bad_line_count, len(found.bad_lines)) == (500, report.BAD_LINES_MAX)
+    assert (found.bad_line_count, len(found.bad_lines)) == (500, scan.BAD_LINES_MAX)
     monkeypatch.setattr(report, "CAUSES_MAX", 3)
     bodies = (
         chat(
