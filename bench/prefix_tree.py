@@ -3,8 +3,6 @@
 A trace file (`.npz`) holds a tree of blocks and the last block of each request: `node_parent_delta`
 (a block's parent is its index minus the delta; -1 is no parent), `leaf`, `ts_ms`, `input_len` in
 tokens, and `meta`, a JSON object with `block_size` in tokens.
-
-A *run* is a sequence of blocks that every request uses either entirely or not at all.
 """
 
 from __future__ import annotations
@@ -16,6 +14,8 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from kvorum.cli.plan.simulation import Runs
 
 Array = NDArray[np.int64]
 _FIELDS = ("meta", "node_parent_delta", "leaf", "ts_ms", "input_len")
@@ -162,27 +162,6 @@ def join(warm: Trace, measured: Trace) -> tuple[Trace, int]:
     )
 
 
-@dataclass(frozen=True)
-class Runs:
-    """A trace's tree with runs instead of blocks.
-
-    Attributes:
-        parent: each run's parent, which has a smaller index; -1 for none.
-        length: blocks in each run.
-        start: blocks that precede each run in its chain.
-        is_partial: whether each run is a single incomplete block.
-        leaf: each request's last run; -1 for none.
-        reach: each request's length in blocks.
-    """
-
-    parent: list[int]
-    length: list[int]
-    start: list[int]
-    is_partial: list[bool]
-    leaf: list[int]
-    reach: list[int]
-
-
 def runs(trace: Trace) -> Runs:
     """Group the trace's blocks into runs."""
     parent, count = trace.parent, len(trace.parent)
@@ -213,45 +192,6 @@ def runs(trace: Trace) -> Runs:
         leaf=np.where(asked, run_of[np.maximum(trace.leaf, 0)], -1).tolist(),
         reach=np.where(asked, deep[np.maximum(trace.leaf, 0)], 0).tolist(),
     )
-
-
-def merge_extensions(tree: Runs) -> Runs:
-    """Merge a run with its only child if the child is first used after the run's last request.
-
-    All cached blocks of a merged run then have the same last-use time. A simulation that allows the
-    last run of a branch to be partly cached therefore stays exact, with far fewer runs.
-    """
-    count = len(tree.length)
-    never = len(tree.leaf)
-    first, last_end = [never] * count, [-1] * count
-    for index, run in enumerate(tree.leaf):
-        if run >= 0:
-            first[run] = min(first[run], index)
-            last_end[run] = index
-    children = [0] * count
-    for run in range(count - 1, -1, -1):
-        above = tree.parent[run]
-        if above >= 0:
-            first[above] = min(first[above], first[run])
-            children[above] += 1
-    joined = [-1] * count
-    parent: list[int] = []
-    length: list[int] = []
-    start: list[int] = []
-    is_partial: list[bool] = []
-    for run, above in enumerate(tree.parent):
-        grows = above >= 0 and children[above] == 1 and not tree.is_partial[run]
-        if grows and last_end[above] < first[run]:
-            joined[run] = joined[above]
-            length[joined[run]] += tree.length[run]
-            continue
-        joined[run] = len(parent)
-        parent.append(-1 if above < 0 else joined[above])
-        length.append(tree.length[run])
-        start.append(tree.start[run])
-        is_partial.append(tree.is_partial[run])
-    leaf = [-1 if run < 0 else joined[run] for run in tree.leaf]
-    return Runs(parent, length, start, is_partial, leaf, tree.reach)
 
 
 def working_set(trace: Trace) -> int:

@@ -10,10 +10,9 @@ import heapq
 import time
 from dataclasses import dataclass
 
-from bench.prefix_tree import Runs, Trace, merge_extensions, runs
+from bench.prefix_tree import Trace, runs
+from kvorum.cli.plan.simulation import Cache, Runs, merge_extensions
 from kvorum.node.engine.eviction.policy import EvictionPolicy
-
-_SPACE = 0
 
 
 @dataclass(frozen=True)
@@ -31,91 +30,6 @@ class Score:
     raw_hit_blocks: int
     prefix_hit_blocks: int
     us_per_request: float
-
-
-class Cache:
-    """Tracks the cached blocks of a tree. Only the last run of a branch may be partly cached."""
-
-    def __init__(self, tree: Runs, capacity: int, policy: EvictionPolicy) -> None:
-        self._parent, self._start, self._length = tree.parent, tree.start, tree.length
-        self._is_partial = tree.is_partial
-        self._capacity = capacity
-        self._policy = policy
-        self._present = [0] * len(tree.length)
-        self._children = [0] * len(tree.length)
-        self.used = 0
-
-    def request(self, leaf: int, reach: int, now_ms: int) -> int:
-        """Serve a request, cache its new blocks and evict; return the number of blocks hit.
-
-        `leaf` is the request's last run and `reach` its length in blocks.
-        """
-        policy, present, parent = self._policy, self._present, self._parent
-        row, absent = leaf, []
-        while row >= 0 and not present[row]:
-            absent.append(row)
-            row = parent[row]
-        hits = 0
-        if row >= 0:
-            known = self._start[row] + present[row]
-            hits = min(reach, known)
-            if not self._children[row]:
-                policy.remove(row)
-            policy.use(now_ms, row, is_end=hits == reach)
-            if known < reach:
-                self._fill(row, reach)
-        if absent:
-            row = self._keep(row, absent, reach, now_ms)
-        if row >= 0 and not self._children[row]:
-            policy.insert(row, self._start[row] + present[row])
-        if self.used > self._capacity:
-            self._make_room(now_ms)
-        return hits
-
-    def _fill(self, row: int, reach: int) -> None:
-        wanted, length = reach - self._start[row], self._length[row]
-        wanted = min(wanted, length)
-        if wanted > self._present[row]:
-            self.used += wanted - self._present[row]
-            self._present[row] = wanted
-
-    def _keep(self, row: int, absent: list[int], reach: int, now_ms: int) -> int:
-        """Cache the `absent` runs that follow `row`; return the chain's last cached run."""
-        last, children = absent[0], self._children
-        if not self._policy.admits(reach - self._start[last], is_partial=self._is_partial[last]):
-            del absent[0]
-            if not absent:
-                return row
-        absent.reverse()
-        self._policy.store(now_ms, _SPACE, row, absent, absent)
-        if row >= 0:
-            children[row] += 1
-        for one in absent:
-            self._fill(one, reach)
-            children[one] = 1
-        children[absent[-1]] = 0
-        return absent[-1]
-
-    def _make_room(self, now_ms: int) -> None:
-        policy, present, children = self._policy, self._present, self._children
-        spare = self.used - self._capacity
-        for row in policy.victims(now_ms):
-            if present[row] > spare:
-                present[row] -= spare
-                spare = 0
-                break
-            spare -= present[row]
-            present[row] = 0
-            policy.remove(row)
-            policy.drop(row)
-            parent_row = self._parent[row]
-            if parent_row >= 0:
-                children[parent_row] -= 1
-                if not children[parent_row]:
-                    policy.insert(parent_row, self._start[parent_row] + present[parent_row])
-            if not spare:
-                break
-        self.used = self._capacity + spare
 
 
 def simulate(trace: Trace, capacity: int, policy: EvictionPolicy, warm: int = 0) -> Score:

@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bench.prefix_tree import Trace, coarsen, join, load, merge_extensions, runs, working_set
+from bench.prefix_tree import Trace, coarsen, join, load, runs, working_set
 from bench.simulation import optimum, simulate
+from kvorum.cli.plan.simulation import merge_extensions
 from kvorum.node.engine.eviction.registry import POLICIES
 
 SIZE = 4

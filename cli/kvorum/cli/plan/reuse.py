@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from kvorum.cli.commands.analyze import open_log
-from kvorum.client.prompts.analysis import analyze
+from kvorum.cli.errors import UsageError
+from kvorum.cli.plan.policy_curve import policy_curve
+from kvorum.client.prompts.analysis.reuse import Ints
+from kvorum.client.prompts.analysis.scan import Scan, scan_log
+from kvorum.client.prompts.analysis.tokens import Encoder
+
+_LRU_POINTS: Final = 1_000
 
 
 class ReuseCurve(NamedTuple):
@@ -69,14 +75,35 @@ def traffic_of_rates(
 def traffic_of_log(path: str, tokenizer: str | None, block_tokens: int) -> Traffic:
     """Return the traffic of a log, or of standard input for "-". Only whole blocks hit."""
     with open_log(path) as file:
-        found = analyze(file, block_tokens=block_tokens, tokenizer=tokenizer, percents=range(101))
-    reuse, sizes = found.current.tokens / max(found.tokens, 1), found.current.cache_tokens
-    curve = ReuseCurve(list(sizes.values()), [reuse * percent / 100 for percent in sizes])
+        scan = scan_log(file, Encoder(tokenizer), block_tokens)
+    if scan.shortened_requests and scan.unknown_tokens == scan.tokens:
+        raise UsageError("the log has no text of a prompt", field="log", hint=" ".join(scan.notes))
+    block_share = block_tokens / max(scan.tokens, 1)
+    sizes, hits = _thinned(*scan.replay.lru)
+    own_sizes, own_hits = policy_curve(scan.replay, scan.times_ms)
     return Traffic(
-        lru=curve,
-        kvorum=curve,
-        prompt_tokens=max(found.tokens // found.requests, 1),
-        reuse=reuse,
-        requests_per_s=None,
-        bad_line_count=found.bad_line_count,
+        lru=ReuseCurve((sizes * block_tokens).tolist(), (hits * block_share).tolist()),
+        kvorum=ReuseCurve((own_sizes * block_tokens).tolist(), (own_hits * block_share).tolist()),
+        prompt_tokens=max(scan.tokens // scan.requests, 1),
+        reuse=float(hits[-1] * block_share),
+        requests_per_s=scan.requests_per_s,
+        bad_line_count=scan.bad_line_count,
+        notes=(*scan.notes, *_notes(scan, tokenizer)),
     )
+
+
+def _thinned(sizes: Ints, hits: Ints) -> tuple[Ints, Ints]:
+    """Keep the points of a curve on both sides of each of `_LRU_POINTS` equal steps in hits."""
+    above = np.searchsorted(hits, np.linspace(0, hits[-1], _LRU_POINTS))
+    kept = np.union1d(above, np.maximum(above - 1, 0))
+    return sizes[kept], hits[kept]
+
+
+def _notes(scan: Scan, tokenizer: str | None) -> Iterator[str]:
+    if len(scan.models) > 1:
+        yield (
+            f"The log has requests for {len(scan.models):,} models. The plan counts all of them "
+            "as requests for this one, with no reuse between them."
+        )
+    if tokenizer is None and scan.hashed_requests < scan.requests:
+        yield "The log's tokens are estimated; --tokenizer counts them."
