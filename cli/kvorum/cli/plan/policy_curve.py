@@ -26,7 +26,7 @@ Floats: TypeAlias = NDArray[np.float64]
 
 REPLAYS_MAX: Final = 10
 """Sizes at which the policy is replayed."""
-STEPS_MAX: Final = 500_000
+STEPS_MAX: Final = 300_000
 """The work of one replay. A step stores and evicts one run of a prompt."""
 
 _REQUEST_STEPS: Final = 8

@@ -77,12 +77,11 @@ def _ids(value: object) -> NDArray[np.uint64]:
     if isinstance(value, list):
         with contextlib.suppress(TypeError, OverflowError):
             return np.frombuffer(array("Q", value), np.uint64)
-        if all(isinstance(one, int | str) for one in value):
+        if all(isinstance(one, int | float | str) for one in value):
+            # The hash of a whole float, such as 7.0, is its integer.
             numbers = (one if isinstance(one, int) else hash(one) for one in value)
             return np.array([number & _MASK for number in numbers], np.uint64)
-    raise InvalidArgumentError(
-        f"hash_ids is {shown(value)}, expected a list of integers or strings"
-    )
+    raise InvalidArgumentError(f"hash_ids is {shown(value)}, expected a list of numbers or strings")
 
 
 def infer_id_tokens(requests: Sequence[HashedRequest]) -> int:

@@ -26,7 +26,8 @@ _PADDING: Final = "\ufeff\x1a \t\n,"
 _OPENING: Final = re.compile(r"\[\s*(\{|$)|\{$")
 _BETWEEN_RECORDS: Final = re.compile(r"[\s,\[\]\ufeff\x1a]*")
 _CSV_HEADER: Final = re.compile(
-    r'(?=.*\b(?:proxy_server_request|messages|hash_ids)\b)[\w" .-]+([,;\t])[\w" .,;\t-]*'
+    r'(?=.*\b(?:proxy_server_request|messages|hash_ids)\b)[\w" .-]+([,;\t])[\w" .,;\t-]*',
+    re.IGNORECASE,
 )
 _HEADER_CHARS_MAX: Final = 4_096
 _SAMPLE_ENTRIES: Final = 1_000
@@ -138,10 +139,11 @@ def _read_stream(text: TextIO, buffer: str, number: int) -> Iterator[Entry]:
 
 def _read_csv(text: TextIO, header: str, delimiter: str, number: int) -> Iterator[Entry]:
     """Read the rows below the header in line `number`, as a database exports them."""
-    names = [name.strip('" ') for name in header.split(delimiter)]
+    names = [name.strip('" ').lower() for name in header.split(delimiter)]
     # The limit is one for the whole process, and its default is shorter than many prompts.
     csv.field_size_limit(max(csv.field_size_limit(), LINE_CHARS_MAX))
-    rows = csv.reader(iter(lambda: text.readline(LINE_CHARS_MAX), ""), delimiter=delimiter)
+    lines = iter(lambda: text.readline(LINE_CHARS_MAX), "")
+    rows = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     line = number + 1
     try:
         for row in rows:

@@ -108,7 +108,7 @@ def parse_requests(line: int, record: object) -> list[Request] | list[HashedRequ
     if str(record.get("cache_hit")).lower() == "true" and "call_type" in record:
         raise InvalidArgumentError("answered from LiteLLM's response cache, not by a model")
     body = _unwrap(record)
-    if _SPEND_LOG_REQUEST in record:
+    if _SPEND_LOG_REQUEST in record or "call_type" in record:
         body = _unwrap_spend_log(body)
     return _parse_text(line, body)
 

@@ -11,7 +11,15 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-_FIELDS: Final = ("startTime", "start_time", "timestamp", "time", "created_at", "created")
+_FIELDS: Final = (
+    "startTime",
+    "starttime",
+    "start_time",
+    "timestamp",
+    "time",
+    "created_at",
+    "created",
+)
 _EPOCH_S_MIN: Final = 1e9
 """September 2001. A log with a smaller number counts from its own start."""
 _TIME_MAX: Final = 1e19

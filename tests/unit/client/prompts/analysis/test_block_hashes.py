@@ -59,7 +59,9 @@ def test_a_partial_id_hits_only_as_an_exact_repeat(first, second, reused, cache)
     assert (found.tokens, found.cache_tokens[100]) == (reused, cache)
 
 
-@pytest.mark.parametrize("ids", [["a", "b"], [-1, 1 << 64], [1 << 63, 0], "[1, 2]"], ids=str)
+@pytest.mark.parametrize(
+    "ids", [["a", "b"], [-1, 1 << 64], [1 << 63, 0], [1.0, 2.0], "[1, 2]"], ids=str
+)
 def test_ids_and_lengths_have_several_spellings(ids):
     assert run([trace(1_024, ids), trace("1024", ids), trace(1_024.0, ids)]).current.tokens == 2_048
 
@@ -76,8 +78,8 @@ def test_a_stated_block_size_replaces_the_inferred_one():
         ({"hash_ids": [1]}, "input_length is missing"),
         (trace(-1, [1]), "input_length is -1"),
         (trace(10**400, [1]), "input_length is an integer"),
-        (trace(512, [[1]]), "expected a list of integers or strings"),
-        (trace(512, None), "expected a list of integers or strings"),
+        (trace(512, [[1]]), "expected a list of numbers or strings"),
+        (trace(512, None), "expected a list of numbers or strings"),
     ],
     ids=range(6),
 )

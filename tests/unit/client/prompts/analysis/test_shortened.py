@@ -52,7 +52,7 @@ def test_the_request_in_a_spend_log_is_read(record):
 def test_a_database_export_in_csv_is_read_with_its_line_numbers(delimiter):
     text, request = io.StringIO(), json.dumps(chat(TEXT * 80), indent=1)
     csv.writer(text, delimiter=delimiter).writerows(
-        [["model", "messages", "proxy_server_request"]]
+        [["MODEL", " Messages", "PROXY_SERVER_REQUEST"]]
         + [["m", "{}", one] for one in (request, "{}", request)]
     )
     found = analyze(io.BytesIO(text.getvalue().encode()), block_tokens=1)
@@ -63,6 +63,8 @@ def test_a_database_export_in_csv_is_read_with_its_line_numbers(delimiter):
 def test_a_spend_log_without_prompts_names_the_setting():
     with pytest.raises(InvalidArgumentError, match="store_prompts_in_spend_logs"):
         run(row({}), row("{}", messages="{}"))
+    with pytest.raises(InvalidArgumentError, match="store_prompts_in_spend_logs"):
+        run({"call_type": "acompletion", "messages": "{}"})
 
 
 def test_a_response_from_litellms_cache_is_no_request():
