@@ -348,10 +348,14 @@ class RequestPlanner:
     def store_candidates(
         self, replicas: Sequence[Member], fallback_nodes: Sequence[Member], now: float
     ) -> list[Member]:
-        """Return the reachable replicas, or else fallback nodes; suspect and draining ones last."""
+        """Return the reachable replicas; suspect and draining ones last.
+
+        The fallback nodes are added if every replica is down or draining.
+        """
         health = self.health
         allowed = [one for one in replicas if health.allows(one.name)]
-        allowed = allowed or [one for one in fallback_nodes if health.allows(one.name)]
+        if all(health.of(one.name).draining_until > now for one in allowed):
+            allowed += [one for one in fallback_nodes if health.allows(one.name)]
         return sorted(
             allowed,
             key=lambda one: health.is_suspect(one.name) or health.of(one.name).draining_until > now,

@@ -36,6 +36,7 @@ from kvorum.core.columns import records
 from kvorum.core.errors import (
     ArenaFullError,
     DeadlineError,
+    DrainingError,
     InternalError,
     KvorumError,
     OutcomeUnknownError,
@@ -291,6 +292,9 @@ class StoreRunner:
             self._planner.stats.count_stored_bytes(member.zone, put.sent)
         if results and not any(isinstance(one.error, OutcomeUnknownError) for one in results):
             health.of(member.name).breaker.record_success()
+        # Unlike gRPC, the bulk plane reports a drain in the blocks' results.
+        if results and isinstance(results[-1].error, DrainingError):
+            self._rpc.record_failure(member.name, results[-1].error)
         return results
 
     async def _put_grpc(

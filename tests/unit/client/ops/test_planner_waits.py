@@ -75,6 +75,14 @@ def test_a_draining_node_is_avoided_by_both_drivers():
     assert planner.single_store_target(META, CHAIN, [0, 1], 60.0) == REPLICAS
 
 
+def test_a_fallback_node_takes_the_stores_of_a_sole_replica_only_while_that_drains():
+    planner = planner_with()
+    replica, fallback = REPLICAS[:2]
+    planner.health.record_failure(replica.name, DrainingError("draining"), 0.0)
+    assert planner.store_candidates([replica], [fallback], 1.0) == [fallback, replica]
+    assert planner.store_candidates([replica], [fallback], 60.0) == [replica]
+
+
 @pytest.mark.parametrize(("strong", "retried"), [(False, True), (True, False)])
 def test_only_the_eventual_tier_keeps_retrying_a_silent_node(strong, retried):
     plan = StorePlan(planner_with(attempts_max=1), REPLICAS[:1], strong=strong)
