@@ -111,7 +111,8 @@ def test_rolling_restart_keeps_single_copies_without_traffic_between_zones(polic
             for prompt in prompts[-2:]:
                 store(client, prompt)
         answers = json.loads(run(health, cluster, "--json"))["nodes"]
-        assert [one["stop_costs"] for one in answers] == [[], [], []]
+        costs = {cost for one in answers for cost in one["stop_costs"]}
+        assert costs == {"blocks with one copy stay on the disk, and miss until the node is back"}
         for member in cluster.members:
             wait_for(cluster, member.name, "safe_to_stop")
             cluster.restart(member.name)
@@ -125,6 +126,8 @@ def test_single_node_is_ready_only_with_its_index_restored(node):
     prompts = prompts_of(8, ARENA_BLOCKS // 4, 8)
     with client_of(node, namespace="restarted") as client:
         store_on_disk(client, prompts)
+    wait_for(node, "kvorum-a-0", "safe_to_stop")
+    assert "serves nothing until the node is back" in run(health, node, "--safe-to-stop")
     node.restart("kvorum-a-0")
     wait_for(node, "kvorum-a-0", "ready")
     with client_of(node, namespace="restarted") as client:
@@ -139,6 +142,10 @@ def test_safe_to_stop_says_what_a_restart_without_a_disk_costs():
         with client_of(cluster, namespace="m", policy=NamespacePolicy(replicas=3)) as client:
             store(client, *prompts_of(1, 12, 7))
             eventually(lambda: counter(client, "replica_blocks") == 24)
+        with client_of(cluster, namespace="s", policy=NamespacePolicy(replicas=1)) as client:
+            for prompt in prompts_of(24, 1, 9):
+                store(client, prompt)
         text = run(health, cluster, "kvorum-a-0", "--safe-to-stop")
+    assert "with one copy will move to other zones and back" in text
     assert "up to 2 MiB that stay in this zone will be lost" in text
     assert "3 MiB will come back from other zones" in text

@@ -35,7 +35,7 @@ class Locality(enum.StrEnum):
     LOCAL = "local"
     """Each zone that uses it. Another zone's copy is read only if that beats recomputing."""
     AUTO = "auto"
-    """LOCAL if the cluster has a cross-zone price when the policy is applied, otherwise SPREAD."""
+    """LOCAL if the cluster has a cross-zone price and no `auto_replicas`, otherwise SPREAD."""
 
 
 _AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
@@ -52,7 +52,7 @@ class NamespacePolicy:
 
     Attributes:
         replicas: zones that hold each block, 1 to 3; 0 selects two, or one in a single-zone
-            cluster.
+            cluster. With the locality "auto", 0 selects the nodes' `auto_replicas` if that is set.
         ttl_s: seconds after its store at which a block expires; 0 for never.
         idle_ttl_s: seconds after its last use at which a block expires; 0 for never.
         quota_bytes: size limit of the namespace on each node; 0 for the whole arena.

@@ -89,6 +89,7 @@ _RANGES: Final[dict[str, tuple[float, float]]] = {
     "scrub_max": (0, 1 << 40),
     "drain_s": (0.0, 3_600.0),
     "cross_zone_price": (0.0, PRICE_MAX),
+    "auto_replicas": (0, limits.REPLICAS_MAX),
 }
 
 ENVIRONMENT_PREFIX: Final = "KVORUM_NODE_"
@@ -230,6 +231,9 @@ class NodeConfig:
         drain_s: time at shutdown for giving peers copies of the blocks that only this node holds.
         cross_zone_price: price of 1 GB between zones, such as 0.02; 0 for that of the cluster
             file. `kvorum prices` overrides both. See docs/design/zones.md.
+        auto_replicas: copies of each block in a new namespace with the locality "auto", as engines
+            create them. The namespace is then spread over the zones, whatever their price. 0 lets
+            the price decide. Must be the same on all nodes.
     """
 
     name: str
@@ -297,6 +301,7 @@ class NodeConfig:
     scrub_max: int = 16 * _MIB
     drain_s: float = 10.0
     cross_zone_price: float = 0.0
+    auto_replicas: int = 0
 
     def __post_init__(self) -> None:
         self.validate()

@@ -257,7 +257,7 @@ def _add_services(
         MembershipService(node, deps.membership, tls=config.tls), server
     )
     namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(
-        NamespaceService(node, deps.membership), server
+        NamespaceService(node, deps.membership, config.auto_replicas), server
     )
     edges = EdgeService(node, deps.edges, tls=config.tls)
     frames.serve_fill_frames(server, edges.Fill)

@@ -57,12 +57,17 @@ class GetHealthResponse(_message.Message):
     ARENA_BYTES_FIELD_NUMBER: _builtins.int
     UNIX_MS_FIELD_NUMBER: _builtins.int
     STOP_COSTS_FIELD_NUMBER: _builtins.int
+    AUTO_REPLICAS_FIELD_NUMBER: _builtins.int
     disk_low: _builtins.bool
     """Whether the disk of its state directory is almost full."""
     arena_bytes: _builtins.int
     """The size of its arena."""
     unix_ms: _builtins.int
     """Its wall clock."""
+    auto_replicas: _builtins.int
+    """Its setting `auto_replicas`: copies of each block in an engine's new namespace, 1 to 3; 0 if
+    the cross-zone price decides.
+    """
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -94,10 +99,11 @@ class GetHealthResponse(_message.Message):
         arena_bytes: _builtins.int = ...,
         unix_ms: _builtins.int = ...,
         stop_costs: _abc.Iterable[_builtins.str] | None = ...,
+        auto_replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "disk_low", b"disk_low", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop", "stop_costs", b"stop_costs", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "auto_replicas", b"auto_replicas", "disk_low", b"disk_low", "not_live", b"not_live", "not_ready", b"not_ready", "not_safe_to_stop", b"not_safe_to_stop", "stop_costs", b"stop_costs", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

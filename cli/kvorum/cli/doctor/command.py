@@ -16,7 +16,7 @@ from click.core import ParameterSource
 from kvorum.cli.commands.data import selftest
 from kvorum.cli.doctor import host, tls_rate, vllm_check
 from kvorum.cli.doctor.host import Finding, finding
-from kvorum.cli.doctor.nodes import check_node, reach
+from kvorum.cli.doctor.nodes import check_node, keeps_one_copy, reach
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.errors import CommandError, ExitCode, UsageError
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
@@ -192,6 +192,7 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
         nodes = (*cluster_map.members, *edges)
         for of_node in await asyncio.gather(*(check(one, is_edge=one in edges) for one in nodes)):
             found += of_node
+        has_one_copy = await keeps_one_copy(rpc, cluster_map.shard_members(0), timeout_s)
     except KvorumError as error:
         remedy = (
             error.hint or "check that --endpoint names gRPC ports of the nodes, and the TLS flags"
@@ -200,11 +201,13 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
         return 0
     finally:
         await rpc.pool.close()
-    found.append(_zone(connection.zone, cluster_map))
+    found.append(_zone(connection.zone, cluster_map, has_one_copy=has_one_copy))
     return len(nodes)
 
 
-def _zone(zone: str | None, cluster_map: ClusterMap) -> Finding:
+def _zone(zone: str | None, cluster_map: ClusterMap, *, has_one_copy: bool) -> Finding:
+    if has_one_copy:
+        return Finding("zone", "ok", "not needed: each block has one copy, which all zones read")
     zones = cluster_map.zones
     return finding(
         "zone",

@@ -7,7 +7,7 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from importlib.metadata import version
 from typing import Final
 
@@ -103,10 +103,26 @@ async def check_node(
         yield Finding("requests", "fail", f"{name}: {error}", "read the node's log")
 
 
-async def _health(rpc: RpcClient, member: Member, timeout_s: float) -> list[Finding]:
+async def keeps_one_copy(rpc: RpcClient, members: Iterable[Member], timeout_s: float) -> bool:
+    """Return whether engines' blocks get one copy, according to the first member that responds."""
+    for member in members:
+        with contextlib.suppress(KvorumError):  # `check_node` reports it
+            health = await _get_health(rpc, member, timeout_s)
+            return health.auto_replicas == 1
+    return False
+
+
+async def _get_health(
+    rpc: RpcClient, member: Member, timeout_s: float
+) -> node_health_pb2.GetHealthResponse:
     request = node_health_pb2.GetHealthRequest(context=request_context(b""))
+    method = rpc.link(member).health.GetHealth
+    return await rpc.unary_untracked(member.name, method, request, timeout_s)
+
+
+async def _health(rpc: RpcClient, member: Member, timeout_s: float) -> list[Finding]:
     name, sent_s = member.name, time.time()
-    health = await rpc.unary_untracked(name, rpc.link(member).health.GetHealth, request, timeout_s)
+    health = await _get_health(rpc, member, timeout_s)
     # The node read its clock at some point during the call.
     offset_s = health.unix_ms / 1000 - min(max(health.unix_ms / 1000, sent_s), time.time())
     clock = finding(

@@ -161,9 +161,8 @@ def _group_problem(group: GroupFacts) -> str:
 def _not_safe_to_stop(facts: Facts) -> Iterator[str]:
     if not facts.is_needed:
         return
-    members = len(facts.peers) + 1
-    if len(facts.peers) <= members // 2:
-        yield f"a shard of {members} has no majority without this node"
+    # Only what waiting can change belongs here. That a shard of one or two has no majority without
+    # this node is one of its `stop_costs`.
     for peer in facts.peers:
         if peer.not_ready:
             yield f"{peer.name} is not ready: {peer.not_ready}"

@@ -106,12 +106,10 @@ class HealthMonitor:
 
     async def stop_costs(self) -> list[str]:
         """Return what a restart would lose or send between zones; nothing if that is unknown."""
-        driver, has_peers = self._node.driver, bool(self._node.replicator.streams)
+        driver, peers = self._node.driver, len(self._node.replicator.streams)
         try:
             async with asyncio.timeout(_STATUS_S):
-                return list(
-                    stop_costs(await driver.status(), driver.records(), has_peers=has_peers)
-                )
+                return list(stop_costs(await driver.status(), driver.records(), peers))
         except (KvorumError, TimeoutError):
             return []
 
@@ -119,6 +117,7 @@ class HealthMonitor:
         """Add what peers and `kvorum doctor` need to know beyond the checks."""
         response.disk_low = self._is_disk_low
         response.arena_bytes = self._node.config.capacity_bytes
+        response.auto_replicas = self._node.config.auto_replicas
         response.unix_ms = time.time_ns() // 1_000_000
 
     @property

@@ -47,11 +47,12 @@ _QUOTA_MAX: Final = 2**63 - 1
 
 
 class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
-    """Handlers of `NamespaceService`."""
+    """Handlers of `NamespaceService`. `auto_replicas` is the node's setting of that name."""
 
-    def __init__(self, node: ServiceContext, membership: Membership) -> None:
+    def __init__(self, node: ServiceContext, membership: Membership, auto_replicas: int) -> None:
         self._node = node
         self._membership = membership
+        self._auto_replicas = auto_replicas
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
@@ -195,9 +196,12 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def _placed(self, policy: Policy, message: namespace_pb2.NamespacePolicy) -> Policy:
         """Resolve an automatic locality, and check that all members can decode a local one."""
         node, members = self._node, self._membership
-        is_priced = node.prices.current.cross_zone_price and len(node.map_store.map.zones) > 1
-        fits = policy.tier == common_pb2.TIER_EVENTUAL and message.replicas <= 1
-        if not policy.local and not (message.auto_locality and is_priced and fits):
+        zones = len(node.map_store.map.zones)
+        is_auto = message.auto_locality and policy.tier == common_pb2.TIER_EVENTUAL
+        if is_auto and self._auto_replicas and not policy.at_writer:
+            return replace(policy, replicas=message.replicas or min(self._auto_replicas, zones))
+        is_priced = node.prices.current.cross_zone_price and zones > 1
+        if not policy.local and not (is_auto and is_priced and message.replicas <= 1):
             return policy
         # An existing local namespace shows that the members without a heartbeat are upgraded.
         or_unknown = not any(record.policy.local for record in node.driver.records())

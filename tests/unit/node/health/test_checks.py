@@ -60,8 +60,7 @@ def test_a_local_problem_fails_only_readiness(facts: dict[str, Any], reason: str
         ((replace(B, not_ready="it does not respond"), C), "b is not ready"),
         ((B, replace(C, missing_copies=3)), "c lacks up to 3 copies"),
         ((B, replace(C, backlog_s=9.0)), "9 s behind"),
-        ((B,), "no majority"),
-        ((), "no majority"),
+        ((replace(B, not_ready="it does not respond"),), "b is not ready"),
     ],
 )
 def test_a_peer_problem_fails_only_safe_to_stop(peers: tuple[PeerFacts, ...], reason: str) -> None:
@@ -69,6 +68,13 @@ def test_a_peer_problem_fails_only_safe_to_stop(peers: tuple[PeerFacts, ...], re
     (found,) = checks.not_safe_to_stop
     assert reason in found
     assert checks.not_live == checks.not_ready == ()
+
+
+@pytest.mark.parametrize("peers", [(), (B,)])
+def test_a_node_of_a_shard_without_a_spare_member_can_be_stopped(
+    peers: tuple[PeerFacts, ...],
+) -> None:
+    assert decide(replace(HEALTHY, peers=peers)).not_safe_to_stop == ()
 
 
 def test_only_a_hung_data_process_fails_liveness() -> None:
