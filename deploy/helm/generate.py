@@ -243,6 +243,8 @@ def schema() -> Schema:
         clusterDomain=_text(dns_name),
         listenHost={"enum": ["0.0.0.0", "[::]"]},  # noqa: S104  # in the pod's own network
         commonLabels=labels,
+        tolerations=objects,
+        lowPriority=_record(enabled=flag),
         node=_object(
             *("resources", "logLevel", "persistence", "coldTier"),
             **node,
@@ -304,6 +306,7 @@ def schema() -> Schema:
     # A key without a value removes the default, and the templates would fail on that obscurely.
     optional = {"shards", "global", "fullnameOverride", "imagePullSecrets", "commonLabels"}
     optional |= {"podSecurityContext", "securityContext", "resp", "backup"}
+    optional |= {"tolerations", "lowPriority"}
     values["required"] = [name for name in values["properties"] if name not in optional]
     peer = _object(podSelector=mapping, namespaceSelector=mapping, ipBlock=mapping)
     definitions = {

@@ -55,6 +55,12 @@ def test_the_templates_name_the_field(field, value, others):
     assert re.search(f": {field}[ :]", refusal(others | {field: value}))
 
 
+def test_the_error_for_one_zone_names_the_alternatives():
+    message = refusal({"zones": ["us-east-1a"]})
+    for word in ("zoneLabel", "racks", "values-gpu-hosts.yaml", "kubernetes.md"):
+        assert word in message
+
+
 @pytest.mark.smoke
 def test_the_schema_names_every_field():
     invalid = {

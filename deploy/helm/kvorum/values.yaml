@@ -12,9 +12,9 @@ image:
 imagePullSecrets: []
 
 # Required: three or more values of `zoneLabel`, such as [us-east-1a, us-east-1b, us-east-1c].
-# They cannot change after the first install.
+# They cannot change after the first install. For a single zone, see values-gpu-hosts.yaml.
 zones: []
-# The label of Kubernetes nodes that holds their zone. Empty lets any pod run on any node.
+# The label of Kubernetes nodes that holds their zone or rack. Empty lets any pod run on any node.
 zoneLabel: topology.kubernetes.io/zone
 
 # Cache pods per zone. It is applied only when it changes, so an upgrade never undoes
@@ -32,6 +32,12 @@ clusterDomain: cluster.local
 listenHost: 0.0.0.0
 # Added to the metadata of every object, but not to pods.
 commonLabels: {}
+# Tolerations of every pod, in addition to those of its component.
+tolerations: []
+# Gives every pod without a `priorityClassName` the priority -100: it preempts no pod, and pods of
+# the default priority preempt it. The PriorityClass is cluster-scoped.
+lowPriority:
+  enabled: false
 
 # Cache pods.
 node:

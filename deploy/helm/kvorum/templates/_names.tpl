@@ -26,6 +26,16 @@
 {{- toJson $names -}}
 {{- end -}}
 
+{{/* The name of a cluster-scoped object. Neither part can contain a dot, so it is unique across namespaces. */}}
+{{- define "kvorum.clusterScopedName" -}}
+{{ include "kvorum.name" . }}.{{ .Release.Namespace }}.kvorum.io
+{{- end -}}
+
+{{/* The release's own PriorityClass; empty for none. Values reused from an older chart have no `lowPriority`. */}}
+{{- define "kvorum.priorityClass" -}}
+{{- if (.Values.lowPriority | default dict).enabled }}{{ include "kvorum.clusterScopedName" . }}{{ end -}}
+{{- end -}}
+
 {{- define "kvorum.nodeSecret" -}}
 {{- ternary .Values.tls.existing.nodeSecret (printf "%s-node-tls" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}
 {{- end -}}
@@ -50,7 +60,7 @@ kvorum.io/zone: {{ quote . }}
 
 {{/*
 An object's name, namespace and labels. Takes the arguments of kvorum.selector, and optionally
-suffix (of the name), labels, and clusterScoped.
+labels, and either suffix (of the name) or clusterScoped.
 */}}
 {{- define "kvorum.metadata" -}}
 {{- $root := .root -}}
@@ -60,8 +70,7 @@ suffix (of the name), labels, and clusterScoped.
   "app.kubernetes.io/version" $root.Chart.AppVersion
   "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_") -}}
 {{- if .clusterScoped -}}
-{{- /* Neither part can contain a dot, so the name is unique across namespaces. */ -}}
-name: {{ $name }}.{{ $root.Release.Namespace }}.kvorum.io
+name: {{ include "kvorum.clusterScopedName" $root }}
 {{- else -}}
 name: {{ quote $name }}
 namespace: {{ quote $root.Release.Namespace }}

@@ -68,9 +68,9 @@ enableServiceLinks: false
   "affinity" $affinity
   "imagePullSecrets" $all.imagePullSecrets
   "nodeSelector" $nodeSelector
-  "priorityClassName" $values.priorityClassName
+  "priorityClassName" ($values.priorityClassName | default (include "kvorum.priorityClass" .root))
   "securityContext" $all.podSecurityContext
-  "tolerations" $values.tolerations
+  "tolerations" (concat ($all.tolerations | default list) ($values.tolerations | default list))
   "topologySpreadConstraints" $values.topologySpreadConstraints
   "volumes" (concat $volumes (.volumes | default list) ($values.extraVolumes | default list)) }}
 {{- if $value }}
