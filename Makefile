@@ -53,6 +53,7 @@ test-k8s: export PATH := $(K8S)/bin:$(PATH)
 test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control plane, as root; ARGS="--steps scale-out"
 	@$(PYTEST) tests/helm tests/k8s >&2
 	@$(BIN)/python -m tests.k8s $(ARGS)
+	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario gpu-hosts)
 
 k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers from conda-forge, unless they are on PATH
 	@for tool in helm kubectl kube-apiserver kube-controller-manager kube-scheduler; do \

@@ -15,8 +15,11 @@ from pathlib import Path
 
 from tests.k8s import sandbox
 from tests.k8s.cluster import NAMESPACE, Cluster
-from tests.k8s.kubelet.agent import ZONES
-from tests.k8s.scenario import NEEDS, STEPS, Scenario
+from tests.k8s.gpu_hosts import GpuHosts
+from tests.k8s.scenario import Scenario
+from tests.k8s.three_zones import ThreeZones
+
+SCENARIOS: dict[str, type[Scenario]] = {"three-zones": ThreeZones, "gpu-hosts": GpuHosts}
 
 
 def main() -> int:
@@ -47,7 +50,11 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.k8s", description=__doc__)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     parser.add_argument(
-        "--steps", metavar="STEP,...", help=f"install, and then only these of: {', '.join(STEPS)}"
+        "--scenario", choices=SCENARIOS, default="three-zones", help="the installation to test"
+    )
+    known = "; ".join(f"{name}: {', '.join(one.STEPS)}" for name, one in SCENARIOS.items())
+    parser.add_argument(
+        "--steps", metavar="STEP,...", help=f"install, and then only these, of {known}"
     )
     parser.add_argument(
         "--shards", type=int, choices=(2, 3), default=3, help="the size after a scale-out"
@@ -59,23 +66,25 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("--folder", type=Path, help="keep the logs here, even after a success")
     options = parser.parse_args()
+    scenario = SCENARIOS[options.scenario]
     if options.steps is None:
-        options.steps = () if options.hold else STEPS
+        options.steps = () if options.hold else scenario.STEPS
         return options
     chosen = {"install", *options.steps.split(",")}
-    if unknown := sorted(chosen - set(STEPS)):
-        parser.error(f"unknown step {unknown[0]!r}: expected one of {', '.join(STEPS)}")
-    for step, earlier in NEEDS.items():
+    if unknown := sorted(chosen - set(scenario.STEPS)):
+        parser.error(f"unknown step {unknown[0]!r}: expected one of {', '.join(scenario.STEPS)}")
+    for step, earlier in scenario.NEEDS.items():
         if step in chosen and earlier not in chosen:
             parser.error(f"the step {step} needs {earlier}")
-    options.steps = [step for step in STEPS if step in chosen]
+    options.steps = [step for step in scenario.STEPS if step in chosen]
     return options
 
 
 def _run(options: argparse.Namespace) -> int:
     _say("starting the control plane")
-    cluster = Cluster(options.folder)
-    scenario = Scenario(cluster, options.shards)
+    kind = SCENARIOS[options.scenario]
+    cluster = Cluster(options.folder, kind.HOSTS)
+    scenario = kind(cluster, options.shards)
     steps, is_passing = [], True
     for name in options.steps:
         begun_s = time.monotonic()
@@ -90,7 +99,7 @@ def _run(options: argparse.Namespace) -> int:
         sys.stdout.writelines(f"{name}: {value}\n" for name, value in figures.items())
     sys.stdout.flush()
     if options.hold:
-        _hold(cluster)
+        _hold(cluster, sorted({host.zone for host in kind.HOSTS}))
     return 0 if is_passing else 1
 
 
@@ -109,7 +118,7 @@ def _run_step(cluster: Cluster, scenario: Scenario, name: str, *, is_last: bool)
     return True
 
 
-def _hold(cluster: Cluster) -> None:
+def _hold(cluster: Cluster, zones: list[str]) -> None:
     """Write commands that enter the sandbox's network, and wait for Ctrl-C."""
     commands = cluster.folder / "bin"
     commands.mkdir(exist_ok=True)
@@ -120,7 +129,7 @@ def _hold(cluster: Cluster) -> None:
         (commands / name).write_text(f'#!/bin/sh\nexec {line} "$@"\n')
         (commands / name).chmod(0o755)
     _say(
-        f"The cluster has the zones {', '.join(ZONES)} and the namespace {NAMESPACE}. "
+        f"The cluster has the zones {', '.join(zones)} and the namespace {NAMESPACE}. "
         "Any image name works.\nTo use kubectl and helm, run this in another root shell:\n\n"
         f"    export PATH={shlex.quote(str(commands))}:$PATH\n\nCtrl-C removes the cluster."
     )

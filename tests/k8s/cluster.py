@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,6 +15,7 @@ from tests.k8s.api import Object
 from tests.k8s.control_plane import ControlPlane
 from tests.k8s.kubelet import image, network
 from tests.k8s.kubelet.agent import Kubelet
+from tests.k8s.kubelet.hosts import THREE_ZONES, Host
 from tests.k8s.sandbox import STATE, CommandError, run
 
 NAMESPACE = "kvorum"
@@ -43,7 +44,7 @@ class Cluster:
         monitors: functions that describe failures. Any failure ends every wait.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, hosts: Sequence[Host] = THREE_ZONES) -> None:
         self.folder = folder
         self.monitors: list[Callable[[], list[str]]] = []
         network.create_bridge()
@@ -61,7 +62,7 @@ class Cluster:
         self.until("the API server is ready", plane.is_ready)
         self.kubelet = Kubelet(self.api, folder / "pods")
         self.monitors.append(self.kubelet.failures.copy)
-        self.kubelet.start(plane.certificate)
+        self.kubelet.start(plane.certificate, hosts)
         # This rewrites the kubeconfig, so it must precede the controllers that read it.
         run("kubectl", "config", "set-context", "--current", f"--namespace={NAMESPACE}")
         plane.start_controllers()
@@ -86,7 +87,7 @@ class Cluster:
         return [failure for monitor in self.monitors for failure in monitor()]
 
     def run(self, *command: str) -> str:
-        """Run kubectl or helm, and return what it printed on standard output."""
+        """Run kubectl, helm or a script of them, and return what it printed on standard output."""
         line = " ".join(command)
         with (
             tempfile.TemporaryFile("w+", dir=STATE) as output,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from tests.k8s.api import Object, has_condition, key
 from tests.k8s.cluster import NAMESPACE, WAIT_S, CheckError, Cluster, check
-from tests.k8s.kubelet.agent import ZONES
+from tests.k8s.kubelet.hosts import ZONES
 from tests.k8s.kubelet.pod import PodWorker
 from tests.k8s.sandbox import ROOT
 
@@ -24,10 +24,12 @@ class Release:
     """Runs helm for the release, and inspects its objects.
 
     Attributes:
+        files: the chart's values files that the release uses, by name.
         values: the `--set` arguments of the current revision.
     """
 
     def __init__(self, cluster: Cluster) -> None:
+        self.files: list[str] = []
         self.values: dict[str, object] = {}
         self._cluster = cluster
 
@@ -35,7 +37,8 @@ class Release:
         """Install or upgrade with the current values and `changes`."""
         self.values = self.values | changes
         values = [f"--set={name}={value}" for name, value in self.values.items()]
-        self._cluster.run("helm", verb, NAME, str(_CHART), *values, *flags)
+        files = [f"--values={_CHART / name}" for name in self.files]
+        self._cluster.run("helm", verb, NAME, str(_CHART), *files, *values, *flags)
 
     def kvorum(self, *arguments: str) -> Object:
         """Run a command in a cache pod, as with `kubectl exec`, and return its JSON output."""

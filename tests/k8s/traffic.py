@@ -2,32 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.k8s import worker
 from tests.k8s.api import Object, has_condition
 from tests.k8s.cluster import NAMESPACE, WAIT_S, CheckError, Cluster
-from tests.k8s.kubelet.agent import WORKER_POOL, ZONES
+from tests.k8s.kubelet.hosts import Host
 
 NAME = "worker"
 
 
 class Traffic:
-    """The worker pod of a release.
+    """The worker pod of a release. `zone` is the one that it states; empty for none.
 
     Attributes:
         stats: the worker's counters by tier, as last reported.
     """
 
-    def __init__(self, cluster: Cluster, release: str) -> None:
+    def __init__(self, cluster: Cluster, release: str, host: Host, *, zone: str = "") -> None:
         self._cluster = cluster
         metadata = {"apiVersion": "v1", "metadata": {"name": NAME}}
         program = {"worker.py": Path(worker.__file__).read_text(encoding="utf-8")}
         cluster.apply(
             {**metadata, "kind": "ConfigMap", "data": program},
-            {**metadata, "kind": "Pod", "spec": _spec(release)},
+            {**metadata, "kind": "Pod", "spec": _spec(release, host, zone)},
         )
         self._pod = cluster.until("the worker runs", lambda: cluster.kubelet.find(NAMESPACE, NAME))
         cluster.until(
@@ -55,8 +57,28 @@ class Traffic:
         """Continue, without expecting the eventual tier's prompts, which no backup has."""
         self._send("resume")
 
+    @contextlib.contextmanager
+    def expect_absent(self, *nodes: str) -> Iterator[None]:
+        """Let prompts miss whose only copy is on these nodes. They must hit again afterwards."""
+        self._send(f"absent {' '.join(nodes)}")
+        yield
+        self.stats = self._send("returned")
+
+    def forget_absent(self) -> None:
+        """No longer expect the prompts that the absent nodes had, because their disks are gone."""
+        self._send("forget")
+
+    def execute(self, *command: str) -> tuple[int, str]:
+        """Run a command in the worker's container; return its exit code and output."""
+        return self._pod.container.execute(command, WAIT_S)
+
     def audit(self, count: int) -> None:
         """Check that both tiers serve, and fetch up to `count` acknowledged prompts of each."""
+        self.wait_for_requests()
+        self.stats = self._send(f"audit {count}")
+
+    def wait_for_requests(self) -> None:
+        """Wait until a further store and a further read have succeeded on each tier."""
         before = self.refresh()
         self._cluster.until(
             "the worker has stored and fetched on both tiers",
@@ -66,7 +88,6 @@ class Traffic:
                 for counter in ("stores", "reads")
             ),
         )
-        self.stats = self._send(f"audit {count}")
 
     def _send(self, command: str) -> dict[str, dict[str, int]]:
         if self._pod.is_finished:
@@ -77,38 +98,41 @@ class Traffic:
             return json.load(connection.makefile())
 
 
-def _spec(release: str) -> Object:
-    container = {
-        "name": "worker",
-        "image": "inference-engine",
-        "command": ["python", "/app/worker.py"],
-        "envFrom": [{"configMapRef": {"name": f"{release}-client"}}],
-        "env": [{"name": "KVORUM_ZONE", "value": ZONES[0]}],
-        "volumeMounts": [
-            {"name": "client", "mountPath": "/etc/kvorum/client", "readOnly": True},
-            {"name": "program", "mountPath": "/app"},
-        ],
-        "readinessProbe": {"tcpSocket": {"port": worker.PORT}, "periodSeconds": 1},
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-        },
+def pod_spec(container: Object, host: Host) -> Object:
+    """Return the spec of an engine's pod, at the `restricted` Pod Security level."""
+    security = {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
     }
     return {
-        "containers": [container],
+        "containers": [{"image": "inference-engine", "securityContext": security, **container}],
         "restartPolicy": "Never",
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "nodeSelector": {WORKER_POOL: "true"},
-        "tolerations": [{"key": WORKER_POOL, "operator": "Exists"}],
         "securityContext": {
             "runAsNonRoot": True,
             "runAsUser": 1000,
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "volumes": [
-            {"name": "client", "secret": {"secretName": f"{release}-client"}},
-            {"name": "program", "configMap": {"name": NAME}},
-        ],
+        **host.placement,
     }
+
+
+def _spec(release: str, host: Host, zone: str) -> Object:
+    container = {
+        "name": "worker",
+        "command": ["python", "/app/worker.py"],
+        "envFrom": [{"configMapRef": {"name": f"{release}-client"}}],
+        "env": [{"name": "KVORUM_ZONE", "value": zone}] if zone else [],
+        "volumeMounts": [
+            {"name": "client", "mountPath": "/etc/kvorum/client", "readOnly": True},
+            {"name": "program", "mountPath": "/app"},
+        ],
+        "readinessProbe": {"tcpSocket": {"port": worker.PORT}, "periodSeconds": 1},
+    }
+    volumes = [
+        {"name": "client", "secret": {"secretName": f"{release}-client"}},
+        {"name": "program", "configMap": {"name": NAME}},
+    ]
+    return pod_spec(container, host) | {"volumes": volumes}

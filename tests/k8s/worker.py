@@ -15,7 +15,7 @@ import os
 import random
 import signal
 import time
-from collections import Counter, deque
+from collections import deque
 from dataclasses import replace
 
 import numpy as np
@@ -38,25 +38,32 @@ _LOOKUP_S = 5.0
 _READS_MAX = 64
 _AUDIT_TASKS = 4
 _AUDIT_ATTEMPTS = 5
+_HANDOFF_ATTEMPTS = 12
+"""About a minute. Blocks that were stored while a node was absent return within `repair_s`."""
+_COUNTERS = ("stores", "reads", "failed_stores", "failed_reads", "expected_misses", "wrong_bytes")
 _LATE_S = deque[float](maxlen=10)
 """How late the last timers fired. It tells a slow worker from a slow cluster."""
 
 
 class Tier:
-    """The traffic of one tier."""
+    """The traffic of one tier.
+
+    Attributes:
+        absent: the nodes that may be down. A prompt whose only copy is on one of them may miss.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.reads_per_s = 2.0
-        self._client = AsyncClient(
-            namespace=f"k8s-{name}", fingerprint=_FINGERPRINT, policy=NamespacePolicy(tier=name)
-        )
+        self.absent: set[str] = set()
+        policy = NamespacePolicy(tier=name, locality="auto")  # as the engines' connectors have it
+        self._client = AsyncClient(namespace=f"k8s-{name}", fingerprint=_FINGERPRINT, policy=policy)
         self._running = asyncio.Event()
         self._running.set()
         self._numbers = itertools.count()
         self._acknowledged: list[int] = []
         self._lost: set[int] = set()
-        self._counts = Counter(stores=0, reads=0, failed_stores=0, failed_reads=0, wrong_bytes=0)
+        self._counts = dict.fromkeys(_COUNTERS, 0)
 
     def stats(self) -> dict[str, int]:
         edge_blocks = self._client.stats.fetched_edge_blocks
@@ -91,8 +98,14 @@ class Tier:
         limit, due_s = asyncio.Semaphore(_READS_MAX), time.monotonic()
 
         async def read_one() -> None:
-            is_complete = await self._fetch(random.choice(self._acknowledged))
-            self._counts["reads" if is_complete else "failed_reads"] += 1
+            number = random.choice(self._acknowledged)
+            was_absent = self._is_absent(number)
+            if await self._fetch(number):
+                self._counts["reads"] += 1
+            elif was_absent or self._is_absent(number):
+                self._counts["expected_misses"] += 1
+            else:
+                self._counts["failed_reads"] += 1
             limit.release()
 
         async with asyncio.TaskGroup() as group:
@@ -105,14 +118,33 @@ class Tier:
 
     async def audit(self, count: int) -> None:
         """Fetch up to `count` acknowledged prompts; those that stay incomplete are lost."""
-        missing = set(random.sample(self._acknowledged, min(count, len(self._acknowledged))))
+        sample = random.sample(self._acknowledged, min(count, len(self._acknowledged)))
+        await self._audit(set(sample), _AUDIT_ATTEMPTS)
 
+    async def audit_returned(self) -> None:
+        """Fetch all prompts of the nodes that were absent, which then may no longer miss."""
+        await self._audit(set(filter(self._is_absent, self._acknowledged)), _HANDOFF_ATTEMPTS)
+        self.absent = set()
+
+    def forget_absent(self) -> None:
+        self._acknowledged = [one for one in self._acknowledged if not self._is_absent(one)]
+
+    def _is_absent(self, number: int) -> bool:
+        """Return whether all replicas of one of a prompt's blocks are absent."""
+        meta = self._client.operations.meta
+        if not self.absent or meta is None or meta.strong:
+            return False
+        chain = meta.chain(_tokens(number))
+        replicas = (meta.replicas_of(chain.slot(block)) for block in range(_BLOCKS))
+        return any({member.name for member in members} <= self.absent for members in replicas)
+
+    async def _audit(self, missing: set[int], attempts: int) -> None:
         async def check(waiting: list[int]) -> None:
             while waiting:
                 if await self._fetch(number := waiting.pop()):
                     missing.remove(number)
 
-        for pause_s in range(_AUDIT_ATTEMPTS):
+        for pause_s in range(attempts):
             if waiting := list(missing):
                 await asyncio.sleep(pause_s)
                 await asyncio.gather(*(check(waiting) for _ in range(_AUDIT_TASKS)))
@@ -170,6 +202,12 @@ async def main() -> None:
                 await asyncio.gather(*(tier.audit(int(count)) for tier in tiers.values()))
             case ["pause" | "resume" as verb]:
                 await asyncio.gather(*(getattr(tier, verb)() for tier in tiers.values()))
+            case ["absent", *nodes]:
+                tiers["eventual"].absent = set(nodes)
+            case ["forget"]:
+                tiers["eventual"].forget_absent()
+            case ["returned"]:
+                await tiers["eventual"].audit_returned()
             case ["read", bytes_per_s]:
                 tiers["eventual"].reads_per_s = float(bytes_per_s) / (_BLOCKS * _BLOCK_BYTES)
         writer.write(json.dumps({name: tier.stats() for name, tier in tiers.items()}).encode())

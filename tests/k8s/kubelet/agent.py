@@ -5,23 +5,17 @@ from __future__ import annotations
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.k8s.api import Api, Informer, Object, key, timestamp
 from tests.k8s.kubelet import dns, logs
+from tests.k8s.kubelet.hosts import Host
 from tests.k8s.kubelet.network import GATEWAY
 from tests.k8s.kubelet.pod import PodWorker
-from tests.k8s.kubelet.storage import ZONE_LABEL, Provisioner
+from tests.k8s.kubelet.storage import Provisioner
 
-ZONES = ("a", "b", "c")
-WORKER_POOL = "test.kvorum.io/workers"
-"""The label and taint of the Node that is reserved for clients."""
-
-_NODES_PER_ZONE = 4
-"""One for each of three shards, and a spare for a drain."""
-_CAPACITY = {"cpu": "64", "memory": "256Gi", "ephemeral-storage": "1Ti", "pods": "110"}
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _RENEW_S = 10.0
 
@@ -41,18 +35,18 @@ class Kubelet:
         self.failures: list[str] = []
         self._api = api
         self._folder = folder
-        self._zones = {f"{zone}{n}": zone for zone in ZONES for n in range(_NODES_PER_ZONE)}
-        self._zones["workers"] = ZONES[0]
-        self._provisioner = Provisioner(api, self._zones.__getitem__)
+        self._hosts: dict[str, Host] = {}
+        self._running: set[str] = set()
+        self._provisioner = Provisioner(api, self._hosts)
         self._sources = {
             "secret": Informer(api, "/api/v1/secrets"),
             "configMap": Informer(api, "/api/v1/configmaps"),
         }
 
-    def start(self, certificate: Path) -> None:
+    def start(self, certificate: Path, hosts: Sequence[Host]) -> None:
         self._folder.mkdir(exist_ok=True)
-        for name, zone in self._zones.items():
-            self._register(name, zone)
+        for host in hosts:
+            self.add_host(host)
         claims = Informer(self._api, "/api/v1/persistentvolumeclaims")
         claims.listeners.append(self._provisioner.on_claim)
         slices = Informer(self._api, "/apis/discovery.k8s.io/v1/endpointslices")
@@ -67,37 +61,43 @@ class Kubelet:
         pod = self.pods.get(namespace, name)
         return pod and self.workers.get(pod["metadata"]["uid"])
 
-    def _register(self, name: str, zone: str) -> None:
-        labels = {ZONE_LABEL: zone, "kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
-        taints = []
-        if name == "workers":
-            labels[WORKER_POOL] = "true"
-            taints.append({"key": WORKER_POOL, "effect": "NoSchedule"})
+    def add_host(self, host: Host) -> None:
+        name = host.name
+        taints = [{"key": host.taint, "effect": "NoSchedule"}] if host.taint else []
+        self._hosts[name] = host
         times = dict.fromkeys(("lastHeartbeatTime", "lastTransitionTime"), timestamp())
         status = {
-            "capacity": _CAPACITY,
+            "capacity": host.capacity,
             "conditions": [{"type": "Ready", "status": "True", "reason": "KubeletReady", **times}],
             "addresses": [{"type": "InternalIP", "address": GATEWAY}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": logs.PORT}},
         }
-        metadata = {"name": name, "labels": labels}
+        metadata = {"name": name, "labels": host.labels}
         node = {"metadata": metadata, "spec": {"taints": taints}, "status": status}
-        self._api.create("/api/v1/nodes", node)
-        lease = {"holderIdentity": name, "leaseDurationSeconds": 40}
+        # The node controller ignores all renewals of a lease that it first saw without a time.
+        lease = {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": _lease_time()}
         self._api.create(_LEASES, {"metadata": {"name": name}, "spec": lease})
+        self._running.add(name)
+        self._api.create("/api/v1/nodes", node)
+
+    def power_off(self, name: str) -> None:
+        """Stop a host for good. The control plane notices only that its lease has expired."""
+        self._running.remove(name)
+        for worker in list(self.workers.values()):
+            if worker.pod["spec"]["nodeName"] == name:
+                worker.power_off()
 
     def _renew_leases(self) -> None:
         while True:
-            now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-            for name in self._zones:
-                self._api.patch(f"{_LEASES}/{name}", {"spec": {"renewTime": now}})
+            for name in self._running.copy():
+                self._api.patch(f"{_LEASES}/{name}", {"spec": {"renewTime": _lease_time()}})
             time.sleep(_RENEW_S)
 
     def _on_pod(self, pod: Object, is_deleted: bool) -> None:
         uid, (namespace, _) = pod["metadata"]["uid"], key(pod)
         if worker := self.workers.get(uid):
             worker.update(pod, is_deleted)
-        elif "nodeName" in pod["spec"] and not is_deleted:
+        elif pod["spec"].get("nodeName") in self._running and not is_deleted:
 
             def lookup(kind: str, name: str) -> Object | None:
                 return self._sources[kind].get(namespace, name)
@@ -115,3 +115,7 @@ class Kubelet:
                 self.failures.append(f"the test kubelet failed: {traceback.format_exc()}")
 
         threading.Thread(target=guarded, daemon=True).start()
+
+
+def _lease_time() -> str:
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

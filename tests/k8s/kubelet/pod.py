@@ -30,7 +30,7 @@ class PodWorker:
         logs: the log file of each run of the container.
         exit_codes: the exit code of each finished run.
         warnings: the reason and message of each warning event so far.
-        is_forced: the pod was deleted without a grace period, before it had finished.
+        is_forced: the pod was deleted without a grace period or lost its host, before it finished.
         is_interrupted: the pod was deleted before its container had passed the startup probe.
     """
 
@@ -54,6 +54,7 @@ class PodWorker:
         self._volumes = Volumes(pod, self._folder / "volumes", api, lookup, provisioner)
         self._deleted = threading.Event()
         self.is_forced = False
+        self._is_powered_off = False
         self._address = ""
         self._reported: Object = {}
         self._conditions: dict[str, Object] = {}
@@ -72,6 +73,11 @@ class PodWorker:
         if is_removed or "deletionTimestamp" in pod["metadata"]:
             self._deleted.set()
 
+    def power_off(self) -> None:
+        """Kill the pod, and leave its object as it is."""
+        self._is_powered_off = True
+        self.update(self.pod, is_removed=True)
+
     def run(self) -> None:
         if fields := spec.unimplemented(self.pod["spec"]):
             raise NotImplementedError(f"pod {key(self.pod)[1]}: not implemented: {fields}")
@@ -87,6 +93,8 @@ class PodWorker:
         self.is_finished = True
         self._report("Succeeded" if self.exit_codes[-1:] == [0] else "Failed")
         self._deleted.wait()
+        if self._is_powered_off:
+            return
         with _unless_gone():
             options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}}
             self._api.delete(self._path, options)

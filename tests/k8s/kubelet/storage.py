@@ -1,19 +1,21 @@
-"""Provisions zonal persistent volumes for claims of the default storage class."""
+"""Provisions persistent volumes: zonal ones by default, and host-local ones."""
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.k8s.api import Api, ApiError, Object, key
+from tests.k8s.kubelet.hosts import HOST_LABEL, ZONE_LABEL, Host
 from tests.k8s.kubelet.spec import quantity
 from tests.k8s.sandbox import STATE, run
 
-ZONE_LABEL = "topology.kubernetes.io/zone"
-
-_PROVISIONER = "test.kvorum.io/zonal"
+_PROVISIONER = "test.kvorum.io/tmpfs"
+_DEFAULT_CLASS = "standard"
+_TOPOLOGY = {_DEFAULT_CLASS: ZONE_LABEL, "local-nvme": HOST_LABEL}
+"""By storage class, the label that is equal on all Nodes that can attach a volume."""
 _VOLUMES = "/api/v1/persistentvolumes"
 
 
@@ -26,19 +28,21 @@ def mount_tmpfs(path: Path, size: str, mode: int) -> None:
 class Provisioner:
     """Each volume is a file system of the requested size, which one pod can use at a time."""
 
-    def __init__(self, api: Api, zone_of: Callable[[str], str]) -> None:
+    def __init__(self, api: Api, hosts: Mapping[str, Host]) -> None:
         self._api = api
-        self._zone_of = zone_of
+        self._hosts = hosts
         self._attachments: dict[str, threading.Lock] = {}
-        default = {"storageclass.kubernetes.io/is-default-class": "true"}
-        api.create(
-            "/apis/storage.k8s.io/v1/storageclasses",
-            {
-                "metadata": {"name": "standard", "annotations": default},
-                "provisioner": _PROVISIONER,
-                "volumeBindingMode": "WaitForFirstConsumer",
-            },
-        )
+        for name in _TOPOLOGY:
+            is_default = str(name == _DEFAULT_CLASS).lower()
+            annotations = {"storageclass.kubernetes.io/is-default-class": is_default}
+            api.create(
+                "/apis/storage.k8s.io/v1/storageclasses",
+                {
+                    "metadata": {"name": name, "annotations": annotations},
+                    "provisioner": _PROVISIONER,
+                    "volumeBindingMode": "WaitForFirstConsumer",
+                },
+            )
 
     def attach(self, volume: str) -> Path | None:
         """Return a volume's directory, or None while another pod uses it."""
@@ -60,7 +64,8 @@ class Provisioner:
             mount_tmpfs(_path(volume), size, 0o755)
             (_path(volume) / "lost+found").mkdir(0o700)  # as on a new ext4 disk
             namespace, name = key(claim)
-            in_zone = {"key": ZONE_LABEL, "operator": "In", "values": [self._zone_of(node)]}
+            label = _TOPOLOGY[spec["storageClassName"]]
+            nearby = {"key": label, "operator": "In", "values": [self._hosts[node].labels[label]]}
             volume_spec = {
                 "capacity": {"storage": size},
                 "accessModes": spec["accessModes"],
@@ -68,7 +73,7 @@ class Provisioner:
                 "claimRef": {"namespace": namespace, "name": name, "uid": metadata["uid"]},
                 "hostPath": {"path": str(_path(volume))},
                 "nodeAffinity": {
-                    "required": {"nodeSelectorTerms": [{"matchExpressions": [in_zone]}]}
+                    "required": {"nodeSelectorTerms": [{"matchExpressions": [nearby]}]}
                 },
             }
             self._api.create(_VOLUMES, {"metadata": {"name": volume}, "spec": volume_spec})
