@@ -136,14 +136,14 @@ def test_single_node_is_ready_only_with_its_index_restored(node):
 
 
 def test_safe_to_stop_says_what_a_restart_without_a_disk_costs():
-    with LocalCluster(replace(SETTINGS, zones=3, disk_bytes=0)) as cluster:
+    with LocalCluster(replace(SETTINGS, zones=3, disk_bytes=0, memory_bytes=64 << 20)) as cluster:
         with client_of(cluster, zone="a", policy=ZONE_LOCAL) as client:
             store(client, *prompts_of(1, 8, 6))
         with client_of(cluster, namespace="m", policy=NamespacePolicy(replicas=3)) as client:
             store(client, *prompts_of(1, 12, 7))
             eventually(lambda: counter(client, "replica_blocks") == 24)
         with client_of(cluster, namespace="s", policy=NamespacePolicy(replicas=1)) as client:
-            for prompt in prompts_of(24, 1, 9):
+            for prompt in prompts_of(48, 1, 9):
                 store(client, prompt)
         text = run(health, cluster, "kvorum-a-0", "--safe-to-stop")
     assert "with one copy will move to other zones and back" in text

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 FLAGS = {"auto-replicas": "1", "cross-zone-price": "0.02", "repair-s": "0.3"}
 SETTINGS = LocalSettings(memory_bytes=64 << 20, disk_bytes=1 << 30, node_flags=FLAGS)
 ENGINE_ZONES = (None, "a", "c", "us-east-1a")
-PROMPTS = 24
+PROMPTS = 48
 
 
 @pytest.fixture(scope="module")
