@@ -50,7 +50,7 @@ def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
     traffic = _traffic(model, flags)
     warnings += traffic.notes
     workload = _workload(model, traffic, flags)
-    if workload.busy_gpus * (1 - workload.engine_hit_ratio) > workload.engines * workload.gpus:
+    if workload.busy_gpus * workload.computed_share() > workload.engines * workload.gpus:
         warnings.append("Without a further cache, prefill alone needs more than --engines.")
     if traffic.prompt_tokens < _BLOCKS_PER_PROMPT_MIN * flags["block_tokens"]:
         warnings.append(
@@ -154,6 +154,7 @@ def _workload(model: Model, traffic: Traffic, flags: dict[str, Any]) -> Workload
         gpus=gpus,
         gpu_price=flags["gpu_price"],
         prefill_s=tokens / flags["prefill_rate"],
+        prefix_cost=_prefix_cost(model, traffic),
         engines=flags["engines"] or 1,
         engine_cache_bytes=flags["engine_cache"] or 0,
         running_requests=flags["running_requests"],
@@ -172,6 +173,13 @@ def _workload(model: Model, traffic: Traffic, flags: dict[str, Any]) -> Workload
         workload = workload.with_enough_engines(each)
     _default(flags, engines=workload.engines, engine_cache=round(workload.engine_cache_bytes))
     return workload
+
+
+def _prefix_cost(model: Model, traffic: Traffic) -> float:
+    mean_flops = traffic.reuse * model.prefill_flops(traffic.prompt_tokens)
+    if not mean_flops:
+        return 1.0
+    return model.prefill_flops(traffic.reuse * traffic.prompt_tokens) / mean_flops
 
 
 def _gpu_cache_bytes(model: Model, workload: Workload, memory_bytes: float) -> float:

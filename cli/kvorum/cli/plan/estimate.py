@@ -5,6 +5,7 @@ Every saving is relative to the engines' prefix caches in GPU memory alone.
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from kvorum.cli.plan.flags import POD_BYTES_MIN
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 from kvorum.node.memory_budget import chart_arena_bytes
 
 OFFLOAD: Final = "offload"
@@ -27,6 +29,8 @@ LOAD_MAX: Final = ControlSettings().target_load
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
 _VOLUME_SHARE: Final = 0.9
 """Of a volume that the chart gives to the cold tier."""
+_DISK_POWER_MIN: Final = 39
+"""Less than 512 GiB of a larger disk is not tried."""
 _DAY_S: Final = 86_400
 _GIB: Final = 1 << 30
 
@@ -70,6 +74,7 @@ class Option:
 
     Attributes:
         placement: `OFFLOAD`, `GPU_HOSTS`, or one of `PLACEMENTS`.
+        pod_memory_bytes: the memory limit of one pod.
         load: traffic with clients over the nodes' rate.
         disk_load: reads over the rate that the disks have left beside the writes.
         link_load: the busier direction of the engines' links, over their rate.
@@ -83,6 +88,7 @@ class Option:
 
     placement: str
     shards: int = 0
+    pod_memory_bytes: int = 0
     arena_bytes: int
     disk_bytes: int = 0
     load: float = 0.0
@@ -129,7 +135,7 @@ def offload(workload: Workload, site: Site) -> Option:
 
 
 def options(workload: Workload, site: Site, placement: str) -> list[Option]:
-    """Return the estimates for the sizes of a Kvorum cluster, without disks and then with them."""
+    """Return the estimates for the sizes of a Kvorum cluster, by ascending size of its disks."""
     pods, shards_max = site.own_pods, limits.SHARDS_MAX
     if placement == GPU_HOSTS:
         pods = site.host_pods
@@ -137,11 +143,31 @@ def options(workload: Workload, site: Site, placement: str) -> list[Option]:
     if pods.memory_bytes < POD_BYTES_MIN:
         return []
     clusters = [
-        _Cluster(workload, site, placement, pods._replace(disk_bytes=disk_bytes))
-        for disk_bytes in sorted({0, pods.disk_bytes})
+        _Cluster(workload, site, placement, _pods_with(pods, disk_bytes, placement))
+        for disk_bytes in _disk_sizes(pods.disk_bytes)
     ]
     sizes = [site.shards] if site.shards else _sizes(shards_max)
     return [cluster.option(size) for cluster in clusters for size in sizes if size <= shards_max]
+
+
+def _disk_sizes(available_bytes: int) -> list[int]:
+    """Return the disk sizes of a pod to try: none, all that there is, and powers of two between."""
+    parts = (1 << power for power in range(_DISK_POWER_MIN, available_bytes.bit_length()))
+    return sorted({0, *parts, available_bytes})
+
+
+def _pods_with(pods: Pods, disk_bytes: int, placement: str) -> Pods:
+    """Return pods with this disk. On a GPU host, they leave the memory that no arena can use."""
+    memory_bytes = pods.memory_bytes
+    if placement == GPU_HOSTS:
+        cold_bytes = int(_VOLUME_SHARE * disk_bytes)
+        enough = bisect.bisect_left(
+            range(0, memory_bytes, _GIB),
+            CAPACITY_BYTES_MAX,
+            key=lambda limit: chart_arena_bytes(max(limit, POD_BYTES_MIN), cold_bytes),
+        )
+        memory_bytes = min(memory_bytes, enough * _GIB)
+    return Pods(memory_bytes, disk_bytes, pods.price)
 
 
 def _sizes(shards_max: int) -> list[int]:
@@ -165,7 +191,7 @@ def best(found: Sequence[Option]) -> Option:
 
 
 def _saving(workload: Workload, hit: float) -> float:
-    return HOURS_PER_MONTH * hit * workload.busy_gpus * workload.gpu_price
+    return HOURS_PER_MONTH * hit * workload.prefix_cost * workload.busy_gpus * workload.gpu_price
 
 
 def _fetched_bytes(workload: Workload, hit: float) -> float:
@@ -174,8 +200,8 @@ def _fetched_bytes(workload: Workload, hit: float) -> float:
 
 
 def _ttft_s(workload: Workload, hit: float, fetch_bytes_per_s: float) -> float:
-    computed = 1 - workload.engine_hit_ratio - hit
-    return computed * workload.prefill_s + _fetched_bytes(workload, hit) / fetch_bytes_per_s
+    prefill_s = workload.computed_share(hit) * workload.prefill_s
+    return prefill_s + _fetched_bytes(workload, hit) / fetch_bytes_per_s
 
 
 class _Contents(NamedTuple):
@@ -244,6 +270,7 @@ class _Cluster:
         return Option(
             placement=self._placement,
             shards=shards,
+            pod_memory_bytes=self._pods.memory_bytes,
             arena_bytes=nodes * self._arena_bytes,
             disk_bytes=nodes * self._pods.disk_bytes,
             load=load,

@@ -17,7 +17,7 @@ from kvorum.cli.output import FunctionT
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, Parsed, duration
 from kvorum.core import limits
 from kvorum.core.errors import shown
-from kvorum.core.parsing.values import parse_count, parse_link_rate
+from kvorum.core.parsing.values import parse_count, parse_duration, parse_link_rate, parse_size
 from kvorum.core.zone_prices import GB
 
 POD_BYTES_MIN: Final = 640 << 20
@@ -62,6 +62,20 @@ def _parse_tokens(text: str, field: str) -> int:
     return round(parse_count(text, field, thousand=1_024))
 
 
+def _parse_frequency(text: str, field: str) -> float:
+    """Accept a count per second, or one such as "600/min"."""
+    count, slash, unit = text.partition("/")
+    period_s = parse_duration(f"1{unit.strip()}", field) if slash else 1
+    return parse_count(count, field) / period_s
+
+
+def _parse_disks(text: str, field: str) -> int:
+    """Accept a size, or a number of drives and their size, such as "2x3.84TB"."""
+    if drives := re.fullmatch(r"\s*([0-9]{1,3})\s*[xX*](.+)", text):
+        return int(drives[1]) * parse_size(drives[2], field)
+    return parse_size(text, field)
+
+
 def _parse_kv_bits(text: str, field: str) -> int | None:
     """Accept a number of bits, or a type as vLLM's `--kv-cache-dtype` names it."""
     name = text.strip().lower().removeprefix("torch.")
@@ -84,9 +98,11 @@ _WHOLE: Final = _Kind(int, str)
 _BOOLEAN: Final = _Kind(bool, json.dumps)
 _SHARE: Final = _Kind(NUMBER, _format_share)
 _COUNT: Final = _Kind(Parsed("number", parse_count), "{:g}".format)
+_FREQUENCY: Final = _Kind(Parsed("number", _parse_frequency), "{:g}".format)
 _TOKENS: Final = _Kind(Parsed("tokens", _parse_tokens), str)
 _BITS: Final = _Kind(Parsed("bits", _parse_kv_bits), str)
 _SIZE: Final = _Kind(SIZE, _format_size)
+_DISKS: Final = _Kind(Parsed("size", _parse_disks), _format_size)
 _RATE: Final = _Kind(RATE, format_rate)
 _LINK_RATE: Final = _Kind(Parsed("rate", parse_link_rate), format_rate)
 _DURATION: Final = _Kind(duration(), "{:g}s".format)
@@ -146,7 +162,9 @@ _ENGINES: Final = {
     ),
 }
 _TRAFFIC: Final = {
-    "requests_per_s": _Flag(_COUNT, None, 1e-6, 1e9, "Of all engines; by default a log's, or 10."),
+    "requests_per_s": _Flag(
+        _FREQUENCY, None, 1e-6, 1e9, "Of all engines; by default a log's, or 10."
+    ),
     "prompt_tokens": _Flag(_TOKENS, "8k", 1, limits.PROMPT_TOKENS_MAX, "Mean length of a prompt."),
     "reuse": _Flag(_SHARE, "70%", 0, 1, "Share of prompt tokens that an earlier request had."),
     "reuse_after": _Flag(_DURATION, "2m", 1e-3, 1e9, "Mean time between two uses of a prefix."),
@@ -154,7 +172,7 @@ _TRAFFIC: Final = {
         _SHARE, "85%", 0, 1, "Share of the reuse that a sticky router sends to the same engine."
     ),
     "same_zone": _Flag(
-        _SHARE, None, 0, 1, "Share of the reuse within one zone: at least 90%; 33% if random."
+        _SHARE, None, 0, 1, "Share of the reuse within a zone; by default 90%, more if --sticky is."
     ),
 }
 _HOSTS: Final = {
@@ -162,14 +180,14 @@ _HOSTS: Final = {
     "host_memory": _Flag(
         _SIZE, None, 0, 1 << 50, "Spare memory of a GPU host; by default 64 GiB per GPU."
     ),
-    "host_disk": _Flag(_SIZE, "0", 0, 1 << 60, "Spare disk space of a GPU host."),
+    "host_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Spare disk space of a GPU host."),
 }
 _NODES: Final = {
     "shards": _Flag(_WHOLE, None, 1, limits.SHARDS_MAX, "Of three pods each; by default the best."),
     "node_memory": _Flag(
         _SIZE, "64Gi", POD_BYTES_MIN, 1 << 50, "Memory limit of a cache pod on its own node."
     ),
-    "node_disk": _Flag(_SIZE, "0", 0, 1 << 60, "Disk space that such a pod can have."),
+    "node_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Disk space that such a pod can have."),
     "node_price": _Flag(
         _HOURLY,
         CostSettings().compute_per_node_hour,
@@ -226,7 +244,10 @@ def check_limits(flags: Mapping[str, Any]) -> None:
         if (value := flags[name]) is not None and not flag.low <= value <= flag.high:
             option = flag_of(name)
             given, low, high = (spelled(name, one) for one in (value, flag.low, flag.high))
-            raise UsageError(f"{option} is {given}", field=option, limit=f"{low} to {high}")
+            hint = "write a share as 0.5 or 50%" if flag.kind is _SHARE else ""
+            raise UsageError(
+                f"{option} is {given}", field=option, limit=f"{low} to {high}", hint=hint
+            )
     for name in ("host_memory", "host_disk", "node_disk"):
         if 0 < (flags[name] or 0) < POD_BYTES_MIN:  # most likely a number without its unit
             option = flag_of(name)

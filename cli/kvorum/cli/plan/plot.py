@@ -34,7 +34,7 @@ def draw(workload: Workload, site: Site, path: Path) -> None:
             hits.set(xlabel="shards", ylabel="share of prompt tokens restored", ylim=(0, 1))
             hits.locator_params(axis="x", integer=True, min_n_ticks=1)
         lines = {line.get_label(): line for axes in figure.axes for line in axes.get_lines()}
-        figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=len(lines))
+        figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=3)
 
 
 def _draw_figure(axes: Axes, found: Sequence[Option], free: Option, field: str) -> None:
@@ -46,10 +46,15 @@ def _draw_figure(axes: Axes, found: Sequence[Option], free: Option, field: str) 
             values = [getattr(one, field) for one in points]
             axes.plot([one.shards for one in points], values, style, markersize=4, label=label)
 
-    add([one for one in shown if one.carries and not one.disk_bytes], "C0o-", "memory")
-    add([one for one in shown if one.carries and one.disk_bytes], "C1s-", "memory and disks")
-    add([one for one in shown if not one.carries], "C7x", "overloaded")
+    series = {("C0", "memory"): [one for one in shown if not one.disk_bytes]}
+    if with_disks := [one for one in shown if one.disk_bytes]:
+        # Only the best size of disk is drawn.
+        each = best(with_disks).disk_bytes // best(with_disks).shards
+        series["C1", "with disks"] = [one for one in shown if one.disk_bytes == each * one.shards]
+    for (color, label), points in series.items():
+        add([one for one in points if one.carries], f"{color}o-", label)
+        add([one for one in points if not one.carries], f"{color}x", f"{label}, overloaded")
     axes.axhline(getattr(free, field), color="C3", ls=":", label="offload, without Kvorum")
     if chosen.carries:
-        axes.axvline(chosen.shards, color="C2", ls="--", label="best size")
+        axes.axvline(chosen.shards, color="C2", ls="--", label="highest net")
     axes.grid(alpha=0.3)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from kvorum.cli.output import format_count
@@ -24,6 +24,8 @@ from kvorum.cli.plan.flags import format_rate
 from kvorum.cli.plan.workload import ZONES, Workload
 
 OWN_NODES: Final = "own_nodes"
+_GAIN_SHARE_MIN: Final = 0.02
+"""Of the cost of prefill. A smaller gain over offload is within the plan's error."""
 _CHART_SHARDS_MAX: Final = 32
 _HOSTS_SHARDS_MAX: Final = 128
 """`maxShards` in the chart's values for GPU hosts."""
@@ -37,9 +39,8 @@ def summarize(inputs: Inputs) -> dict[str, Any]:
     if on_hosts := options(workload, site, GPU_HOSTS):
         choices[GPU_HOSTS] = best(on_hosts)
     choices[OWN_NODES] = best(placements)
-    chosen = best(list(choices.values()))  # the first of equals, which needs no cluster
     cluster = best([option for name, option in choices.items() if name != OFFLOAD])
-    own_hits = workload.engine_hit_ratio
+    chosen = cluster if _pays(workload, cluster, choices[OFFLOAD]) else choices[OFFLOAD]
     return {
         "total_parameters": model.total_parameters,
         "active_parameters": model.active_parameters,
@@ -53,10 +54,10 @@ def summarize(inputs: Inputs) -> dict[str, Any]:
         "recompute_price": site.prices.recompute_price,
         "hosts": site.hosts,
         "fleet_cost": _fleet_cost(workload),
-        "engine_hit_ratio": own_hits,
-        "ttft_without_s": _ttft_without_s(workload),
-        "prefill_gpus_without": workload.busy_gpus * (1 - own_hits),
-        "prefill_gpus": workload.busy_gpus * (1 - own_hits - cluster.hit_ratio),
+        "engine_hit_ratio": workload.engine_hit_ratio,
+        "ttft_without_s": workload.computed_share() * workload.prefill_s,
+        "prefill_gpus_without": workload.busy_gpus * workload.computed_share(),
+        "prefill_gpus": workload.busy_gpus * workload.computed_share(cluster.hit_ratio),
         "choices": [
             {"choice": name, **_as_json(option), "helm_values": _helm_values(site, option)}
             for name, option in choices.items()
@@ -66,7 +67,7 @@ def summarize(inputs: Inputs) -> dict[str, Any]:
         "placement": choices[OWN_NODES].placement,
         "pays": chosen.placement != OFFLOAD,
         "verdict": _verdict(workload, chosen, choices[OFFLOAD], cluster),
-        "obstacles": _obstacles(site, choices),
+        "obstacles": _obstacles(workload, site, choices),
         "helm_values": _helm_values(site, choices[OWN_NODES]),
         "notes": list(model.notes),
         "warnings": inputs.warnings,
@@ -83,8 +84,9 @@ def _fleet_cost(workload: Workload) -> float:
     return HOURS_PER_MONTH * workload.engines * workload.gpus * workload.gpu_price
 
 
-def _ttft_without_s(workload: Workload) -> float:
-    return (1 - workload.engine_hit_ratio) * workload.prefill_s
+def _pays(workload: Workload, cluster: Option, free: Option) -> bool:
+    prefill_cost = HOURS_PER_MONTH * workload.busy_gpus * workload.gpu_price
+    return cluster.carries and cluster.net - free.net > _GAIN_SHARE_MIN * prefill_cost
 
 
 def _quantity(size_bytes: int) -> str:
@@ -100,15 +102,15 @@ def _helm_values(site: Site, option: Option) -> dict[str, Any] | None:
     if option.placement == OFFLOAD:
         return None
     on_hosts = option.placement == GPU_HOSTS
-    pods = site.host_pods if on_hosts else site.own_pods
     values: dict[str, Any] = {"shards": option.shards}
     if option.shards > (_HOSTS_SHARDS_MAX if on_hosts else _CHART_SHARDS_MAX):
         values["maxShards"] = option.shards
-    node: dict[str, Any] = {"resources": {"limits": {"memory": _quantity(pods.memory_bytes)}}}
+    node: dict[str, Any] = {"resources": {"limits": {"memory": _quantity(option.pod_memory_bytes)}}}
     settings: dict[str, Any] = {}
     if option.disk_bytes:
-        node["coldTier"] = {"enabled": True, "size": _quantity(pods.disk_bytes)}
-        daily_bytes = max(round(pods.disk_bytes * site.disks.writes_per_day), 1 << 20)
+        disk_bytes = option.disk_bytes // (option.shards * ZONES)
+        node["coldTier"] = {"enabled": True, "size": _quantity(disk_bytes)}
+        daily_bytes = max(round(disk_bytes * site.disks.writes_per_day), 1 << 20)
         settings["cold_daily_max"] = _quantity(daily_bytes)
     elif on_hosts:
         node["coldTier"] = {"enabled": False}
@@ -151,31 +153,43 @@ def _verdict(workload: Workload, chosen: Option, free: Option, cluster: Option) 
     if not cluster.carries:
         return verdict
     outcome = "saves" if cluster.net > -0.5 else "loses"
-    return f"{verdict} At best, Kvorum {outcome} {abs(cluster.net):,.0f}, {_place(cluster)}."
+    verdict += f" At best, Kvorum {outcome} {abs(cluster.net):,.0f}, {_place(cluster)}"
+    return verdict + ("; that is too little gain for a cluster." if cluster.net > free.net else ".")
 
 
-def _obstacles(site: Site, choices: dict[str, Option]) -> list[str]:
-    """Return a sentence for each choice that is impossible, overloaded or unused."""
+def _obstacles(workload: Workload, site: Site, choices: dict[str, Option]) -> list[str]:
+    """Return a sentence for each choice that is impossible, overloaded or not fully used."""
     found = []
     if GPU_HOSTS not in choices:
         pods = ZONES * (site.shards or 1)
-        need = f"{pods} of them; see --engines" if site.hosts < pods else "--host-memory"
+        need = "spare memory there; see --host-memory"
+        if site.hosts < pods:
+            need = f"at least {pods} hosts, and the fleet has {site.hosts}"
         found.append(f"On the GPU hosts, Kvorum needs {need}.")
-    for name, option in choices.items():
-        place = "On the GPU hosts" if name == GPU_HOSTS else "On its own nodes"
-        if option.load > LOAD_MAX:
-            rate = math.ceil(site.node_bytes_per_s * option.load / LOAD_MAX / 1e8) * 1e8
-            found.append(
-                f"{place}, Kvorum is overloaded: it needs a --node-rate of {format_rate(rate)}."
-            )
-        elif option.disk_load > LOAD_MAX:
-            found.append(f"{place}, the disks are overloaded: they need a higher --disk-rate.")
-        elif option.link_load > LOAD_MAX:
-            found.append(f"{place}, Kvorum overloads the engines' links; see --link-rate.")
-        elif option.skips_fetches:
-            found.append(
-                f"{place}, a fetch at {format_rate(option.fetch_bytes_per_s)} is below the "
-                "break-even rate of a busy engine, so connectors skip it. With --break-even=false "
-                "it saves GPU time, but delays the first token."
-            )
+    for name, place in ((GPU_HOSTS, "On the GPU hosts"), (OWN_NODES, "On its own nodes")):
+        if name in choices and (obstacle := _obstacle(workload, site, choices[name])):
+            found.append(f"{place}, {obstacle}")
     return found
+
+
+def _obstacle(workload: Workload, site: Site, option: Option) -> str | None:
+    pods = site.host_pods if option.placement == GPU_HOSTS else site.own_pods
+    if option.load > LOAD_MAX:
+        rate = math.ceil(site.node_bytes_per_s * option.load / LOAD_MAX / 1e8) * 1e8
+        faster = best(options(workload, replace(site, node_bytes_per_s=rate), option.placement))
+        outcome = f" Its net would then be {faster.net:+,.0f} per month." * faster.carries
+        return f"Kvorum is overloaded: it needs a --node-rate of {format_rate(rate)}.{outcome}"
+    if option.link_load > LOAD_MAX:
+        return "Kvorum overloads the engines' links; see --link-rate."
+    if option.skips_fetches:
+        return (
+            f"a fetch at {format_rate(option.fetch_bytes_per_s)} is below the break-even rate of a "
+            "busy engine, so connectors skip it. With --break-even=false it saves GPU time, but "
+            "delays the first token."
+        )
+    if pods.disk_bytes and not option.disk_bytes:
+        return (
+            "disks are left out: with this --disk-rate and --disk-writes-per-day, they do not "
+            "save their --disk-price."
+        )
+    return None

@@ -26,6 +26,8 @@ class Workload:
         state_bytes: the window and recurrent state of one prompt.
         gpus: of one engine.
         prefill_s: time for one engine to compute a whole prompt.
+        prefix_cost: time for a token of a reused prefix over that for a mean token. Attention makes
+            later tokens cost more.
         engine_cache_bytes: the prefix caches of all engines together.
         running_requests: requests that a prefill delays, itself included.
         sticky: share of the reuse that a sticky router sends to the engine that has it.
@@ -37,6 +39,7 @@ class Workload:
     gpus: int
     gpu_price: float
     prefill_s: float
+    prefix_cost: float
     engines: int
     engine_cache_bytes: float
     running_requests: float
@@ -65,6 +68,10 @@ class Workload:
     def busy_gpus(self) -> float:
         """The GPUs that prefill would keep busy without any cache."""
         return self.requests_per_s * self.prefill_s * self.gpus
+
+    def computed_share(self, added_hit_ratio: float = 0.0) -> float:
+        """Return the share of the prefill time that is left by the engines' hits and these."""
+        return 1 - self.prefix_cost * (self.engine_hit_ratio + added_hit_ratio)
 
     @property
     def same_engine(self) -> float:
@@ -123,7 +130,7 @@ class Workload:
             return replace(self, engines=engines, engine_cache_bytes=engines * cache_bytes_each)
 
         def is_enough(engines: int) -> bool:
-            busy_gpus = self.busy_gpus * (1 - fleet(engines).engine_hit_ratio)
+            busy_gpus = self.busy_gpus * fleet(engines).computed_share()
             return busy_gpus <= _PREFILL_SHARE_MAX * engines * self.gpus
 
         without_hits = math.ceil(self.busy_gpus / self.gpus / _PREFILL_SHARE_MAX)

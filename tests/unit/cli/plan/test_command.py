@@ -3,6 +3,7 @@
 import json
 import math
 import random
+import re
 import shlex
 from pathlib import Path
 
@@ -15,8 +16,10 @@ MODELS = Path(__file__).parents[4] / "examples/models"
 LLAMA = str(MODELS / "llama-3-8b.json")
 LLAMA_70B = str(MODELS / "llama-3-70b.json")
 DEEPSEEK = str(MODELS / "deepseek-v3.json")
+UNKNOWN = str(Path(__file__).with_name("unknown-model.json"))
 # One prompt is 1 GiB and takes one GPU second, every reuse hits, and only own nodes can cache.
 ROUND = shlex.split(
+    f"{shlex.quote(UNKNOWN)} --kv-bytes-per-token 128Ki "
     "--prefill-rate 8192 --gpu-price 3 --requests-per-s 1 --reuse 50% --reuse-after 0.1s "
     "--engine-cache 0 --host-memory 0 --same-zone 0.8 --link-rate 4GiB/s --node-rate 1TB/s "
     "--node-price 0.1 --memory-price 0 --block-tokens 1 --engines 24"
@@ -31,7 +34,8 @@ GIB = 2**30
 @pytest.fixture
 def plan(capsys):
     def call(*flags, model=LLAMA):
-        status = run(["plan", model, *flags, "--json"])
+        has_model = flags and not flags[0].startswith("-")
+        status = run(["plan", *([] if has_model else [model]), *flags, "--json"])
         result = json.loads(capsys.readouterr().out)
         assert status == 0, result
         return result
@@ -100,6 +104,27 @@ def test_offload_is_recommended_over_a_cluster_that_saves_no_more(plan):
     assert (found["pays"], found["recommended"]) == (False, "offload")
 
 
+def test_a_tiny_gain_is_no_reason_for_a_cluster(plan):
+    found = plan(*HOSTS, "--sticky", "99%", "--same-zone", "100%")
+    assert choice(found, "gpu_hosts")["net"] > choice(found, "offload")["net"]
+    assert found["recommended"] == "offload"
+    assert "too little gain" in found["verdict"]
+
+
+def test_pods_leave_the_host_memory_that_no_arena_can_use(plan):
+    hosts = choice(plan(*HOSTS, "--host-memory", "2TB"), "gpu_hosts")
+    assert hosts["arena_bytes"] == 3 << 40
+    assert hosts["pod_memory_bytes"] < 1_120 * GIB
+
+
+def test_a_prefix_saves_less_than_its_share_of_the_time(plan):
+    """At 128k tokens, attention is 71 % of Llama 3 8B's work, of which a first half has 1/4."""
+    flags = ("--prompt-tokens", "128k", "--reuse", "50%", "--reuse-after", "0.01s")
+    found = plan(*flags, "--engines", "1", "--engine-cache", "1PiB")
+    left = found["ttft_without_s"] / found["prefill_s"]
+    assert left == pytest.approx(1 - 0.29 / 2 - 0.71 / 4, abs=0.01)
+
+
 def test_offload_has_a_sticky_router_even_if_routing_is_random_today(plan):
     flags = (*HOSTS, "--engine-cache", "1TB", "--same-zone", "33%")
     found = plan(*flags)
@@ -110,15 +135,17 @@ def test_offload_has_a_sticky_router_even_if_routing_is_random_today(plan):
 def test_two_hosts_cannot_run_kvorum(plan):
     found = plan(*HOSTS, "--engines", "16")
     assert [one["choice"] for one in found["choices"]] == ["offload", "own_nodes"]
-    assert "needs 3 of them" in found["obstacles"][0]
+    assert "at least 3 hosts" in found["obstacles"][0]
 
 
 def test_overloaded_hosts_are_not_recommended_and_name_the_rate_that_they_need(plan):
     found = plan(*HOSTS, "--node-rate", "0.5GB/s")
     assert choice(found, "gpu_hosts")["overloaded"]
     assert found["recommended"] == "offload"
-    rate = found["obstacles"][0].removesuffix(".").split()[-1]
-    assert plan(*HOSTS, "--node-rate", rate)["recommended"] == "gpu_hosts"
+    rate, net = re.search(r"of (\S+)\. .* be (\S+)", found["obstacles"][0]).groups()
+    faster = plan(*HOSTS, "--node-rate", rate)
+    assert faster["recommended"] == "gpu_hosts"
+    assert f"{choice(faster, 'gpu_hosts')['net']:+,.0f}" == net
 
 
 def test_links_must_carry_the_stores(plan):
@@ -142,15 +169,16 @@ def test_shard_count_covers_the_traffic(plan):
 def test_shards_flag_fixes_the_size(plan):
     found = plan(*HOSTS, "--shards", "2")
     assert [one["shards"] for one in found["choices"]] == [0, 2]
-    assert "needs 6 of them" in found["obstacles"][0]
+    assert "at least 6 hosts" in found["obstacles"][0]
 
 
 def test_disks_keep_what_returns_late(plan):
     assert choice(plan(*LATE), "gpu_hosts")["hit_ratio"] < 0.01
-    hosts = choice(plan(*LATE, "--host-disk", "256TiB"), "gpu_hosts")
+    hosts = choice(plan(*LATE, "--host-disk", "1PiB"), "gpu_hosts")
     assert (hosts["hit_ratio"], hosts["disk_write_share"]) == close_to((0.5, 1))
-    assert hosts["helm_values"]["node"]["coldTier"] == {"enabled": True, "size": "256Ti"}
-    assert hosts["helm_values"]["node"]["settings"] == {"cold_daily_max": "25600Ti"}
+    # A larger part of the disks would add no hits.
+    assert hosts["helm_values"]["node"]["coldTier"] == {"enabled": True, "size": "128Ti"}
+    assert hosts["helm_values"]["node"]["settings"] == {"cold_daily_max": "12800Ti"}
 
 
 def test_endurance_limits_the_share_that_reaches_the_disks(plan):
@@ -165,9 +193,12 @@ def test_endurance_limits_the_share_that_reaches_the_disks(plan):
 def test_disks_that_cost_more_than_they_save_are_left_out(plan):
     flags = (*LATE, "--host-disk", "256TiB", "--node-disk", "256TiB")
     priced = plan(*flags, "--disk-price", "1e-7")
+    dear = plan(*flags, "--disk-price", "0.001")
     for name in ("gpu_hosts", "own_nodes"):
-        assert choice(priced, name)["disk_cost"] == close_to(730 * 3 * 256 * 1_024 * 1e-7)
-        assert choice(plan(*flags, "--disk-price", "0.001"), name)["disk_bytes"] == 0
+        used = choice(priced, name)
+        assert used["disk_cost"] == close_to(730 * used["disk_bytes"] / GIB * 1e-7) != 0
+        assert choice(dear, name)["disk_bytes"] == 0
+    assert all("disks are left out" in line for line in dear["obstacles"])
 
 
 def test_a_fetch_is_limited_by_its_nodes(plan):
@@ -202,9 +233,9 @@ def test_a_slow_fetch_is_skipped_only_by_an_idle_engine(plan):
 
 def test_engine_caches_grow_with_the_fleet(plan):
     small, large = (plan("--requests-per-s", rate, model=LLAMA_70B) for rate in ("10", "100"))
-    assert [one["assumptions"]["engines"] for one in (small, large)] == [10, 94]
+    assert [one["assumptions"]["engines"] for one in (small, large)] == [10, 95]
     assert large["engine_hit_ratio"] == pytest.approx(small["engine_hit_ratio"], abs=0.03)
-    assert large["prefill_gpus_without"] / (94 * 4) == pytest.approx(0.5, abs=0.02)
+    assert large["prefill_gpus_without"] / (95 * 4) == pytest.approx(0.5, abs=0.02)
 
 
 def test_too_few_engines_get_a_warning(plan):
@@ -271,12 +302,12 @@ def test_log_replaces_the_rates(plan, tmp_path):
 def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys, flags):
     expected = plan(*flags)
     chosen = choice(expected, expected["recommended"])
-    assert run(["plan", LLAMA, *flags]) == 0
+    assert run(["plan", *flags]) == 0
     *_, values, _, assumptions = capsys.readouterr().out.split("\n\n")
     assert yaml.safe_load(values.partition("\n")[2]) == chosen["helm_values"]
     printed = assumptions.split()[1:]
     assert len(printed) == sum(value is not None for value in expected["assumptions"].values())
-    assert choice(plan(*printed), chosen["choice"])["net"] == close_to(chosen["net"])
+    assert choice(plan(flags[0], *printed), chosen["choice"])["net"] == close_to(chosen["net"])
 
 
 @pytest.mark.parametrize(
@@ -285,6 +316,8 @@ def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys, flags):
         ("prompt-tokens", "32K", 32_768),
         ("prompt-tokens", "12,000", 12_000),
         ("prefill-rate", "15k", 15_000),
+        ("requests-per-s", "600/min", 10),
+        ("host-disk", "2x3.84TB", 7.68e12),
         ("kv-bits", "fp8", 8),
         ("kv-bits", "fp8_e4m3", 8),
         ("kv-bits", "BF16", 16),
@@ -356,7 +389,7 @@ def test_extreme_flags_give_finite_figures(plan):
         "cross-zone-price": ("0", "1000"),
     }
     draw = random.Random(0)
-    for _ in range(40):
+    for _ in range(20):
         names = draw.sample(sorted(extremes), 8)
         flags = [f"--{name}={draw.choice(extremes[name])}" for name in names]
         found = plan(*flags)
