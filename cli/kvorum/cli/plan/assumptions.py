@@ -10,7 +10,8 @@ from kvorum.cli.errors import UsageError
 from kvorum.cli.plan.estimate import Disks, Pods, Site
 from kvorum.cli.plan.flags import flag_of
 from kvorum.cli.plan.gpus import GPUS
-from kvorum.cli.plan.model import Checkpoint, Model, describe
+from kvorum.cli.plan.model.checkpoint import Checkpoint
+from kvorum.cli.plan.model.sizes import Model, describe
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
 from kvorum.core.zone_prices import ZonePrices

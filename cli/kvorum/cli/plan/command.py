@@ -12,7 +12,7 @@ from kvorum.cli.output import common_options, print_result
 from kvorum.cli.plan.assumptions import derive
 from kvorum.cli.plan.flags import FROM_LOG, assumption_options, check_limits, flag_of
 from kvorum.cli.plan.gpus import GpuName
-from kvorum.cli.plan.model import read_checkpoint
+from kvorum.cli.plan.model.checkpoint import read_checkpoint
 from kvorum.cli.plan.plot import draw
 from kvorum.cli.plan.report import describe
 from kvorum.cli.plan.result import summarize

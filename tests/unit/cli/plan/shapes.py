@@ -1,6 +1,7 @@
 """The shapes of public models, from the configurations that their makers publish."""
 
-from kvorum.cli.plan.model import Checkpoint, describe
+from kvorum.cli.plan.model.checkpoint import Checkpoint
+from kvorum.cli.plan.model.sizes import describe
 
 
 def sized(config, name="", **options):

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.plan.model import describe, read_checkpoint
+from kvorum.cli.plan.model.checkpoint import read_checkpoint
+from kvorum.cli.plan.model.sizes import describe
 from tests.unit.cli.plan import shapes
 from tests.unit.cli.plan.shapes import SMALL, sized
 

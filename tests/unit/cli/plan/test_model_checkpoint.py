@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.cli.errors import FileError, UsageError
-from kvorum.cli.plan.model import Checkpoint, describe, read_checkpoint
+from kvorum.cli.plan.model.checkpoint import Checkpoint, read_checkpoint
+from kvorum.cli.plan.model.sizes import describe
 from tests.unit.cli.plan.shapes import LLAMA_70B, SMALL, sized
 
 SHARDS = {"model-00001-of-00002.safetensors": 3_000, "model-00002-of-00002.safetensors": 4_000}

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvorum.cli.plan.model import Checkpoint, describe
+from kvorum.cli.plan.model.checkpoint import Checkpoint
+from kvorum.cli.plan.model.sizes import describe
 from tests.unit.cli.plan import shapes
 from tests.unit.cli.plan.shapes import LLAMA_70B, sized
 
