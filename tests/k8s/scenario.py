@@ -48,7 +48,7 @@ class Scenario:
         """Run a step, and then the checks that follow every step."""
         before = self.figures()
         getattr(self, step.replace("-", "_"))()
-        if self._is_installed:
+        if step != "uninstall":
             self._release.wait_until_ready(self._shards)
             # A lost prompt stays lost, so a sample is enough until the last step.
             self.traffic.audit(sys.maxsize if is_last else _SAMPLE_PROMPTS)

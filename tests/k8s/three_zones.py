@@ -151,7 +151,6 @@ class ThreeZones(Scenario):
             if not name.startswith(scaling)
         }
         self._release.helm("install", {"backup.suspend": "true"}, *WAIT)
-        self._is_installed = True
         self._run_job("restore")
         self._release.helm("upgrade", {"backup.suspend": "false"}, *WAIT)
         self.traffic.resume_after_restore()
