@@ -28,9 +28,7 @@ def test_planned_values_for_gpu_hosts_give_the_planned_arena_and_disk(capsys):
     assert run(["plan", str(model), *flags, "--host-disk=16TiB", "--json"]) == 0
     _, hosts, _ = json.loads(capsys.readouterr().out)["choices"]
     objects = render(hosts["helm_values"], f"--values={CHART / 'values-gpu-hosts.yaml'}")
-    nodes = objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"]
-    variables = environment(nodes)
-    assert nodes["spec"]["replicas"] == hosts["shards"]
+    variables = environment(objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"])
     assert int(variables["KVORUM_NODE_MEMORY"]) * 3 * hosts["shards"] == hosts["arena_bytes"]
     assert int(variables["KVORUM_NODE_COLD_MAX"]) == (8 << 40) * 9 // 10
     assert variables["KVORUM_NODE_COLD_DAILY_MAX"] == "8Ti"

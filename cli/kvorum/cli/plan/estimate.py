@@ -17,7 +17,7 @@ from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
-from kvorum.node.memory_budget import chart_arena_bytes
+from kvorum.node.memory_budget import chart_arena_bytes, chart_cold_max
 
 OFFLOAD: Final = "offload"
 GPU_HOSTS: Final = "gpu_hosts"
@@ -27,8 +27,6 @@ HOURS_PER_MONTH: Final = 730
 LOAD_MAX: Final = ControlSettings().target_load
 
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
-_VOLUME_SHARE: Final = 0.9
-"""Of a volume that the chart gives to the cold tier."""
 _DISK_POWER_MIN: Final = 39
 """Less than 512 GiB of a larger disk is not tried."""
 _DAY_S: Final = 86_400
@@ -160,11 +158,10 @@ def _pods_with(pods: Pods, disk_bytes: int, placement: str) -> Pods:
     """Return pods with this disk. On a GPU host, they leave the memory that no arena can use."""
     memory_bytes = pods.memory_bytes
     if placement == GPU_HOSTS:
-        cold_bytes = int(_VOLUME_SHARE * disk_bytes)
         enough = bisect.bisect_left(
             range(0, memory_bytes, _GIB),
             CAPACITY_BYTES_MAX,
-            key=lambda limit: chart_arena_bytes(max(limit, POD_BYTES_MIN), cold_bytes),
+            key=lambda limit: chart_arena_bytes(max(limit, POD_BYTES_MIN), disk_bytes),
         )
         memory_bytes = min(memory_bytes, enough * _GIB)
     return Pods(memory_bytes, disk_bytes, pods.price)
@@ -227,8 +224,8 @@ class _Cluster:
         self._site = site
         self._placement = placement
         self._pods = pods
-        self._cold_bytes = int(_VOLUME_SHARE * pods.disk_bytes)
-        self._arena_bytes = chart_arena_bytes(pods.memory_bytes, self._cold_bytes)
+        self._cold_bytes = chart_cold_max(pods.disk_bytes)
+        self._arena_bytes = chart_arena_bytes(pods.memory_bytes, pods.disk_bytes)
         self._own_hit_ratio = workload.engine_hit_ratio
         self._stays_in_zone = placement == "local" and not site.prices.is_fetch_cheaper
         self._copies = 1.0
