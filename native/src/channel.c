@@ -7,7 +7,7 @@
 #include <sys/sendfile.h>
 #include <sys/socket.h>
 
-/* The limits of `kvorum.node.bulk.reactor`. */
+/* The limits of `kvorum.node.bulk.connections.reactor`. */
 #define STEP_BYTES (1 << 20)
 #define FRAMES_PER_POLL 64
 #define UNSENT_HEAD_BYTES_MAX (1 << 20)

@@ -64,7 +64,7 @@ PyObject *get_items(PyObject *const *context, PyObject *const *args) {
     return items;
 }
 
-/* The function of `kvorum.node.bulk.get`. context: Part, PartSpan */
+/* The function of `kvorum.node.bulk.requests.get`. context: Part, PartSpan */
 PyObject *whole_parts(PyObject *const *context, PyObject *const *args) {
     PyObject *answers = tuple_of(args[0]), *items = answers ? tuple_of(args[1]) : NULL;
     bool ok = items && Py_SIZE(answers) <= Py_SIZE(items);

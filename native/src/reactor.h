@@ -1,4 +1,4 @@
-/* A node's connection layer. `kvorum.node.bulk.reactor` documents it and has the Python equivalent.
+/* A node's connection layer. `kvorum.node.bulk.connections.reactor` documents it and has the Python equivalent.
  *
  * A channel is used by one thread at a time, which `place` names. So its queues need no lock:
  * the event loop takes a channel back with `reactor_reclaim` before it changes them.

@@ -25,7 +25,7 @@ from kvorum.core.columns import split
 from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.core.keys import Chain
 from kvorum.core.runs import byte_count
-from kvorum.node.bulk.get import whole_parts
+from kvorum.node.bulk.requests.get import whole_parts
 from kvorum.node.engine.events import Miss, PartSpan
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX, parse_frame

@@ -74,7 +74,8 @@ class Stream:
     def pending(self) -> bool: ...
     def close(self) -> None: ...
 
-# `Channel` and `Reactor`, on Linux only, have the types of those in `kvorum.node.bulk.reactor`.
+# `Channel` and `Reactor`, on Linux only, have the types of those in
+# `kvorum.node.bulk.connections.reactor`.
 
 # See native/src/planes.c. A shape is (heads, tokens, dim); buffers are contiguous and disjoint.
 _Shape: TypeAlias = tuple[int, ...]

@@ -174,7 +174,7 @@ def test_the_prefix_of_a_prompt_ends_at_its_first_incomplete_value(open_store, t
 @pytest.mark.slow
 def test_eviction_takes_the_tail_of_a_prompt_first(open_store, monkeypatch):
     # Announcements are best effort: a node that is slow or lacks the namespace misses them.
-    monkeypatch.setattr("kvorum.client.ops.planner.QUIET_S", 10.0)
+    monkeypatch.setattr("kvorum.client.ops.planner.requests.QUIET_S", 10.0)
     settings = LocalSettings(zones=1, shards=2, memory_bytes=16 * MIB, drain_s=0.1)
     with LocalCluster(settings) as cluster:
         store, data = open_store(endpoints=cluster.endpoints), bytes(MIB // 4)

@@ -12,8 +12,9 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, MissReason
-from kvorum.client.ops import lookup, planner
-from kvorum.client.ops.planner import LookupPlan
+from kvorum.client.ops import lookup
+from kvorum.client.ops.planner import requests
+from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.core.errors import ArenaFullError
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.settling import eventually
@@ -72,7 +73,7 @@ def test_a_prompt_of_128k_tokens_is_found_with_the_default_budget(cluster, trans
 @pytest.mark.parametrize("transport", ["auto", "grpc"])
 def test_only_the_usable_prefix_is_leased(cluster, monkeypatch, transport):
     """The leases of a node that responds late are left to expire, so no node counts as late."""
-    monkeypatch.setattr(planner, "_ROUND_S", TIMEOUT_S)
+    monkeypatch.setattr(requests, "_ROUND_S", TIMEOUT_S)
     monkeypatch.setattr(lookup, "_SEND_S", TIMEOUT_S)
     delays = dict.fromkeys(("hedge_min_s", "hedge_lookup_s", "hedge_fetch_s", "hedge_max_s"), 10.0)
     tokens = draw(8, "gap " + transport)

@@ -30,7 +30,8 @@ from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, Store
 from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
 from kvorum.client.ops.lookup import LookupRunner, TimeoutWarning
-from kvorum.client.ops.planner import RequestPlanner, default_budget_s
+from kvorum.client.ops.planner.budgets import default_budget_s
+from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.recording import BlockRecorder
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.policy import Consistency

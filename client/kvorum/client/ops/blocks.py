@@ -22,7 +22,7 @@ from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.ops.outcomes import OutcomeResolver
-from kvorum.client.ops.planner import share_deadline
+from kvorum.client.ops.planner.budgets import share_deadline
 from kvorum.client.policy import Consistency
 from kvorum.client.results import BlockStat, Hit
 from kvorum.client.transport.bulk.stream import CHECK_S

@@ -21,7 +21,8 @@ from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.history.operation import Operation
 from kvorum.client.metadata import Prompt
 from kvorum.client.ops.codec import decoding_destination
-from kvorum.client.ops.planner import LookupBudget, LookupPlan
+from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.policy import Consistency, check_consistency
 from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls

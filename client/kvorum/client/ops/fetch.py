@@ -25,7 +25,9 @@ from kvorum.client.errors import miss_reason_of
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.codec import BlockCodec, with_decoding
-from kvorum.client.ops.planner import FetchPlan, RequestPlanner, is_overloaded
+from kvorum.client.ops.planner.budgets import is_overloaded
+from kvorum.client.ops.planner.fetch import FetchPlan
+from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.settings import Transport

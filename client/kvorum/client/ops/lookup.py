@@ -16,13 +16,9 @@ from functools import partial
 from typing import Final, NoReturn
 
 from kvorum.client.errors import parse_miss_reason
-from kvorum.client.ops.planner import (
-    QUIET_S,
-    LookupBudget,
-    LookupPlan,
-    LookupRequests,
-    RequestPlanner,
-)
+from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.lookup import LookupPlan
+from kvorum.client.ops.planner.requests import QUIET_S, LookupRequests, RequestPlanner
 from kvorum.client.results import Hit, NodeLease
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.ops.planner import share_deadline
+from kvorum.client.ops.planner.budgets import share_deadline
 from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt

@@ -21,7 +21,9 @@ from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.outcomes import OutcomeResolver
-from kvorum.client.ops.planner import RequestPlanner, StorePlan, can_fail_over
+from kvorum.client.ops.planner.budgets import can_fail_over
+from kvorum.client.ops.planner.requests import RequestPlanner
+from kvorum.client.ops.planner.store import StorePlan
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.executor import CancelHandle

@@ -14,10 +14,10 @@ from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.cold_tier import ColdTier
+from kvorum.node.bulk.connections.deliveries import PINNED_BYTES_MAX, SendfilePins
+from kvorum.node.bulk.connections.reactor import Reactor
 from kvorum.node.bulk.counters import Counters
-from kvorum.node.bulk.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
-from kvorum.node.bulk.reactor import Reactor
 from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings

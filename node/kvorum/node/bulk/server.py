@@ -21,19 +21,19 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.calls import CallRelay
 from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
-from kvorum.node.bulk.connection import Connection
+from kvorum.node.bulk.connections.connection import Connection
+from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
+from kvorum.node.bulk.connections.reactor import Reactor
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
-from kvorum.node.bulk.listeners import limit_unsent_bytes, listen
-from kvorum.node.bulk.reactor import Reactor
+from kvorum.node.bulk.requests.calls import CallRelay
+from kvorum.node.bulk.requests.staging import copy_pool
+from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.bulk.staging import copy_pool
-from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.driver import Driver
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime import descriptor_limit

@@ -18,7 +18,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError
-from kvorum.node.bulk.strong_put import StrongPutReceiver
+from kvorum.node.bulk.requests.strong_put import StrongPutReceiver
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
 from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
 from kvorum.node.storage.files import write_all

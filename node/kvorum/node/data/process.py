@@ -16,12 +16,12 @@ from typing import Any, Final
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
-from kvorum.node.bulk.calls import CallRelay
+from kvorum.node.bulk.requests.calls import CallRelay
+from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.node.clock import Clock
 from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.invalidations import InvalidationLog

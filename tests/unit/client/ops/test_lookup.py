@@ -14,7 +14,8 @@ import numpy as np
 
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.lookup import LookupRunner
-from kvorum.client.ops.planner import LookupBudget, RequestPlanner
+from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvorum.client import ClientSettings, MissReason
-from kvorum.client.ops.planner import default_budget_s
+from kvorum.client.ops.planner.budgets import default_budget_s
 from kvorum.core.keys import chain
 from kvorum.core.lookup_mode import LookupMode
 from tests.integration.client.faulty_node import SALT, Blocks, Stored

@@ -11,7 +11,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.client.ops.planner import RequestPlanner, StorePlan
+from kvorum.client.ops.planner.requests import RequestPlanner
+from kvorum.client.ops.planner.store import StorePlan
 from kvorum.client.ops.store import StoreRunner, _Block, _Group, _Job, final_result
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.client.settings import ClientSettings

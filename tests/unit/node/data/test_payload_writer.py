@@ -23,8 +23,8 @@ from kvorum.node.strong.store.segments import PayloadDiskError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import FileRange, pack_file_pull
 from tests.integration.support.settling import eventually_async
+from tests.unit.node.bulk.requests.test_strong_put import STORED, strong
 from tests.unit.node.bulk.rig import item
-from tests.unit.node.bulk.test_strong_put import STORED, strong
 
 VALUES = [random.Random(size).randbytes(size) for size in (9, 2_500_000, 2_000_000, 700)]
 STARTS = [(0, sum(map(len, VALUES[:at]))) for at in range(len(VALUES))]

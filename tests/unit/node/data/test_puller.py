@@ -132,7 +132,7 @@ async def test_a_block_that_the_receiver_has_is_not_transferred_again():
 
 
 async def test_the_sender_can_evict_pulled_blocks_without_waiting_for_a_timer(monkeypatch):
-    monkeypatch.setattr("kvorum.node.bulk.deliveries.Deliveries.expire", lambda _: None)
+    monkeypatch.setattr("kvorum.node.bulk.connections.deliveries.Deliveries.expire", lambda _: None)
     async with linked() as link:
         for _ in range(12):
             await link.store(MIB)

@@ -8,11 +8,9 @@ from typing import NamedTuple
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
-from kvorum.client.ops.planner import (
-    LookupBudget,
-    LookupPlan,
-    LookupRequests,
-)
+from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.lookup import LookupPlan
+from kvorum.client.ops.planner.requests import LookupRequests
 from kvorum.client.ops.prefix import locate_blocks
 from kvorum.client.results import Hit, full_hit
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all

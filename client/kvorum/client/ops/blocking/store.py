@@ -10,9 +10,7 @@ from kvorum.client.buffers.sources import Source
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import StoreCall
-from kvorum.client.ops.planner import (
-    QUIET_S,
-)
+from kvorum.client.ops.planner.requests import QUIET_S
 from kvorum.client.ops.store import accepted_results, final_result
 from kvorum.client.results import StoredBlock
 from kvorum.client.transport.bulk.lookup import lookup_all

@@ -16,10 +16,10 @@ from typing import Final, TypeAlias
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.batch_write import BatchWrite
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.limits import RETRY_AFTER_S
+from kvorum.node.bulk.requests.batch_write import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
 from kvorum.v1 import bulk

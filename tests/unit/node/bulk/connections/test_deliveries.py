@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 
-from kvorum.node.bulk.deliveries import READ_BYTES_PER_S_MIN, Deliveries, SendfilePins
-from kvorum.node.bulk.jobs import OutgoingFrame
+from kvorum.node.bulk.connections.deliveries import READ_BYTES_PER_S_MIN, Deliveries, SendfilePins
+from kvorum.node.bulk.connections.jobs import OutgoingFrame
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, running, wanted

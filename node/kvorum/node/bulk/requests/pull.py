@@ -11,9 +11,9 @@ from pathlib import Path
 import numpy as np
 
 from kvorum.core.errors import ChecksumError
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.get import promote
-from kvorum.node.bulk.jobs import Job, OutgoingFrame
+from kvorum.node.bulk.requests.get import promote
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client import ClientSettings
-from kvorum.client.ops.planner import RequestBudget
+from kvorum.client.ops.planner.budgets import RequestBudget
 from kvorum.core.errors import (
     DrainingError,
     InternalError,

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import OverloadedError
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.get import BatchRead, GrantedParts
-from kvorum.node.bulk.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
+from kvorum.node.bulk.requests.get import BatchRead, GrantedParts
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.v1 import bulk

@@ -8,7 +8,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.client.ops.planner import FetchPlan, LookupBudget, LookupPlan, RequestPlanner, StorePlan
+from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.fetch import FetchPlan
+from kvorum.client.ops.planner.lookup import LookupPlan
+from kvorum.client.ops.planner.requests import RequestPlanner
+from kvorum.client.ops.planner.store import StorePlan
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker

@@ -26,15 +26,15 @@ from kvorum.core.errors import (
     UnauthenticatedError,
 )
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.bulk.calls import CallRelay, ConnectionCalls
+from kvorum.node.bulk.connections.deliveries import UNDELIVERED_BYTES_MAX, Deliveries
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload, Step
+from kvorum.node.bulk.connections.listeners import limit_unsent_bytes
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.deliveries import UNDELIVERED_BYTES_MAX, Deliveries
-from kvorum.node.bulk.handler import RequestHandler
-from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload, Step
 from kvorum.node.bulk.limits import RETRY_AFTER_S
-from kvorum.node.bulk.listeners import limit_unsent_bytes
+from kvorum.node.bulk.requests.calls import CallRelay, ConnectionCalls
+from kvorum.node.bulk.requests.handler import RequestHandler
+from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import error_frame
-from kvorum.node.bulk.strong_put import StrongPutForwarder
 from kvorum.v1.bulk import Header, Opcode
 from kvorum.v1.bulk.calls import CALLS_FIELD
 from kvorum.v1.bulk.header import parse_frame

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from kvorum.core.checksum import FrameSums
-from kvorum.node.bulk.reactor import Run
+from kvorum.node.bulk.connections.reactor import Run
 
 
 @dataclass(slots=True)

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node.bulk.jobs import OutgoingFrame
-from kvorum.node.bulk.reactor import Channel
+from kvorum.node.bulk.connections.jobs import OutgoingFrame
+from kvorum.node.bulk.connections.reactor import Channel
 
 PINNED_BYTES_MAX: Final = 64 << 20
 UNDELIVERED_BYTES_MAX: Final = 32 << 20

@@ -15,20 +15,24 @@ from kvorum.core.errors import (
     ProtocolVersionError,
     UnauthenticatedError,
 )
-from kvorum.node.bulk.batch_write import BatchWrite
-from kvorum.node.bulk.calls import ConnectionCalls
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.get import get, report
-from kvorum.node.bulk.jobs import Job, OutgoingFrame
-from kvorum.node.bulk.lookup import lookup
-from kvorum.node.bulk.pull import pull, pull_file
-from kvorum.node.bulk.put import put, trailer_size
+from kvorum.node.bulk.requests.batch_write import BatchWrite
+from kvorum.node.bulk.requests.calls import ConnectionCalls
+from kvorum.node.bulk.requests.get import get, report
+from kvorum.node.bulk.requests.lookup import lookup
+from kvorum.node.bulk.requests.pull import pull, pull_file
+from kvorum.node.bulk.requests.put import put, trailer_size
+from kvorum.node.bulk.requests.staging import StagingBuffer, commit
+from kvorum.node.bulk.requests.strong_put import (
+    StrongPutForwarder,
+    StrongPutReceiver,
+    forward_write,
+)
+from kvorum.node.bulk.requests.view import ViewLeases, view
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
-from kvorum.node.bulk.staging import StagingBuffer, commit
-from kvorum.node.bulk.strong_put import StrongPutForwarder, StrongPutReceiver, forward_write
-from kvorum.node.bulk.view import ViewLeases, view
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk

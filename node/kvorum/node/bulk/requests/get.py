@@ -14,9 +14,9 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
 from kvorum.native import accelerated
 from kvorum.node.bulk.cold_tier import ColdTier
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Step
+from kvorum.node.bulk.connections.reactor import STEP_BYTES
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.jobs import Job, OutgoingFrame, Step
-from kvorum.node.bulk.reactor import STEP_BYTES
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import (
     BeginReadBatch,

@@ -7,7 +7,8 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from kvorum.client.ops.planner import FOLLOW_UPS_MAX, LookupPlan
+from kvorum.client.ops.planner.lookup import LookupPlan
+from kvorum.client.ops.planner.requests import FOLLOW_UPS_MAX
 from kvorum.client.results import NodeLease
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.block_states import STATE, count_present, pack_missing

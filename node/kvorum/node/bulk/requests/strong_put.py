@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import OverloadedError, TooLargeError, UnavailableError
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.limits import RETRY_AFTER_S
+from kvorum.node.bulk.requests.staging import StagingBuffer
 from kvorum.node.bulk.role import reply
-from kvorum.node.bulk.staging import StagingBuffer
 from kvorum.node.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.client.ops.planner import FetchPlan
+from kvorum.client.ops.planner.fetch import FetchPlan
 from kvorum.core.miss_reason import MissReason
 
 NEVER = float("inf")

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from kvorum.node.bulk.listeners import listen
+from kvorum.node.bulk.connections.listeners import listen
 
 pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
 

@@ -20,8 +20,8 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     TooLargeError,
 )
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.shm import shared_file

@@ -13,9 +13,9 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import TooLargeError
-from kvorum.node.bulk.batch_write import BatchWrite
+from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.jobs import Job, OutgoingFrame, Payload
+from kvorum.node.bulk.requests.batch_write import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.v1 import bulk
 

@@ -11,7 +11,7 @@ import struct
 import pytest
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
-from kvorum.node.bulk.deliveries import UNDELIVERED_BYTES_MAX
+from kvorum.node.bulk.connections.deliveries import UNDELIVERED_BYTES_MAX
 from kvorum.node.bulk.server import UNSENT_BYTES_MAX
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async

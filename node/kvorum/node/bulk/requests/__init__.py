@@ -1,0 +1,1 @@
+"""The handlers of the bulk protocol's requests, and their dispatch by opcode."""
