@@ -235,12 +235,17 @@ def metrics(listed: Iterable[Metric[Any]]) -> str:
     )
 
 
+def source_file(module: str) -> Path:
+    """Return the file of a module of Kvorum."""
+    name = module.replace(".", "/")
+    (path,) = [*ROOT.glob(f"*/{name}.py"), *ROOT.glob(f"*/{name}/__init__.py")]
+    return path
+
+
 @functools.cache
 def parse(module: str) -> ast.Module:
     """Return the syntax tree of a module of Kvorum. Importing it might need an engine."""
-    name = module.replace(".", "/")
-    (path,) = [*ROOT.glob(f"*/{name}.py"), *ROOT.glob(f"*/{name}/__init__.py")]
-    return ast.parse(path.read_text(encoding="utf-8"))
+    return ast.parse(source_file(module).read_text(encoding="utf-8"))
 
 
 def definitions(body: list[ast.stmt]) -> dict[str, tuple[ast.stmt, str]]:
@@ -328,23 +333,30 @@ def stub(module: str, node: ast.stmt, doc: str) -> str:
     return "\n".join(lines + [textwrap.indent(part, "    ") for part in body])
 
 
-def api() -> str:
-    """Return the table of supported modules, and a section for each."""
-    rows, sections = [], []
+def api_modules() -> str:
+    """Return the table of the supported modules and their names."""
+    rows = []
     for module in SUPPORTED:
-        names = supported_names(module)
-        rows.append((f"[`{module}`](#{module.replace('.', '')})", f"`{'`, `'.join(names)}`"))
+        link = f"[`{module}`](../../{source_file(module).relative_to(ROOT)})"
+        rows.append((link, ", ".join(f"`{name}`" for name in supported_names(module))))
+    return table("Module, Names", rows)
+
+
+def api_reference() -> str:
+    """Return the signatures and docstrings of the supported names, which only the site shows."""
+    sections = []
+    for module in SUPPORTED:
         sections.append(f"## `{module}`\n\n{ast.get_docstring(parse(module)).splitlines()[0]}\n")
-        for name, source in names.items():
+        for name, source in supported_names(module).items():
             stubs = {name: stub(*resolve(source, name))}
             for part in _ADMIN_PARTS if name == "AsyncAdmin" else ():
                 stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin.api", part))
             sections += (f"### `{key}`\n\n```python\n{text}\n```\n" for key, text in stubs.items())
-    return "\n".join([table("Module, Names", rows), *sections])
+    return "\n".join(sections)
 
 
 SECTIONS: Final[dict[str, Callable[[], str]]] = {
-    "api": api,
+    "api modules": api_modules,
     "node metrics": lambda: "\n".join(
         f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
     ),

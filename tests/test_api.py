@@ -52,6 +52,13 @@ def test_unsupported_imports_are_found() -> None:
     assert unsupported_imports(text) == ["kvorum.node", "kvorum.client.forks"]
 
 
+def test_the_reference_has_every_supported_name() -> None:
+    sections = generate.api_reference().split("\n## ")
+    for module, section in zip(generate.SUPPORTED, sections, strict=True):
+        headings = set(re.findall(r"^### `(\w+)`$", section, re.MULTILINE))
+        assert headings == set(generate.supported_names(module))
+
+
 def test_packages_export_only_supported_or_released_names() -> None:
     released = {
         line.split()[0]
