@@ -14,7 +14,6 @@ import contextlib
 import ipaddress
 import os
 import secrets
-import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -30,7 +29,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.core import limits
 from kvorum.core.parsing.documents import read_bytes
-from kvorum.node.storage.files import sync_path
+from kvorum.node.storage.files import AtomicFiles
 
 NODES: Final = "nodes"
 CLIENTS: Final = "clients"
@@ -189,22 +188,12 @@ def write_files(files: Mapping[Path, bytes], *, replace: bool) -> None:
     for path in () if replace else files:
         if os.path.lexists(path):
             raise FileError(f"{path} already exists", hint="`kvorum certs renew` replaces it")
-    with _file_errors(), contextlib.ExitStack() as cleanup:
-        staged = {}
+    with _file_errors(), AtomicFiles(is_shared=True, replace=replace) as staged:
         for path, content in files.items():
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            fd, name = tempfile.mkstemp(dir=path.parent, prefix=".new-")
-            staged[path] = Path(name)
-            cleanup.callback(staged[path].unlink, missing_ok=True)
-            with os.fdopen(fd, "wb") as file:
-                _set_access(fd, path)
+            with staged.create(path, 0o600) as file:
+                _set_access(file.fileno(), path)
                 file.write(content)
-                file.flush()
-                os.fsync(fd)
-        for path, temporary in staged.items():
-            (os.replace if replace else os.link)(temporary, path)
-        for folder in {path.parent for path in files}:
-            sync_path(folder)
 
 
 def _set_access(fd: int, path: Path) -> None:

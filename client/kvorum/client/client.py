@@ -22,7 +22,7 @@ from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls, call_m
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
 from kvorum.client.transport.rpc import ChannelPool
-from kvorum.core import limits
+from kvorum.core import error_fields, limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
@@ -127,12 +127,12 @@ class AsyncClient:
         """
         if self._closed:
             raise InvalidArgumentError(
-                "the client is closed", field="client", hint="create a new client"
+                "the client is closed", field=error_fields.CLIENT, hint="create a new client"
             )
         if os.getpid() != self._pid:
             raise InvalidArgumentError(
                 f"the client was created in process {self._pid}, not {os.getpid()}",
-                field="client",
+                field=error_fields.CLIENT,
                 hint="create a client in each process",
             )
         loop = asyncio.get_running_loop()
@@ -142,7 +142,7 @@ class AsyncClient:
         if self._loop is not loop:
             raise InvalidArgumentError(
                 "the client belongs to another event loop",
-                field="client",
+                field=error_fields.CLIENT,
                 hint="create a client for each event loop",
             )
         return self.operations

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError
 
 T = TypeVar("T")
@@ -62,7 +63,7 @@ def check_grpc_usable() -> None:
     if ForkState.grpc_is_broken:
         raise InvalidArgumentError(
             "cannot use a client in a process that was forked while gRPC was running",
-            field="client",
+            field=error_fields.CLIENT,
             hint="fork before opening a client, or use the start method 'spawn' or 'forkserver'",
         )
 

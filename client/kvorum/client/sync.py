@@ -29,7 +29,7 @@ from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
-from kvorum.core import limits
+from kvorum.core import error_fields, limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint
@@ -168,7 +168,7 @@ class Client:
         if not self._open or self._forks != ForkState.count:
             raise InvalidArgumentError(
                 "the client is closed or was created in another process",
-                field="client",
+                field=error_fields.CLIENT,
                 hint="create a new client in this process",
             )
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError, UnavailableError
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
@@ -181,7 +182,7 @@ def require_namespace(identity: NamespaceId, record: NamespaceRecord | None) -> 
     if record is None or record.deleted:
         raise NamespaceNotFoundError(
             f"namespace {identity.name} not found",
-            field="namespace.name",
+            field=error_fields.NAMESPACE_NAME,
             hint="namespaces are visible only to their own tenant",
         )
     return record

@@ -20,6 +20,7 @@ from kvorum.cli.options import (
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin, NodeHealth
+from kvorum.core import error_fields
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
 
 _POLL_S: Final = 0.25
@@ -49,7 +50,7 @@ async def wait_for(
             if is_last:
                 raise
         except InvalidArgumentError as error:  # the node may not have joined yet
-            if is_last or error.field != "node":
+            if is_last or error.field != error_fields.NODE:
                 raise
         else:
             if is_last or passes(nodes, checks):

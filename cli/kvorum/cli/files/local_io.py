@@ -21,6 +21,7 @@ from kvorum.cli.files.block_format import TokenArray
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import parse_json, read_bytes, read_text
 from kvorum.core.tokens import token_array
+from kvorum.node.storage.files import atomic_write
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -97,27 +98,14 @@ def _copy_out(spool: BinaryIO, path: str) -> None:
 def _replacing(path: Path) -> Iterator[BinaryIO]:
     if path.is_dir():
         raise FileError(f"{path} is a directory", field="--output")
-    # The same directory makes the rename atomic. An existing file keeps its mode.
-    handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name[:64]}.")
     try:
-        with os.fdopen(handle, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        Path(name).chmod(_mode(path))
-        Path(name).replace(path)
-    except BaseException:
-        Path(name).unlink(missing_ok=True)
-        raise
-
-
-def _mode(path: Path) -> int:
-    try:
-        return path.stat().st_mode & 0o777
+        mode = path.stat().st_mode & 0o777
     except FileNotFoundError:
-        mask = os.umask(0)
-        os.umask(mask)
-        return 0o666 & ~mask
+        mode = None
+    with atomic_write(path, 0o666 if mode is None else mode, is_shared=True) as file:
+        if mode is not None:  # an existing file keeps its mode, whatever the umask
+            os.fchmod(file.fileno(), mode)
+        yield file
 
 
 def read_tokens(listed: str | None, path: Path | None) -> TokenArray | None:

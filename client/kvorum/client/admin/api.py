@@ -30,6 +30,7 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.rpc import ChannelPool, RpcClient, request_context
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
@@ -345,7 +346,7 @@ def _member(cluster_map: ClusterMap, name: str) -> Member:
         if member.name == name:
             return member
     names = ", ".join(member.name for member in cluster_map.members)
-    raise InvalidArgumentError(f"unknown node {name!r}", field="node", limit=names)
+    raise InvalidArgumentError(f"unknown node {name!r}", field=error_fields.NODE, limit=names)
 
 
 def _info(message: namespace_pb2.Namespace) -> NamespaceInfo:

@@ -22,6 +22,7 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.sources import Source
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.core import limits
 from kvorum.core.checksum import frame_views
 from kvorum.core.codec_policy import CodecPolicy
@@ -39,7 +40,6 @@ from kvorum.core.codecs import (
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.core.miss_reason import MissReason
 from kvorum.core.runs import split_rows
 from kvorum.offload import Offloader
 
@@ -287,14 +287,14 @@ class DecodingDestination:
 
 
 def with_decoding(
-    destination: Destination, done: Callable[[int, MissReason | bool], None]
-) -> Callable[[int, MissReason | bool], None]:
+    destination: Destination, done: Callable[[int, BlockOutcome], None]
+) -> Callable[[int, BlockOutcome], None]:
     """Wrap a `done` callback so that each received block starts decoding."""
     if not isinstance(destination, DecodingDestination):
         return done
 
-    def on_done(position: int, outcome: MissReason | bool) -> None:
-        if outcome is True:
+    def on_done(position: int, outcome: BlockOutcome) -> None:
+        if outcome is RECEIVED:
             destination.start_decoding(position)
         done(position, outcome)
 

@@ -32,6 +32,7 @@ from kvorum.client.policy import Consistency
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.settings import Transport
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.call import AsyncCall
 from kvorum.client.transport.bulk.connection import Connection
@@ -68,7 +69,7 @@ class BlockSink(NamedTuple):
 
     destination: Destination
     claim: Callable[[int], bool] | None
-    done: Callable[[int, MissReason | bool], None]
+    done: Callable[[int, BlockOutcome], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -253,12 +254,12 @@ class FetchAttempt:
         for position in list(self._pending):
             self._done(position, reason)
 
-    def _done(self, position: int, outcome: MissReason | bool) -> None:
+    def _done(self, position: int, outcome: BlockOutcome) -> None:
         if self._pending.pop(position, None) is not None:
             self._sink.done(position, outcome)
 
     async def _read_bulk(self, deadline: float) -> None:
-        outcomes: list[tuple[int, MissReason | bool]] = []
+        outcomes: list[tuple[int, BlockOutcome]] = []
         self._queued = True
         try:
             await self._transports.bulk.executor.run_transfer(
@@ -276,7 +277,7 @@ class FetchAttempt:
                 self._record_counts(self._bulk_get)
                 self._bulk_get = None
 
-    def _transfer(self, deadline: float, outcomes: list[tuple[int, MissReason | bool]]) -> None:
+    def _transfer(self, deadline: float, outcomes: list[tuple[int, BlockOutcome]]) -> None:
         """Read over the bulk protocol; runs in a transfer thread."""
         bulk, member = self._transports.bulk, self.member
         self._sent_at = self._started_at = self._progress_at = time.monotonic()
@@ -286,7 +287,7 @@ class FetchAttempt:
             return
         timeouts = Timeouts(deadline, bulk.stall_s * _THREAD_STALLS)
 
-        def note(position: int, outcome: MissReason | bool) -> None:
+        def note(position: int, outcome: BlockOutcome) -> None:
             outcomes.append((position, outcome))
 
         def get(conn: Connection) -> None:
@@ -526,14 +527,14 @@ class FetchRunner:
                     self._loop.call_soon_threadsafe(self._cancel_losers)
                 return True
 
-        def done(position: int, outcome: MissReason | bool) -> None:
+        def done(position: int, outcome: BlockOutcome) -> None:
             with self._lock:
                 if owner.has_lost and outcome is MissReason.TIMEOUT:
-                    outcome = False  # it was cancelled, so its node remains a candidate
+                    outcome = YIELDED  # it was cancelled, so its node remains a candidate
                 self._plan.done(position, owner, outcome)
-                if outcome is True:
+                if outcome is RECEIVED:
                     self._nodes[position] = node
-                elif outcome is False:
+                elif outcome is YIELDED:
                     self._plan.mark_yielded(node, position)
 
         blocks = {position: self._call.hit.blocks[position] for position in positions}

@@ -19,6 +19,7 @@ import grpc.aio
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.errors import grpc_write_error, parse_miss_reason
 from kvorum.client.transport.batch import BatchStream, only_response
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.exceptions import raise_if_cancelled
 from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient
 from kvorum.core.checksum import FrameSums
@@ -58,8 +59,7 @@ class _Item:
         self.received = 0
         self.size = 0
         self.codec = 0
-        # True if received, a reason if missing, False if another request holds the claim.
-        self.outcome: MissReason | bool | None = None
+        self.outcome: BlockOutcome | None = None
         self.sizes: Sequence[int] = ()
         self._expected_sums: Sequence[int] = ()
         self._sums = FrameSums(())
@@ -108,7 +108,7 @@ class GetAssembler:
         expected: Sequence[ExpectedItem],
         destination: Destination,
         claim: Callable[[int], bool],
-        done: Callable[[int, MissReason | bool], None],
+        done: Callable[[int, BlockOutcome], None],
     ) -> None:
         self.payload_bytes = 0
         self.corrupt = 0
@@ -146,7 +146,7 @@ class GetAssembler:
             at += chunk.length
             if item.outcome is None:
                 self._take_chunk(item, chunk, data)
-            elif item.outcome is True:
+            elif item.outcome is RECEIVED:
                 raise ChecksumError(f"duplicate item {chunk.item}", field="chunks.item")
 
     def _take_chunk(self, item: _Item, chunk: cache_pb2.GetChunk, data: memoryview) -> None:
@@ -169,7 +169,7 @@ class GetAssembler:
                 raise ChecksumError(f"item {chunk.item} has two headers", field="chunks.header")
             item.begin(chunk.header)
             if not self._claim(position):
-                self._end(item, reason=False)
+                self._end(item, YIELDED)
                 return
             self._destination.begin(position, item.size, item.codec, item.sizes)
         if not item.begun:
@@ -184,12 +184,12 @@ class GetAssembler:
         item.check(data)
         self._destination.write(position, chunk.offset, data)
         if item.received == item.size:
-            self._end(item, reason=True)
+            self._end(item, RECEIVED)
 
-    def _end(self, item: _Item, reason: MissReason | bool) -> None:
-        item.outcome = reason
+    def _end(self, item: _Item, outcome: BlockOutcome) -> None:
+        item.outcome = outcome
         self._open -= 1
-        self._done(item.expected.position, reason)
+        self._done(item.expected.position, outcome)
 
 
 def batch_for_put(rpc: RpcClient, member: Member, size_bytes: int) -> BatchStream | None:

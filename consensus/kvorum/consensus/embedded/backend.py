@@ -15,6 +15,7 @@ from kvorum.consensus.embedded.storage.local_disk import LocalDisk
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService, StreamLinks
 from kvorum.consensus.interface import Applied, StateMachine, Status, Subscriber
 from kvorum.consensus.validation import check_deadline, is_loopback
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 
 _T = TypeVar("_T")
@@ -73,7 +74,7 @@ class EmbeddedConsensus:
             KvorumError: see `Consensus.propose`.
         """
         if blocker := self.replica.readmission_blocker(node, incarnation):
-            raise UnavailableError(blocker, field="group")
+            raise UnavailableError(blocker, field=error_fields.GROUP)
         await self.readmit(node, incarnation, deadline_s)
 
     def leader(self) -> str | None:

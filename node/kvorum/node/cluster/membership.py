@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from kvorum.core import error_fields
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.hot_slots import HotSlots
@@ -155,7 +156,7 @@ class Membership:
         if incarnation < latest:
             raise IncarnationError(
                 f"stale incarnation of {name}: expected at least {latest}, got {incarnation}",
-                field="caller.incarnation",
+                field=error_fields.CALLER_INCARNATION,
                 limit=f"at least {latest}",
             )
 
@@ -186,7 +187,7 @@ def later_incarnation(error: KvorumError) -> int:
 
     Every release states it in the same words.
     """
-    if not isinstance(error, IncarnationError) or error.field != "caller.incarnation":
+    if not isinstance(error, IncarnationError) or error.field != error_fields.CALLER_INCARNATION:
         return 0
     found = re.fullmatch(r"at least (\d{1,18})", error.limit)
     return int(found[1]) if found else 0

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvorum.consensus.machines import Kind, Outcome, Result
 from kvorum.consensus.machines.shard.commands import set_namespace
+from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.host import Groups
@@ -87,7 +88,7 @@ class ControlClient:
         if result.outcome not in (Outcome.OK, Outcome.STALE_GENERATION):  # a later one applies
             raise UnavailableError(
                 f"shard {shard} rejected the namespace update: {result.outcome.name}",
-                field="group",
+                field=error_fields.GROUP,
                 retry_after_s=0.5,
             )
 
@@ -96,7 +97,7 @@ class ControlClient:
     ) -> tuple[Result, int]:
         """Submit a command through the members of a group that has no local replica."""
         ends_s = asyncio.get_running_loop().time() + deadline_s
-        last: KvorumError = UnavailableError("deadline exceeded", field="group")
+        last: KvorumError = UnavailableError("deadline exceeded", field=error_fields.GROUP)
         for position, name in enumerate(tuple(names)):
             left_s = ends_s - asyncio.get_running_loop().time()
             if left_s <= 0:
@@ -127,7 +128,7 @@ class ControlClient:
         except TimeoutError:
             raise UnavailableError(
                 f"this node has not applied control revision {revision} yet",
-                field="group",
+                field=error_fields.GROUP,
                 retry_after_s=0.5,
             ) from None
         finally:

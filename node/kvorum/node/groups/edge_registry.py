@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
@@ -48,7 +49,9 @@ class EdgeRegistry:
         """
         control = require_control(self._groups.control)
         if not control.is_leader:
-            raise UnavailableError("this node does not lead the control group", field="group")
+            raise UnavailableError(
+                "this node does not lead the control group", field=error_fields.GROUP
+            )
         if not leave and self._groups.map_store.map.has_member(edge.name):
             raise InvalidArgumentError(f"{edge.name} is the name of a member", field="name")
         await control.barrier(deadline_s)

@@ -9,6 +9,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from kvorum.consensus import Status, Subscriber
 from kvorum.consensus.interface import Event
 from kvorum.consensus.machines import ControlMachine, Kind, Machine, Proposal, Result
+from kvorum.core import error_fields
 from kvorum.core.errors import UnavailableError
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import ClusterMap, Member
@@ -104,7 +105,7 @@ def require_control(control: Group[ControlMachine] | None) -> Group[ControlMachi
     if control is None:
         raise UnavailableError(
             "this node is not a member of the control group",
-            field="group",
+            field=error_fields.GROUP,
             hint="use a node of shard 0",
         )
     return control

@@ -15,6 +15,7 @@ from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, Ident
 from kvorum.consensus.etcd import startup
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.consensus.machines import Change, ControlMachine, Machine, ShardMachine
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.limits import SETTINGS_FILE_BYTES_MAX
 from kvorum.core.parsing.documents import read_text
@@ -166,7 +167,9 @@ class Groups:
     def shard(self) -> ReplicaGroup[ShardMachine]:
         """The group of this node's shard."""
         if self._shard is None:
-            raise UnavailableError("the node is starting", field="group", retry_after_s=0.1)
+            raise UnavailableError(
+                "the node is starting", field=error_fields.GROUP, retry_after_s=0.1
+            )
         return self._shard
 
     @property
@@ -184,7 +187,9 @@ class Groups:
     def feeding(self) -> ControlFeed:
         """The feed of control updates for other nodes."""
         if self._feed is None:
-            raise UnavailableError("this node is not a member of the control group", field="group")
+            raise UnavailableError(
+                "this node is not a member of the control group", field=error_fields.GROUP
+            )
         return self._feed
 
     def _updates(self, revision: int) -> AsyncIterator[ControlUpdate]:
@@ -210,7 +215,9 @@ class Groups:
         for group in self.all():
             if group.name == name:
                 return group
-        raise UnavailableError(f"this node has no replica of group {name!r:.140}", field="group")
+        raise UnavailableError(
+            f"this node has no replica of group {name!r:.140}", field=error_fields.GROUP
+        )
 
     async def open(self) -> None:
         """Recover the replicas from disk and start them.

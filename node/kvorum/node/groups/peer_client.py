@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
     ErrorCode,
@@ -160,4 +161,4 @@ def _proposal_error(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
 
 def _was_not_proposed(error: KvorumError) -> bool:
     """Whether the member proposed nothing, as it lacks the group or had no time left."""
-    return type(error) in (UnavailableError, DeadlineError) and error.field == "group"
+    return type(error) in (UnavailableError, DeadlineError) and error.field == error_fields.GROUP

@@ -28,6 +28,7 @@ from kvorum.consensus.machines import (
     restamped,
 )
 from kvorum.consensus.machines.command import CLIENT_BYTES, header_of
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     ArenaFullError,
     DeadlineError,
@@ -89,7 +90,9 @@ class Session:
                 return result
             if self._sequencer is sequencer:
                 self._sequencer = None
-        raise UnavailableError("a new session expired before its first command", field="group")
+        raise UnavailableError(
+            "a new session expired before its first command", field=error_fields.GROUP
+        )
 
     async def submit_as(
         self,
@@ -106,9 +109,11 @@ class Session:
             await self._open_session(write.client, ends_s)
             result = await self._apply(write, request, ends_s, until_ms)
         if result is None:
-            raise UnavailableError("a new session expired before its first command", field="group")
+            raise UnavailableError(
+                "a new session expired before its first command", field=error_fields.GROUP
+            )
         if request[0] is not Kind.TICK and result == Result(Outcome.OK):  # the result of a TICK
-            raise UnavailableError("the client has cancelled the write", field="group")
+            raise UnavailableError("the client has cancelled the write", field=error_fields.GROUP)
         return result
 
     async def _in_session(
@@ -151,7 +156,7 @@ class Session:
         try:
             result = Result.decode(await ProposalRetrier(self._propose).run(command, ends_s))
         except OutcomeUnknownError as error:  # an unused session is harmless
-            raise UnavailableError("cannot open a session", field="group") from error
+            raise UnavailableError("cannot open a session", field=error_fields.GROUP) from error
         if result.outcome is not Outcome.OK:
             raise OverloadedError(
                 f"cannot open a session: {result.outcome.name}", field="session", retry_after_s=1.0
@@ -198,7 +203,7 @@ class ProposalRetrier:
         if self.in_doubt:
             return OutcomeUnknownError(f"the command's outcome is unknown: {cause}")
         return UnavailableError(
-            f"the command was not committed: {cause}", field="group", retry_after_s=0.5
+            f"the command was not committed: {cause}", field=error_fields.GROUP, retry_after_s=0.5
         )
 
 
@@ -210,7 +215,7 @@ def _checked(result: Result) -> Result:
         case Outcome.LATE | Outcome.DEADLINE_FAR:
             raise UnavailableError(
                 f"the command's deadline was out of range: {result.outcome.name}",
-                field="group",
+                field=error_fields.GROUP,
                 retry_after_s=0.5,
             )
         case Outcome.MALFORMED | Outcome.SEQUENCE_OLD:
@@ -334,14 +339,14 @@ class ReplicaGroup(Generic[M]):
         if not isinstance(self._consensus, EmbeddedConsensus):
             raise InvalidArgumentError(
                 f"group {self.name} uses the etcd backend",
-                field="group",
+                field=error_fields.GROUP,
                 hint="only the embedded backend needs readmission",
             )
         if not self.is_leader:
             leader = self.leader()
             raise NotLeaderError(
                 f"not the leader of {self.name}: the leader is {leader or 'unknown'}",
-                field="group",
+                field=error_fields.GROUP,
                 leader=leader,
             )
         await self._consensus.readmit(node, incarnation, deadline_s)
@@ -393,7 +398,7 @@ class ReplicaGroup(Generic[M]):
         except TimeoutError:
             raise UnavailableError(
                 f"read barrier on {self.name} timed out: {last or 'this replica is behind'}",
-                field="group",
+                field=error_fields.GROUP,
                 retry_after_s=0.5,
             ) from last
 
@@ -435,7 +440,9 @@ class ReplicaGroup(Generic[M]):
         try:
             applied = await self._consensus.propose(restamped(command, self.now_ms), deadline_s)
         except DeadlineError as error:
-            raise UnavailableError(str(error), field="group", retry_after_s=0.1) from error
+            raise UnavailableError(
+                str(error), field=error_fields.GROUP, retry_after_s=0.1
+            ) from error
         return applied.index, applied.term, applied.result
 
     def spread(self) -> None:
@@ -448,7 +455,7 @@ class ReplicaGroup(Generic[M]):
         """Propose a command on the leader once, and wait until it is applied locally."""
         left_s = ends_s - self._loop.time()
         if left_s <= 0:
-            raise UnavailableError("deadline exceeded", field="group")
+            raise UnavailableError("deadline exceeded", field=error_fields.GROUP)
         attempt_s = min(left_s, ATTEMPT_S)
         if self.is_leader:
             _, _, result = await self.propose(command, attempt_s)
@@ -469,7 +476,9 @@ class ReplicaGroup(Generic[M]):
     def _require_leader(self, leader: str | None) -> str:
         """Return `leader` if it is a known member, else raise `NotLeaderError`."""
         if leader is None or not self._client.knows(leader):
-            raise NotLeaderError(f"{self.name} has no leader", field="group", leader=leader)
+            raise NotLeaderError(
+                f"{self.name} has no leader", field=error_fields.GROUP, leader=leader
+            )
         return leader
 
     async def _wait_for_leader(self, timeout_s: float = 0.1) -> None:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from kvorum.consensus.machines import Kind, Outcome, Result
 from kvorum.consensus.machines.control.billing import Report, Totals, encode_body
+from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError, UnavailableError
 from kvorum.core.pricing import EXACT, PriceList
 from kvorum.node.clock import Clock
@@ -60,7 +61,9 @@ class UsageRecorder:
         queue.append(waiting)
         self._arrived.set()
         if (error := await waiting.done) is not None:
-            raise UnavailableError(f"the report was not confirmed: {error}", field="group")
+            raise UnavailableError(
+                f"the report was not confirmed: {error}", field=error_fields.GROUP
+            )
 
     async def run(self) -> NoReturn:
         """Propose the waiting reports until cancelled."""

@@ -29,6 +29,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
     InternalError,
@@ -386,7 +387,7 @@ def remaining_s() -> float:
         return _DEFAULT_S
     left = ends_s - asyncio.get_running_loop().time() - _MARGIN_S
     if left <= 0:
-        raise DeadlineError("deadline exceeded", field="group")
+        raise DeadlineError("deadline exceeded", field=error_fields.GROUP)
     return left
 
 

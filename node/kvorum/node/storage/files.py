@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, Self
 
 from kvorum.core.checksum import crc32c
 
@@ -68,20 +68,68 @@ def sync_existing(paths: Iterable[Path]) -> None:
             sync_path(path)
 
 
-@contextmanager
-def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """Open a temporary file that durably replaces `path` when the block exits normally.
+class AtomicFiles:
+    """Writes files under temporary names, and renames them in order when the block ends normally.
 
-    After an error or a power loss, `path` holds either the old or the new content in full.
+    After an error or a power loss, each path holds either its old or its new content in full.
+
+    Args:
+        is_shared: whether others use the directory too. The temporary names are then unique.
+            Otherwise they are fixed, so that the next write overwrites what a crash left.
+        replace: if False, an existing path raises `FileExistsError`.
     """
-    temporary = path.with_name(f"{path.name}.new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-    with os.fdopen(fd, "wb", buffering=_WRITE_BUFFER_BYTES) as file:
+
+    def __init__(self, *, is_shared: bool = False, replace: bool = True) -> None:
+        self._is_shared = is_shared
+        self._replace = replace
+        self._temporaries: dict[Path, Path] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        try:
+            if error_type is None:
+                self._commit()
+        finally:
+            for temporary in self._temporaries.values():
+                with suppress(OSError):  # it was renamed, or a more important error is being raised
+                    temporary.unlink()
+
+    @contextmanager
+    def create(self, path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
+        """Open the temporary file of `path`, and make it durable at the end of the block."""
+        temporary, exists = path.with_name(f"{path.name}.new"), os.O_TRUNC
+        if self._is_shared:  # shortened, because a name may already be as long as names can be
+            temporary = path.with_name(f".{path.name[:48]}.{os.urandom(6).hex()}")
+            exists = os.O_EXCL
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | exists, mode)
+        self._temporaries[path] = temporary
+        with os.fdopen(fd, "wb", buffering=_WRITE_BUFFER_BYTES) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _commit(self) -> None:
+        for path, temporary in self._temporaries.items():
+            if self._replace:
+                temporary.replace(path)
+            else:
+                os.link(temporary, path)
+        for directory in {path.parent for path in self._temporaries}:
+            try:
+                sync_path(directory)
+            except OSError as error:
+                # A user's directory may be unreadable, or on a file system that cannot sync it.
+                if not (self._is_shared and error.errno in (errno.EACCES, errno.EINVAL)):
+                    raise
+
+
+@contextmanager
+def atomic_write(path: Path, mode: int = 0o666, *, is_shared: bool = False) -> Iterator[BinaryIO]:
+    """Open a file that durably replaces `path` when the block ends normally; see `AtomicFiles`."""
+    with AtomicFiles(is_shared=is_shared) as files, files.create(path, mode) as file:
         yield file
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
-    sync_path(path.parent)
 
 
 def write_checksummed(path: Path, magic: bytes, body: bytes, mode: int = 0o666) -> None:

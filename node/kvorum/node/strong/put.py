@@ -26,6 +26,7 @@ from kvorum.consensus.machines.shard.commands import (
     encode_commit,
 )
 from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYTES, Manifest
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     InternalError,
     InvalidArgumentError,
@@ -316,7 +317,8 @@ class StrongPut:
         """Stage the whole payload of a PUT that waits in the data process."""
         if self._room_bytes < QUOTA_MARGIN_BYTES:
             raise UnavailableError(
-                "the quota is nearly used up; send the blocks in one call", field="quota_margin"
+                "the quota is nearly used up; send the blocks in one call",
+                field=error_fields.QUOTA_MARGIN,
             )
         starts = list(accumulate([item.size for item in put.items], initial=0))
         if self._staging:

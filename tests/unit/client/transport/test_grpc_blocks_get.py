@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.client.buffers.destinations import PerBlockDestination
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError
@@ -29,7 +30,7 @@ class Reader:
 
     sizes: Sequence[tuple[int, ...]]
     owned: set[int] | None = None
-    outcomes: dict[int, MissReason | bool] = field(default_factory=dict)
+    outcomes: dict[int, BlockOutcome] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.destination = PerBlockDestination(1 << 20)
@@ -39,13 +40,13 @@ class Reader:
     def _claim(self, position: int) -> bool:
         return self.owned is None or position in self.owned
 
-    def _done(self, position: int, outcome: MissReason | bool) -> None:
+    def _done(self, position: int, outcome: BlockOutcome) -> None:
         assert position not in self.outcomes, "an item ends once"
         self.outcomes[position] = outcome
 
     def received(self) -> dict[int, bytes]:
         """Return the bytes of every position that counts as received."""
-        good = [at for at, outcome in self.outcomes.items() if outcome is True]
+        good = [at for at, outcome in self.outcomes.items() if outcome is RECEIVED]
         return {at: self.destination._blocks[at].tobytes() for at in good}
 
 
@@ -173,7 +174,7 @@ def test_payload_of_another_item_is_rejected() -> None:
     messages[0] = Frame(messages[0].head, messages[1].payload)
     reader = Reader(sizes)
     feed(reader, messages)
-    assert reader.outcomes == {0: MissReason.CHECKSUM, 1: True}
+    assert reader.outcomes == {0: MissReason.CHECKSUM, 1: RECEIVED}
 
 
 def test_duplicate_item_is_rejected_and_the_first_is_kept() -> None:
@@ -203,7 +204,7 @@ def test_a_miss_has_its_reason_and_does_not_touch_the_others() -> None:
     miss.header.miss = common_pb2.MISS_REASON_EVICTED
     reader = Reader(sizes)
     feed(reader, [Frame(cache_pb2.GetResponse(chunks=[miss])), valid[1]])
-    assert reader.outcomes == {0: MissReason.EVICTED, 1: True}
+    assert reader.outcomes == {0: MissReason.EVICTED, 1: RECEIVED}
     assert reader.assembler.corrupt == 0
 
 
@@ -228,7 +229,7 @@ def test_block_claimed_by_another_response_is_skipped() -> None:
     sizes = [(4, 4), (4, 4)]
     reader = Reader(sizes, owned={1})
     feed(reader, answer(sizes, 3))
-    assert reader.outcomes == {0: False, 1: True}
+    assert reader.outcomes == {0: YIELDED, 1: RECEIVED}
     assert reader.received() == {1: payload((4, 4), 1)}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from operator import attrgetter
+from operator import attrgetter, countOf
 from typing import Final
 
 from kvorum.client.buffers.shm import ShmLocations
@@ -14,6 +14,7 @@ from kvorum.client.ops.codec import with_decoding
 from kvorum.client.ops.fetch import BlockSink, should_spread
 from kvorum.client.results import FetchOutcome, Hit
 from kvorum.client.settings import Transport
+from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.get import BulkGet
@@ -141,7 +142,7 @@ class _SyncFetch:
         self._stall_s = driver.bulk.stall_s
         self._call = call
         self._member = member
-        self._outcomes: dict[int, MissReason | bool] = {}
+        self._outcomes: dict[int, BlockOutcome] = {}
 
     def run(self, conn: Connection, wait_s: float, pool: ConnectionPool | None) -> None:
         """Read the whole response, waiting up to `wait_s` for its first byte."""
@@ -170,10 +171,10 @@ class _SyncFetch:
         outcomes, bulk_get, member = self._outcomes, self.bulk_get, self._member
         size = 0 if bulk_get is None else bulk_get.payload_bytes
         kept, reason = len(self._call.hit.blocks), None
-        if len(outcomes) == kept and set(map(type, outcomes.values())) == {bool}:
-            received = frozenset(outcomes)  # nothing competes for the blocks, so none is False
+        if countOf(outcomes.values(), RECEIVED) == kept:
+            received = frozenset(outcomes)
         else:
-            received = frozenset([at for at, outcome in outcomes.items() if outcome is True])
+            received = frozenset([at for at, outcome in outcomes.items() if outcome is RECEIVED])
             kept = next(at for at in range(kept) if at not in received)
             missed = outcomes.get(kept)
             reason = missed if isinstance(missed, MissReason) else MissReason.NODE_DOWN

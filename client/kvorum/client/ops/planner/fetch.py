@@ -9,6 +9,7 @@ from itertools import takewhile
 from typing import Final
 
 from kvorum.client.results import FetchOutcome
+from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
@@ -184,17 +185,15 @@ class FetchPlan:
         block.owner = owner
         return True
 
-    def done(self, position: int, owner: object, outcome: MissReason | bool) -> None:
+    def done(self, position: int, owner: object, outcome: BlockOutcome) -> None:
         """Record an attempt's outcome for a position; see `GetRequest`."""
         block = self._blocks[position]
         block.in_flight -= 1
-        if outcome is True:
-            block.received = True
         if block.owner is owner:
             block.owner = None
-        if outcome is True:
-            return
-        if isinstance(outcome, MissReason):
+        if outcome is RECEIVED:
+            block.received = True
+        elif isinstance(outcome, MissReason):
             self._set_reason(block, outcome)
 
     def give_up(self, positions: Iterable[int]) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.client.ops.planner.requests import BUSY_S, RequestPlanner
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
     KvorumError,
@@ -82,7 +83,9 @@ class StorePlan:
         """
         transient = isinstance(error, NamespaceNotFoundError)
         if isinstance(error, UnavailableError):
-            is_starting = error.field == "namespace.name" or error.retry_after_s is not None
+            is_starting = (
+                error.field == error_fields.NAMESPACE_NAME or error.retry_after_s is not None
+            )
             transient = is_starting or self.planner.health.allows(member.name)
         return (
             _SAME_NODE_RETRY_S[retry] if transient and retry < len(_SAME_NODE_RETRY_S) else math.inf

@@ -19,6 +19,7 @@ import msgspec
 
 from kvorum.client.prompts.semantic.index import RECORD, SignatureIndex
 from kvorum.client.prompts.store import Table
+from kvorum.core import error_fields
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -113,7 +114,7 @@ class IndexLog:
                 self.sync()
                 failures = 0
             except InvalidArgumentError as error:
-                if error.field == "client":
+                if error.field == error_fields.CLIENT:
                     return
             except KvorumError as error:
                 failures += 1

@@ -20,6 +20,7 @@ from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.buffers.tensors import Array
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import LocatedBlock
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
 from kvorum.client.transport.bulk.pool import ConnectionPool
@@ -164,8 +165,7 @@ class GetRequest(NamedTuple):
         frame_sizes: expected size of each frame; None accepts any.
         lease_incarnation: incarnation that granted the hit's lease; 0 without a lease.
         claim: returns whether this request may write to a position; None if it has no rival.
-        done: receives each position's outcome: True, a miss reason, or False if another request
-            holds the claim.
+        done: receives each position's outcome.
     """
 
     items: Sequence[GetItem]
@@ -175,7 +175,7 @@ class GetRequest(NamedTuple):
     lease_incarnation: int
     destination: Destination
     claim: Callable[[int], bool] | None
-    done: Callable[[int, MissReason | bool], None]
+    done: Callable[[int, BlockOutcome], None]
     item_bytes_max: int = 1
 
 
@@ -307,7 +307,7 @@ class BulkGet:
             if striped.width == 1:
                 self._get()
                 return True
-            outcomes: dict[int, MissReason | bool] = {}
+            outcomes: dict[int, BlockOutcome] = {}
             part = request._replace(
                 items=request.items[window],
                 positions=request.positions[window],
@@ -343,7 +343,7 @@ class BulkGet:
         request, conn = self._request, self._conn
         left = dict(zip(request.positions, request.items, strict=True))
 
-        def done(position: int, outcome: MissReason | bool) -> None:
+        def done(position: int, outcome: BlockOutcome) -> None:
             if outcome not in (MissReason.TIMEOUT, MissReason.CHECKSUM):
                 del left[position]
                 request.done(position, outcome)
@@ -466,7 +466,7 @@ class BulkGet:
                     f"expected frames {sizes}, got {frame_sizes}", field="frame_sizes"
                 )
             if request.claim and not request.claim(position):
-                self._done(index, outcome=False)
+                self._done(index, YIELDED)
                 return False
             request.destination.begin(position, size, codec, frame_sizes)
         except FingerprintError:
@@ -500,7 +500,7 @@ class BulkGet:
         self.payload_bytes += payload.size
         if actual == payload.checksums:
             for index in payload.kept:
-                done(positions[index], True)
+                done(positions[index], RECEIVED)
             return
         at = 0
         for index, part in zip(payload.indices, payload.parts, strict=True):
@@ -511,9 +511,9 @@ class BulkGet:
             if not is_intact:
                 self.corrupt += 1
                 self.corrupt_items.append(self._request.items[index])
-            done(positions[index], is_intact or MissReason.CHECKSUM)
+            done(positions[index], RECEIVED if is_intact else MissReason.CHECKSUM)
 
-    def _done(self, index: int, outcome: MissReason | bool) -> None:
+    def _done(self, index: int, outcome: BlockOutcome) -> None:
         self._request.done(self._request.positions[index], outcome)
 
     def _report(self) -> None:

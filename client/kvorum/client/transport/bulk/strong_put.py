@@ -22,6 +22,7 @@ from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, windows_of
 from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.store_messages import PutContext
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     InternalError,
     KvorumError,
@@ -45,7 +46,7 @@ _WINDOW_BYTES: Final = 16 << 20
 """Each window costs a sync in every zone and a log entry."""
 _WINDOWS_MAX: Final = 4
 """Windows in flight, shared by all ranks: each counts towards a node's `concurrent_puts_max`."""
-_CALL_FIELDS: Final = ("payload_max", "state_dir", "quota_margin")
+_CALL_FIELDS: Final = (error_fields.PAYLOAD_MAX, error_fields.STATE_DIR, error_fields.QUOTA_MARGIN)
 """Refusals of a PUT that a call avoids: it needs no local disk, and takes a quota in order."""
 
 

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core import limits
+from kvorum.core import error_fields, limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import (
     FingerprintError,
@@ -235,12 +235,12 @@ class Namespaces:
         namespace = self._live.get(name)
         if namespace is None:
             raise NamespaceNotFoundError(
-                f"namespace {name.name!r} not found", field="namespace.name"
+                f"namespace {name.name!r} not found", field=error_fields.NAMESPACE_NAME
             )
         if namespace.record.policy.tier != EVENTUAL:
             raise InvalidArgumentError(
                 f"namespace {name.name!r} belongs to the strong tier",
-                field="namespace.name",
+                field=error_fields.NAMESPACE_NAME,
                 hint="access it over gRPC",
             )
         return namespace

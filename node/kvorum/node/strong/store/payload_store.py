@@ -33,6 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from kvorum.core import error_fields
 from kvorum.core.errors import (
     ArenaFullError,
     ChecksumError,
@@ -215,7 +216,7 @@ class PayloadStore:
             self._refused_s = time.monotonic()
             raise ArenaFullError(
                 "the disk is almost full",
-                field="state_dir",
+                field=error_fields.STATE_DIR,
                 limit=f"{DISK_RESERVE_BYTES} bytes free",
             )
         if self.used_bytes + incoming.disk_bytes > self.capacity_bytes:
@@ -223,7 +224,7 @@ class PayloadStore:
             raise ArenaFullError(
                 f"payload store is full: {self.used_bytes} bytes used, {incoming.disk_bytes} "
                 "requested",
-                field="payload_max",
+                field=error_fields.PAYLOAD_MAX,
                 limit=f"{self.capacity_bytes} bytes",
             )
         self.used_bytes += incoming.disk_bytes
@@ -392,7 +393,9 @@ class PayloadStore:
             results = await self.run_in_thread(partial(self._segments.commit, records))
         except Exception as error:  # noqa: BLE001  # the state of the disk is unknown
             _LOG.exception("payload commit failed")
-            failed = PayloadDiskError(f"cannot write payloads: {error}", field="state_dir")
+            failed = PayloadDiskError(
+                f"cannot write payloads: {error}", field=error_fields.STATE_DIR
+            )
             results = [CommitResult(None, failed)] * len(records)
         return list(map(self._apply_result, records, results))
 

@@ -24,6 +24,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvorum.core import error_fields
 from kvorum.core.checksum import FrameSums, crc32c
 from kvorum.core.errors import ArenaFullError, ChecksumError, OverloadedError, UnavailableError
 from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
@@ -70,7 +71,7 @@ def disk_errors(action: str) -> Iterator[None]:
         if error.errno in NO_SPACE_ERRNOS:
             raise ArenaFullError(
                 f"cannot {action}: {code}",
-                field="state_dir",
+                field=error_fields.STATE_DIR,
                 hint="free space on the disk of state_dir",
             ) from error
         if error.errno in _NO_DESCRIPTOR_ERRNOS:  # only an open fails so, before any write
@@ -79,7 +80,7 @@ def disk_errors(action: str) -> Iterator[None]:
                 hint="raise the node's limit on open files",
                 retry_after_s=0.1,
             ) from error
-        raise PayloadDiskError(f"cannot {action}: {code}", field="state_dir") from error
+        raise PayloadDiskError(f"cannot {action}: {code}", field=error_fields.STATE_DIR) from error
 
 
 def read_at(fd: int, size: int, offset: int) -> bytearray:
@@ -155,7 +156,7 @@ class Segments:
         except OSError as error:
             os.close(self._fd)
             raise PayloadDiskError(
-                f"{path} is in use by another process", field="state_dir"
+                f"{path} is in use by another process", field=error_fields.STATE_DIR
             ) from error
         try:
             with disk_errors("open the payload directory"):
@@ -384,7 +385,7 @@ def _check_folder(path: Path) -> None:
         raise PayloadDiskError(
             f"{path} holds payloads in an unsupported older format: move it aside, one node at a "
             "time, and each node will refetch its payloads from the other zones",
-            field="state_dir",
+            field=error_fields.STATE_DIR,
         )
     probe = path / "probe"
     fd = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -394,7 +395,7 @@ def _check_folder(path: Path) -> None:
         raise PayloadDiskError(
             f"the file system of {path} does not support hole punching; use ext4, XFS, Btrfs or "
             "tmpfs",
-            field="state_dir",
+            field=error_fields.STATE_DIR,
         ) from error
     finally:
         os.close(fd)

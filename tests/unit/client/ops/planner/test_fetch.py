@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.ops.planner.fetch import FetchPlan
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.core.miss_reason import MissReason
 
 NEVER = float("inf")
@@ -27,7 +28,7 @@ def start_requests(fetch_plan: FetchPlan, now: float = 0.0) -> dict[str, list[in
     return requested
 
 
-def finish(fetch_plan: FetchPlan, positions: Sequence[int], outcome: MissReason | bool) -> None:
+def finish(fetch_plan: FetchPlan, positions: Sequence[int], outcome: BlockOutcome) -> None:
     for position in positions:
         fetch_plan.done(position, None, outcome)
 
@@ -37,7 +38,7 @@ def test_blocks_are_grouped_by_their_nearest_replica() -> None:
     assert start_requests(fetch_plan) == {"a": [0, 2], "b": [1]}
     assert start_requests(fetch_plan) == {}, "they are under way"
     assert not fetch_plan.finished()
-    finish(fetch_plan, [0, 1, 2], outcome=True)
+    finish(fetch_plan, [0, 1, 2], outcome=RECEIVED)
     assert fetch_plan.finished()
     assert fetch_plan.prefix() == (3, None)
 
@@ -45,7 +46,7 @@ def test_blocks_are_grouped_by_their_nearest_replica() -> None:
 def test_miss_is_retried_at_the_next_replica() -> None:
     fetch_plan = plan("ab", "ab")
     start_requests(fetch_plan)
-    finish(fetch_plan, [0], outcome=True)
+    finish(fetch_plan, [0], outcome=RECEIVED)
     finish(fetch_plan, [1], MissReason.EVICTED)
     assert start_requests(fetch_plan) == {"b": [1]}
     finish(fetch_plan, [1], MissReason.CHECKSUM)
@@ -68,7 +69,7 @@ def test_blocks_before_an_unavailable_block_are_awaited() -> None:
     start_requests(fetch_plan)
     finish(fetch_plan, [1], MissReason.EVICTED)
     assert not fetch_plan.finished()
-    finish(fetch_plan, [0], outcome=True)
+    finish(fetch_plan, [0], outcome=RECEIVED)
     assert fetch_plan.finished()
     assert fetch_plan.prefix() == (1, MissReason.EVICTED)
 
@@ -86,7 +87,7 @@ def test_no_retry_is_scheduled_after_an_unavailable_block() -> None:
 def test_down_nodes_are_skipped() -> None:
     fetch_plan = plan("ab", "a", down="a")
     assert start_requests(fetch_plan) == {"b": [0]}
-    finish(fetch_plan, [0], outcome=True)
+    finish(fetch_plan, [0], outcome=RECEIVED)
     assert fetch_plan.finished()
     assert fetch_plan.prefix() == (1, MissReason.NODE_DOWN)
 
@@ -104,7 +105,7 @@ def test_only_one_response_can_claim_a_block() -> None:
     first, second = object(), object()
     assert fetch_plan.claim(0, first)
     assert not fetch_plan.claim(0, second)
-    fetch_plan.done(0, second, False)
+    fetch_plan.done(0, second, YIELDED)
     assert not fetch_plan.claim(0, second), "what the second says does not free the first's claim"
     fetch_plan.done(0, first, MissReason.CHECKSUM)
     assert fetch_plan.claim(0, second)
@@ -113,7 +114,7 @@ def test_only_one_response_can_claim_a_block() -> None:
 def test_received_block_cannot_be_claimed() -> None:
     fetch_plan = plan("ab")
     start_requests(fetch_plan)
-    finish(fetch_plan, [0], outcome=True)
+    finish(fetch_plan, [0], outcome=RECEIVED)
     assert not fetch_plan.claim(0, object())
 
 
@@ -181,7 +182,7 @@ def test_node_that_yielded_a_block_can_be_retried() -> None:
     fetch_plan.started("b", [0])
     first, second = object(), object()
     assert fetch_plan.claim(0, first)
-    fetch_plan.done(0, second, outcome=False)
+    fetch_plan.done(0, second, outcome=YIELDED)
     fetch_plan.mark_yielded("b", 0)
     assert fetch_plan.hedge([0]) == {"b": [0]}
     fetch_plan.done(0, first, MissReason.TIMEOUT)
@@ -204,7 +205,7 @@ def test_blocks_received_earlier_are_not_requested_again() -> None:
     fetch_plan = plan("a", "a", "a")
     fetch_plan.mark_received({0, 2})
     assert start_requests(fetch_plan) == {"a": [1]}
-    finish(fetch_plan, [1], outcome=True)
+    finish(fetch_plan, [1], outcome=RECEIVED)
     assert fetch_plan.prefix() == (3, None)
     assert fetch_plan.received() == {0, 1, 2}
 
@@ -224,7 +225,7 @@ def test_plan_terminates_with_the_longest_available_prefix(data: st.DataObject) 
         for node, positions in requested.items():
             for position in positions:
                 found = position in holds[node]
-                fetch_plan.done(position, None, True if found else MissReason.EVICTED)
+                fetch_plan.done(position, None, RECEIVED if found else MissReason.EVICTED)
     assert fetch_plan.finished()
     had = [any(at in holds[node] for node in "abc" if node not in down) for at in range(count)]
     assert fetch_plan.prefix()[0] == (had.index(False) if False in had else count)
@@ -239,7 +240,7 @@ def test_corrupt_block_is_not_requested_from_the_same_node_again() -> None:
     fetch_plan.started("b", [0])
     owner = object()
     assert fetch_plan.claim(0, owner)
-    fetch_plan.done(0, owner, outcome=True)
+    fetch_plan.done(0, owner, outcome=RECEIVED)
     assert fetch_plan.assign(0.0) == {}
     assert fetch_plan.prefix() == (2, MissReason.CHECKSUM)
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.settings import Transport
+from kvorum.client.transport.block_outcome import BlockOutcome
 from kvorum.client.transport.bulk import lookup
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
@@ -22,7 +23,6 @@ from kvorum.client.transport.bulk.get import BulkGet, GetRequest
 from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.checksum import crc32c
-from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.stream import open_stream
 
@@ -136,7 +136,7 @@ class GuardedDestination:
     """A destination surrounded by guard bytes, and the outcome of each position."""
 
     count: int
-    outcomes: dict[int, MissReason | bool] = field(default_factory=dict)
+    outcomes: dict[int, BlockOutcome] = field(default_factory=dict)
     claimed: Callable[[int], bool] = lambda _: True
 
     def __post_init__(self) -> None:

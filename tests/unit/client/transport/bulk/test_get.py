@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
+from kvorum.client.transport.block_outcome import RECEIVED, YIELDED
 from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
@@ -53,7 +54,7 @@ def test_blocks_are_written_to_their_positions() -> None:
         target.bulk_get(conn, timeouts()).run()
         assert conn.open
     assert [target.block(at) for at in range(5)] == data
-    assert target.outcomes == dict.fromkeys(range(5), True)
+    assert target.outcomes == dict.fromkeys(range(5), RECEIVED)
     assert target.guarded()
 
 
@@ -97,7 +98,7 @@ def test_flipped_bit_fails_only_its_block_and_is_reported_to_the_node(bit: int) 
         bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
         assert conn.open
-    assert target.outcomes == {0: True, 1: MissReason.CHECKSUM, 2: True}
+    assert target.outcomes == {0: RECEIVED, 1: MissReason.CHECKSUM, 2: RECEIVED}
     assert (target.block(0), target.block(2)) == (data[0], data[2])
     assert (bulk_get.corrupt, [item.key[0] for item in reported[0]]) == (1, [1])
 
@@ -112,7 +113,7 @@ def test_miss_keeps_its_reason_and_other_blocks_are_received() -> None:
     target = GuardedDestination(3)
     with scripted_connection(script) as conn:
         target.bulk_get(conn, timeouts()).run()
-    assert target.outcomes == {0: True, 1: MissReason.EVICTED, 2: True}
+    assert target.outcomes == {0: RECEIVED, 1: MissReason.EVICTED, 2: RECEIVED}
     assert (target.block(0), target.block(2)) == (data[0], data[2])
 
 
@@ -123,7 +124,7 @@ def test_block_claimed_by_another_response_is_skipped() -> None:
     with scripted_connection(valid_response(data)) as conn:
         target.bulk_get(conn, timeouts()).run()
         assert conn.open
-    assert target.outcomes == {0: True, 1: False, 2: True}
+    assert target.outcomes == {0: RECEIVED, 1: YIELDED, 2: RECEIVED}
     assert target.block(1) == before
 
 
@@ -150,7 +151,7 @@ def test_block_with_wrong_group_or_frame_sizes_is_skipped_as_corrupt(
     with scripted_connection(script) as conn:
         bulk_get = target.bulk_get(conn, timeouts())
         bulk_get.run()
-    assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
+    assert target.outcomes == {0: MissReason.CHECKSUM, 1: RECEIVED}
     assert (target.block(0), bulk_get.corrupt) == (before, 1)
 
 
@@ -160,7 +161,7 @@ def test_oversized_part_is_not_written() -> None:
     before = target.block(0)
     with scripted_connection(valid_response(data)) as conn:
         target.bulk_get(conn, timeouts()).run()
-    assert target.outcomes == {0: MissReason.CHECKSUM, 1: True}
+    assert target.outcomes == {0: MissReason.CHECKSUM, 1: RECEIVED}
     assert target.block(0) == before
     assert target.guarded()
 
@@ -319,7 +320,7 @@ def test_truncated_response_raises_unavailable_and_confirms_no_block(sent: int) 
         with pytest.raises(UnavailableError):
             target.bulk_get(conn, timeouts()).run()
         assert not conn.open
-    assert True not in target.outcomes.values()
+    assert RECEIVED not in target.outcomes.values()
     assert target.guarded()
 
 
