@@ -30,6 +30,7 @@ from bench.scale.nodes import Node
 from bench.scale.work import BLOCKS
 from kvorum.node.auth import credentials
 from kvorum.node.cluster.compression import Compressor
+from kvorum.node.cluster.peer import Peer
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decoder, encode
@@ -263,6 +264,10 @@ class Channels:
         self.traffic = Counter[str]()
         self._wires = wires
         self._source = source
+
+    def peer(self, member: Member) -> Peer:
+        """Return the services of a member."""
+        return Peer(member.name, self.open(member), self.metadata)
 
     def bulk(self, _: Member) -> None:
         """Return None: the bulk plane is not simulated."""

@@ -19,7 +19,8 @@ from typing import Final, NoReturn
 import grpc.aio
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import Peer, rpc_errors
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropSlots,
@@ -32,7 +33,7 @@ from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.service.edge import block_messages
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import edge_pb2, edge_pb2_grpc
+from kvorum.v1 import edge_pb2
 from kvorum.v1.frames import fill_frames
 
 _LOG: Final = logging.getLogger(__name__)
@@ -56,10 +57,10 @@ class Source:
         filling: the running fill and its slots.
     """
 
-    def __init__(self, member: Member, channels: Sequence[grpc.aio.Channel]) -> None:
+    def __init__(self, member: Member, peer: Peer, payload_channel: grpc.aio.Channel) -> None:
         self.member = member
-        self.stub = edge_pb2_grpc.EdgeServiceStub(channels[0])
-        self.fill = fill_frames(channels[1])  # payload must not delay invalidations
+        self.peer = peer
+        self.fill = fill_frames(payload_channel)  # payload must not delay invalidations
         self.until_s = math.inf
         self.is_followed = False
         self.filled_bytes = 0
@@ -92,7 +93,7 @@ class Mirror(abc.ABC):
         self._driver = driver
         self._channels = channels
         self._sources: dict[Member, Source] = {}
-        self._opened: dict[Member, list[grpc.aio.Channel]] = {}
+        self._opened: dict[Member, grpc.aio.Channel] = {}
         self._wanted: set[Block] = set()
         self._stale: set[int] = set()
         self._dropping = asyncio.Lock()
@@ -126,7 +127,8 @@ class Mirror(abc.ABC):
                     if member not in self.map.members:
                         self._channels.reopen(member.name)  # closes its connections
                 for member in [one for one in members if one not in self._sources]:
-                    source = self._sources[member] = Source(member, self._channels_to(member))
+                    peer, payload = self._channels.peer(member), self._payload_channel(member)
+                    source = self._sources[member] = Source(member, peer, payload)
                     source.tasks += map(
                         group.create_task, (self._follow(source), self._fill_queued(source))
                     )
@@ -164,9 +166,9 @@ class Mirror(abc.ABC):
         """Return the pause after a fill of this size."""
         return 0.0
 
-    def _channels_to(self, member: Member) -> list[grpc.aio.Channel]:
+    def _payload_channel(self, member: Member) -> grpc.aio.Channel:
         if member not in self._opened:
-            self._opened[member] = [self._channels.open(member) for _ in range(2)]
+            self._opened[member] = self._channels.open(member)
         return self._opened[member]
 
     def _followed(self, member: Member) -> Source | None:
@@ -191,12 +193,8 @@ class Mirror(abc.ABC):
                     request.incarnation = 0
                     continue
                 request.slots[:] = watched = self._watched()
-                with rpc_errors(name):
-                    response = await source.stub.ReadInvalidations(
-                        request,
-                        timeout=min(give_up_s - sent_s, LEASE_S),
-                        metadata=self._channels.metadata,
-                    )
+                peer, timeout_s = source.peer, min(give_up_s - sent_s, LEASE_S)
+                response = await peer.call(peer.edges.ReadInvalidations, request, timeout_s)
                 if not set(watched).issuperset(self._watched()):
                     continue  # the response omits a slot that was assigned meanwhile
                 await (self._unfollow(source) if response.reset else self._invalidate(response))

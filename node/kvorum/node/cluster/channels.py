@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final, cast
 
 import grpc
@@ -16,13 +14,14 @@ from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.auth import credentials
 from kvorum.node.cluster.compression import Compressor
+from kvorum.node.cluster.peer import Peer
 from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerBulk
 from kvorum.node.config import NodeConfig
 from kvorum.placement import Member
 from kvorum.system.channels import ReopeningChannel, channel_credentials, open_channel
 from kvorum.system.proxy import proxy_option
 from kvorum.system.tls_files import TlsFiles
-from kvorum.v1 import common_pb2, status
+from kvorum.v1 import common_pb2
 from kvorum.v1.zone_traffic import ZONE_HEADER
 
 _HEAD_BYTES_MAX: Final = 64 << 10
@@ -70,13 +69,23 @@ class PeerChannels:
         self.addresses: dict[str, str] = {}
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
         self.traffic = Counter({BULK: 0, GRPC: 0})
+        self._peers: dict[Member, Peer] = {}
         self._bulk: dict[str, PeerBulk] = {}
         self._batches: dict[str, BatchChannel] = {}
         self._uses_bulk = config.bulk
         self._closed = False
 
+    def peer(self, member: Member) -> Peer:
+        """Return `member` on the one connection that all its calls without payload share."""
+        if member not in self._peers:
+            self._peers[member] = Peer(member.name, self.open(member), self.metadata)
+        return self._peers[member]
+
     def open(self, member: Member) -> grpc.aio.Channel:
-        """Return a new channel to `member`. It connects on first use."""
+        """Return a new channel, for payload or for calls that nothing may delay.
+
+        It connects on first use.
+        """
         channel = ReopeningChannel(
             self.addresses.get(member.name, member.address), self._tls, _OPTIONS
         )
@@ -143,12 +152,3 @@ def request_context(map_digest: bytes, incarnation: int = 0) -> common_pb2.Reque
     return common_pb2.RequestContext(
         protocol_version=limits.PROTOCOL_VERSION, map_digest=map_digest, incarnation=incarnation
     )
-
-
-@contextmanager
-def rpc_errors(peer: str) -> Iterator[None]:
-    """Convert a failed RPC to the member named `peer` into a `KvorumError`."""
-    try:
-        yield
-    except grpc.aio.AioRpcError as error:
-        raise status.from_rpc_error(error, peer) from error

@@ -15,12 +15,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn
 
-import grpc.aio
-
-from kvorum.core.errors import IncarnationError, KvorumError
+from kvorum.core.errors import DeadlineError, IncarnationError, KvorumError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership, later_incarnation
+from kvorum.node.cluster.peer import Peer
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.engine.clock import AHEAD_MS_MAX
@@ -28,7 +27,7 @@ from kvorum.node.engine.events import SetSkew
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.metrics.latency import LatencyWindow
 from kvorum.placement import Member
-from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
+from kvorum.v1 import replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -129,7 +128,7 @@ class Heartbeats:
         self._skew_estimator = skew_estimator
         self._errors: dict[str, str] = {}
         self._incarnations: dict[str, int] = {}
-        self._stubs: dict[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {}
+        self._peers: dict[str, Peer] = {}
 
     async def run(self) -> None:
         """Send heartbeats to the current members until cancelled."""
@@ -151,24 +150,21 @@ class Heartbeats:
                 await self._map_store.wait_newer(cluster_map.epoch)
 
     async def _run_for(self, member: Member) -> None:
-        if member.name not in self._stubs:
-            channel = self._channels.open(member)
-            self._stubs[member.name] = replication_pb2_grpc.ReplicationServiceStub(channel)
+        if member.name not in self._peers:
+            channel = self._channels.open(member)  # so that no other call delays a heartbeat
+            self._peers[member.name] = Peer(member.name, channel, self._channels.metadata)
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + self._interval_s
             try:
                 await self._send(member)
-            except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            except KvorumError as error:
+                if isinstance(error, DeadlineError):
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
-                reason = status.from_rpc_error(error, member.name)
-                self._log_change(member, reason)
-                if latest := later_incarnation(reason):
+                self._log_change(member, error)
+                if latest := later_incarnation(error):
                     was_accepted = member.name in self._incarnations
                     self._lifecycle.record_rejection(member.name, latest, was_accepted=was_accepted)
-            except KvorumError as error:
-                self._log_change(member, error)
             else:
                 self._log_change(member, None)
                 self._lifecycle.rejections.pop(member.name, None)
@@ -182,11 +178,9 @@ class Heartbeats:
             address=self._lifecycle.identity.member.address,
             has_local_placement=True,
         )
-        loop = asyncio.get_running_loop()
+        loop, peer = asyncio.get_running_loop(), self._peers[member.name]
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds
-        response = await self._stubs[member.name].Hello(
-            request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._channels.metadata
-        )
+        response = await peer.call(peer.replication.Hello, request, HEARTBEAT_DEADLINE_S)
         took_s, answerer = time.perf_counter() - started_s, response.answerer
         # A channel stays connected to whichever node has taken a restarted member's IP address.
         if answerer.node != member.name:

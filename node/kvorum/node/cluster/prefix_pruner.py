@@ -13,8 +13,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-import grpc.aio
-
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
@@ -27,7 +25,7 @@ from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import Lookup, NamespaceId, Prune, SegmentEvicted, Stat
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
-from kvorum.v1 import replication_pb2, replication_pb2_grpc
+from kvorum.v1 import replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -84,7 +82,6 @@ class PrefixPruner:
         self._identity = lifecycle.identity
         self._membership = membership
         self._queues = [asyncio.Queue[SegmentEvicted](QUEUE_SEGMENTS_MAX) for _ in _PASS_DELAYS_S]
-        self._stubs: dict[Member, replication_pb2_grpc.ReplicationServiceAsyncStub] = {}
 
     def offer(self, evicted: SegmentEvicted, number: int = 0) -> None:
         """Queue an evicted segment for pass `number`, unless that queue is full."""
@@ -147,12 +144,8 @@ class PrefixPruner:
                 return await handle_prune(self._driver, request)
             if self._membership.state(member.name) is MemberState.DOWN:
                 return None
-            if member not in self._stubs:
-                channel = self._channels.open(member)
-                self._stubs[member] = replication_pb2_grpc.ReplicationServiceStub(channel)
-            return await self._stubs[member].Prune(
-                request, timeout=_TIMEOUT_S, metadata=self._channels.metadata
-            )
-        except (KvorumError, grpc.aio.AioRpcError) as error:
+            peer = self._channels.peer(member)
+            return await peer.call(peer.replication.Prune, request, _TIMEOUT_S)
+        except KvorumError as error:
             _LOG.debug("prune request failed: peer=%s: %s", member.name, error)
             return None

@@ -11,7 +11,8 @@ from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Change
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
 from kvorum.node.edge.edge_mirror import EdgeMirror
@@ -26,7 +27,7 @@ from kvorum.node.rpc.interceptor import Admission
 from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
 from kvorum.placement.credentials import Credential, effective
 from kvorum.placement.edges import EDGES_POLICY, Edge, decode_edges
-from kvorum.v1 import edge_pb2, edge_pb2_grpc, group_pb2, group_pb2_grpc
+from kvorum.v1 import edge_pb2, group_pb2, group_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -67,7 +68,6 @@ class ControlLink:
         self._node = node
         self._mirror = mirror
         self._channels = channels
-        self._stubs: dict[Member, edge_pb2_grpc.EdgeServiceAsyncStub] = {}
         self._leader = self._feeder = self._credentials_revision = 0
 
     async def run(self) -> NoReturn:
@@ -120,16 +120,11 @@ class ControlLink:
         return members[number % len(members)]
 
     async def _renew(self, *, leave: bool) -> int:
-        member = self._controller(self._leader)
-        if member not in self._stubs:
-            self._stubs[member] = edge_pb2_grpc.EdgeServiceStub(self._channels.open(member))
+        peer = self._channels.peer(self._controller(self._leader))
         request = edge_pb2.RenewEdgeRequest(
             context=self._context, edge=edge_message(self._edge), leave=leave
         )
-        with rpc_errors(member.name):
-            response = await self._stubs[member].RenewEdge(
-                request, timeout=_CALL_S, metadata=self._channels.metadata
-            )
+        response = await peer.call(peer.edges.RenewEdge, request, _CALL_S)
         return response.revision
 
     async def _updates(self, revision: int) -> AsyncIterator[ControlUpdate]:

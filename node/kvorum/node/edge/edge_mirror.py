@@ -11,7 +11,6 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import rpc_errors
 from kvorum.node.engine.events import ListOccupiedSlots, Pin
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
@@ -106,10 +105,8 @@ class EdgeMirror(Mirror):
     async def _report(self, source: Source, blocks: list[Block], pins: dict[Block, bool]) -> None:
         """Report blocks to one replica, and record in `pins` whether any replica pins them."""
         request = edge_pb2.ReportUseRequest(context=self._context, blocks=block_messages(blocks)[0])
-        with contextlib.suppress(KvorumError), rpc_errors(source.member.name):
-            response = await source.stub.ReportUse(
-                request, timeout=REPORT_S, metadata=self._channels.metadata
-            )
+        with contextlib.suppress(KvorumError):
+            response = await source.peer.call(source.peer.edges.ReportUse, request, REPORT_S)
             pinned = set(response.pinned_keys)
             for block in blocks:
                 pins[block] = pins.get(block, False) or block.key in pinned

@@ -14,7 +14,8 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
 

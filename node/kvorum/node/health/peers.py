@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.core.errors import KvorumError, ProtocolVersionError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.health.checks import STARTING
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.placement import Member
-from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
+from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -36,28 +36,22 @@ class ShardPeers:
         self.not_ready = {member.name: "it has not responded yet" for member in members}
         self.started: set[str] = set()
         self.reports: dict[str, node_health_pb2.GetHealthResponse] = {}
-        self._channels = channels
         self._lifecycle = lifecycle
-        self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {
-            member.name: node_health_pb2_grpc.NodeHealthServiceStub(channels.open(member))
-            for member in members
-        }
+        self._peers = {member.name: channels.peer(member) for member in members}
 
     async def poll(self) -> int:
         """Update `not_ready` and return the number of ready peers."""
-        reasons = await asyncio.gather(*map(self._poll, self._stubs))
-        self.not_ready = dict(zip(self._stubs, reasons, strict=True))
+        reasons = await asyncio.gather(*map(self._poll, self._peers))
+        self.not_ready = dict(zip(self._peers, reasons, strict=True))
         return reasons.count("")
 
     async def _poll(self, name: str) -> str:
+        peer = self._peers[name]
         request = node_health_pb2.GetHealthRequest(
             context=request_context(self._lifecycle.identity.map_digest)
         )
         try:
-            with rpc_errors(name):
-                response = await self._stubs[name].GetHealth(
-                    request, timeout=POLL_TIMEOUT_S, metadata=self._channels.metadata
-                )
+            response = await peer.call(peer.health.GetHealth, request, POLL_TIMEOUT_S)
         except ProtocolVersionError:
             response = node_health_pb2.GetHealthResponse()  # 0.1.0 is ready whenever it responds
         except KvorumError as error:
@@ -76,12 +70,9 @@ class ShardPeers:
             group=group,
             disk_incarnation=disk_incarnation,
         )
-        for name, stub in self._stubs.items():
+        for name, peer in self._peers.items():
             try:
-                with rpc_errors(name):
-                    await stub.Rejoin(
-                        request, timeout=_REJOIN_TIMEOUT_S, metadata=self._channels.metadata
-                    )
+                await peer.call(peer.health.Rejoin, request, _REJOIN_TIMEOUT_S)
             except KvorumError as error:
                 _LOG.debug("not readmitted: group=%s peer=%s: %s", group, name, error)
             else:

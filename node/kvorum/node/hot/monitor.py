@@ -12,7 +12,7 @@ import time
 from typing import Final
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
@@ -23,7 +23,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.timers import scaled_s
 from kvorum.placement import Member
 from kvorum.placement.mirrors import MirrorPlan, ReadLoad, SlotLoad, mirror_shards, plan_mirrors
-from kvorum.v1 import replication_pb2, replication_pb2_grpc
+from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import parse_mirrors
 
 _LOG: Final = logging.getLogger(__name__)
@@ -62,7 +62,6 @@ class HotSlotMonitor:
         self._channels = channels
         self._lifecycle = lifecycle
         self._own = lifecycle.identity.member
-        self._stubs: dict[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {}
         self._planning_rounds = 0
         self._planned_s = 0.0
 
@@ -127,19 +126,14 @@ class HotSlotMonitor:
         return None
 
     async def _report(self, planner: Member, load: ReadLoad) -> MirrorPlan:
-        if planner.name not in self._stubs:
-            channel = self._channels.open(planner)
-            self._stubs[planner.name] = replication_pb2_grpc.ReplicationServiceStub(channel)
+        peer = self._channels.peer(planner)
         request = replication_pb2.ReportReadsRequest(
             context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
             reads=load.reads,
             slots=[replication_pb2.SlotReads(**one._asdict()) for one in load.slots],
         )
-        with rpc_errors(planner.name):
-            response = await self._stubs[planner.name].ReportReads(
-                request, timeout=MEASURE_S, metadata=self._channels.metadata
-            )
+        response = await peer.call(peer.replication.ReportReads, request, MEASURE_S)
         return parse_mirrors(response.mirrors)
 
     async def _apply(self, plan: MirrorPlan) -> None:

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Sequence
+from typing import Final
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.channels import request_context, rpc_errors
+from kvorum.node.cluster.channels import request_context
 from kvorum.node.cluster.membership import MemberState
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.timers import scaled_s
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
-from kvorum.v1 import shard_pb2, shard_pb2_grpc
+from kvorum.v1 import shard_pb2
 
 CALL_S: Final = 50.0
 """RPC timeout: a few seconds of work, and the rest for the replication queues to drain."""
 
-ResponseT = TypeVar("ResponseT")
 
 SYNC_TIMEOUT_S: Final = 5.0
 """Timeout for a node to apply a committed step."""
@@ -41,7 +40,6 @@ class MoveClient:
     def __init__(self, context: MigrationContext) -> None:
         self._channels = context.channels
         self._request_context = request_context(context.lifecycle.identity.map_digest)
-        self._stubs: dict[str, shard_pb2_grpc.MoveServiceAsyncStub] = {}
 
     async def backfill(
         self, member: Member, order: Order, scope: shard_pb2.BringScope.ValueType, share: int = 1
@@ -50,30 +48,16 @@ class MoveClient:
         request = shard_pb2.BringRequest(
             context=self._request_context, order=_order(order, share), scope=scope
         )
-        return await self._call(member, self._stub(member).Bring, request)
+        peer = self._channels.peer(member)
+        return await peer.call(peer.moves.Bring, request, CALL_S)
 
     async def drop_slots(
         self, member: Member, order: Order, share: int = 1
     ) -> shard_pb2.LeaveResponse:
         """Have a member drop a batch's slots."""
         request = shard_pb2.LeaveRequest(context=self._request_context, order=_order(order, share))
-        return await self._call(member, self._stub(member).Leave, request)
-
-    async def _call(
-        self,
-        member: Member,
-        method: Callable[..., Awaitable[ResponseT]],
-        request: Any,  # noqa: ANN401  # depends on the method
-    ) -> ResponseT:
-        with rpc_errors(member.name):
-            return await method(request, timeout=CALL_S, metadata=self._channels.metadata)
-
-    def _stub(self, member: Member) -> shard_pb2_grpc.MoveServiceAsyncStub:
-        stub = self._stubs.get(member.name)
-        if stub is None:
-            stub = shard_pb2_grpc.MoveServiceStub(self._channels.open(member))
-            self._stubs[member.name] = stub
-        return stub
+        peer = self._channels.peer(member)
+        return await peer.call(peer.moves.Leave, request, CALL_S)
 
 
 def _order(order: Order, share: int) -> shard_pb2.MoveOrder:

@@ -28,7 +28,7 @@ from kvorum.node.migration.context import MigrationContext, rate_limit_of
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import ACTIVE_MAX
-from kvorum.v1 import status, strong_pb2, strong_pb2_grpc
+from kvorum.v1 import status, strong_pb2
 
 CALL_S: Final = 5.0
 """Timeout for one command."""
@@ -78,7 +78,6 @@ class RemoteShards:
         self._identity = context.lifecycle.identity
         self._request_context = request_context(context.lifecycle.identity.map_digest)
         self._channels = context.channels
-        self._stubs: dict[str, strong_pb2_grpc.PassageServiceAsyncStub] = {}
 
     async def submit(self, shard: int, kind: Kind, body: bytes) -> Result:
         """See `ShardAccess.submit`."""
@@ -107,9 +106,8 @@ class RemoteShards:
         )
         last: KvorumError = UnavailableError(f"shard {shard} has no member")
         for member in self._members(shard):
-            call = self._stub(member).ExportSlots(
-                request, timeout=EXPORT_S, metadata=self._channels.metadata
-            )
+            peer = self._channels.peer(member)
+            call = peer.passages.ExportSlots(request, timeout=EXPORT_S, metadata=peer.metadata)
             has_started = False
             try:
                 async for response in call:
@@ -136,11 +134,10 @@ class RemoteShards:
         return await asyncio.gather(*(self._missing(member, request) for member in members))
 
     async def _missing(self, member: Member, request: strong_pb2.FetchSlotsRequest) -> int | None:
+        peer = self._channels.peer(member)
         try:
-            response = await self._stub(member).FetchSlots(
-                request, timeout=FETCH_S, metadata=self._channels.metadata
-            )
-        except grpc.aio.AioRpcError:
+            response = await peer.call(peer.passages.FetchSlots, request, FETCH_S)
+        except KvorumError:
             return None  # down or too slow; the other members may suffice
         return response.missing
 
@@ -151,13 +148,6 @@ class RemoteShards:
         return sorted(
             members_of(self._served_slots.map, shard), key=lambda member: member.name != leader
         )
-
-    def _stub(self, member: Member) -> strong_pb2_grpc.PassageServiceAsyncStub:
-        stub = self._stubs.get(member.name)
-        if stub is None:
-            stub = strong_pb2_grpc.PassageServiceStub(self._channels.open(member))
-            self._stubs[member.name] = stub
-        return stub
 
 
 class _GroupPosition(NamedTuple):

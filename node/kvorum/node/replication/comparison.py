@@ -21,10 +21,8 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Seque
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-import grpc.aio
-
-from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, TooLargeError
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
@@ -49,7 +47,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.pins import PinSender
 from kvorum.placement import Member
-from kvorum.v1 import replication_pb2, replication_pb2_grpc, status
+from kvorum.v1 import replication_pb2
 
 CALL_S: Final = 5.0
 
@@ -109,19 +107,16 @@ def count_fitting(blocks: Sequence[Replicate], room_bytes: int) -> int:
 
 
 class ReplicaComparer:
-    """Compares this node with one peer, over a dedicated channel."""
+    """Compares this node with one peer."""
 
     def __init__(
         self, peer: Member, channels: PeerChannels, driver: EngineClient, lifecycle: Lifecycle
     ) -> None:
-        self._peer = peer
-        self._metadata = channels.metadata
+        self._peer = channels.peer(peer)
         self._driver = driver
         self._lifecycle = lifecycle
         self._request_context = request_context(lifecycle.identity.map_digest)
-        self._stub: replication_pb2_grpc.ReplicationServiceAsyncStub = (
-            replication_pb2_grpc.ReplicationServiceStub(channels.open(peer))
-        )
+        self._service = self._peer.replication
         self.pins = PinSender(driver, self._merge_pins)
 
     async def missing(
@@ -214,10 +209,7 @@ class ReplicaComparer:
         request = replication_pb2.HelloRequest(
             context=self._request_context, caller=self._lifecycle.answerer(), draining=True
         )
-        with rpc_errors(self._peer.name):
-            response = await self._stub.Hello(
-                request, timeout=HEARTBEAT_DEADLINE_S, metadata=self._metadata
-            )
+        response = await self._peer.call(self._service.Hello, request, HEARTBEAT_DEADLINE_S)
         return response.draining
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
@@ -229,11 +221,9 @@ class ReplicaComparer:
             claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
         )
         try:
-            response = await self._stub.Audit(request, timeout=CALL_S, metadata=self._metadata)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                return ClaimResults({}, [], [])
-            raise status.from_rpc_error(error, self._peer.name) from error
+            response = await self._peer.call(self._service.Audit, request, CALL_S)
+        except ProtocolVersionError:
+            return ClaimResults({}, [], [])
         found = ClaimResults(dict(response.deleted), list(response.doubtful), list(response.better))
         self._check_positions(found, len(claims), "claims")
         return found
@@ -248,11 +238,9 @@ class ReplicaComparer:
             marks=[replication_pb2.PinMark(**mark._asdict()) for mark in marks],
         )
         try:
-            response = await self._stub.MergePins(request, timeout=CALL_S, metadata=self._metadata)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                return PinResults([], {})
-            raise status.from_rpc_error(error, self._peer.name) from error
+            response = await self._peer.call(self._service.MergePins, request, CALL_S)
+        except ProtocolVersionError:
+            return PinResults([], {})
         found = PinResults(list(response.lacking), dict(response.unpinned))
         self._check_positions(found, len(marks), "marks")
         return found
@@ -268,8 +256,7 @@ class ReplicaComparer:
         request = replication_pb2.DigestRequest(
             context=self._request_context, tenant=namespace.tenant, namespace=namespace.name
         )
-        with rpc_errors(self._peer.name):
-            response = await self._stub.Digest(request, timeout=CALL_S, metadata=self._metadata)
+        response = await self._peer.call(self._service.Digest, request, CALL_S)
         sums = tuple(response.sums)
         if len(sums) != BUCKETS:
             raise InvalidArgumentError(
@@ -290,8 +277,7 @@ class ReplicaComparer:
             slots=() if is_whole else planned.slots,
             width=planned.width,
         )
-        with rpc_errors(self._peer.name):
-            response = await self._stub.Outline(request, timeout=CALL_S, metadata=self._metadata)
+        response = await self._peer.call(self._service.Outline, request, CALL_S)
         return response.sketch
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropBlocks,
@@ -29,7 +29,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import CALL_S
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.zone_copies import ALL_SLOTS
-from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
+from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -108,7 +108,6 @@ class HoldRequester:
         self._driver = driver
         self._channels = channels
         self._lifecycle = lifecycle
-        self._stubs: dict[str, node_health_pb2_grpc.NodeHealthServiceAsyncStub] = {}
 
     async def offer_all(self, peers: Sequence[str], mirrored: Collection[int]) -> None:
         """Offer the blocks that stay in the writer's zone, except those of `mirrored` slots."""
@@ -140,9 +139,7 @@ class HoldRequester:
         self, name: str, record: NamespaceRecord, blocks: list[Replicate]
     ) -> list[Replicate]:
         stream = self._streams[name]
-        if name not in self._stubs:
-            channel = self._channels.open(stream.peer)
-            self._stubs[name] = node_health_pb2_grpc.NodeHealthServiceStub(channel)
+        peer = self._channels.peer(stream.peer)
         request = node_health_pb2.HoldRequest(
             context=request_context(self._lifecycle.identity.map_digest),
             caller=self._lifecycle.answerer(),
@@ -151,10 +148,7 @@ class HoldRequester:
             keys=[block.key for block in blocks],
             sizes=[block.size_bytes for block in blocks],
         )
-        with rpc_errors(name):
-            response = await self._stubs[name].Hold(
-                request, timeout=CALL_S, metadata=self._channels.metadata
-            )
+        response = await peer.call(peer.health.Hold, request, CALL_S)
         wanted = set(response.wanted_keys)
         for block in blocks:
             if block.key in wanted:

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 
 from kvorum.core.errors import ProtocolVersionError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import ListBlocks, NamespaceId, Page, Replicate, Stat
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import CALL_S, ReplicaComparer
 from kvorum.placement import Member
-from kvorum.v1 import shard_pb2, shard_pb2_grpc
+from kvorum.v1 import shard_pb2
 
 
 class InUseComparer:
@@ -29,14 +29,10 @@ class InUseComparer:
         driver: EngineClient,
         lifecycle: Lifecycle,
     ) -> None:
-        self._peer = peer
+        self._peer = channels.peer(peer)
         self._comparer = comparer
-        self._channels = channels
         self._driver = driver
         self._request_context = request_context(lifecycle.identity.map_digest)
-        self._stub: shard_pb2_grpc.MoveServiceAsyncStub = shard_pb2_grpc.MoveServiceStub(
-            channels.open(peer)
-        )
 
     async def missing(
         self, namespace: NamespaceId, slots: Collection[int]
@@ -81,10 +77,7 @@ class InUseComparer:
             namespace=namespace.name,
             keys=[block.key for block in page.blocks],
         )
-        with rpc_errors(self._peer.name):
-            response = await self._stub.GetGroups(
-                request, timeout=CALL_S, metadata=self._channels.metadata
-            )
+        response = await self._peer.call(self._peer.moves.GetGroups, request, CALL_S)
         return tuple(
             block
             for at, block in enumerate(page.blocks)

@@ -20,7 +20,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
@@ -36,7 +36,7 @@ from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
-from kvorum.v1 import node_health_pb2, node_health_pb2_grpc
+from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -343,9 +343,7 @@ class Refill:
 
     async def _refill_from(self, peer: Member) -> None:
         self._progress_ms[peer.name] = self._driver.clock.now_ms()
-        stub: node_health_pb2_grpc.NodeHealthServiceAsyncStub = (
-            node_health_pb2_grpc.NodeHealthServiceStub(self._channels.open(peer))
-        )
+        source = self._channels.peer(peer)
         while True:
             try:
                 request = node_health_pb2.RefillRequest(
@@ -353,10 +351,7 @@ class Refill:
                     caller=self._lifecycle.answerer(),
                     disk_room_bytes=await self._disk_room_bytes(),
                 )
-                with rpc_errors(peer.name):
-                    response = await stub.Refill(
-                        request, timeout=CALL_S, metadata=self._channels.metadata
-                    )
+                response = await source.call(source.health.Refill, request, CALL_S)
             except ProtocolVersionError:
                 await self._wait_for_repair(peer)
                 break

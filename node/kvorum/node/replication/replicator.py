@@ -16,8 +16,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import grpc.aio
-
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.cluster.channels import PeerChannels, request_context
@@ -42,7 +40,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc, status
+from kvorum.v1 import common_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -84,7 +82,6 @@ class Refetcher:
     ) -> None:
         self.refetched = 0
         self.unavailable = 0
-        self._metadata = channels.metadata
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
@@ -93,10 +90,7 @@ class Refetcher:
         self._in_flight: frozenset[bytes] = frozenset()
         self._copying: set[bytes] = set()
         self._wake = asyncio.Event()
-        self._stubs: Mapping[str, replication_pb2_grpc.ReplicationServiceAsyncStub] = {
-            member.name: replication_pb2_grpc.ReplicationServiceStub(channels.open(member))
-            for member in members
-        }
+        self._peers = [channels.peer(member) for member in members]
 
     def offer(self, lost: Refetch) -> None:
         """Queue a block for refetching."""
@@ -160,18 +154,16 @@ class Refetcher:
     async def _fetch(self, batch: list[Refetch]) -> list[Refetch]:
         """Try each peer in turn and return the blocks that none delivered."""
         left = batch
-        for name, stub in self._stubs.items():
+        for peer in self._peers:
             if not left:
                 break
-            if self._membership.state(name) not in (MemberState.UP, MemberState.DRAINING):
+            if self._membership.state(peer.name) not in (MemberState.UP, MemberState.DRAINING):
                 continue
+            request = self._request(left)
             try:
-                response = await stub.Resend(
-                    self._request(left), timeout=RESEND_TIMEOUT_S, metadata=self._metadata
-                )
-            except grpc.aio.AioRpcError as error:
-                reason = status.from_rpc_error(error, name)
-                _LOG.warning("resend request failed: peer=%s: %s", name, reason)
+                response = await peer.call(peer.replication.Resend, request, RESEND_TIMEOUT_S)
+            except KvorumError as error:
+                _LOG.warning("resend request failed: peer=%s: %s", peer.name, error)
                 continue
             held = set(response.held)
             in_flight = [one for one in left if one.key in held]

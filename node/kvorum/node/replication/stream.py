@@ -29,9 +29,10 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.compression import WIRE_CODECS, Coded, Compressor
 from kvorum.node.cluster.membership import Membership, MemberState
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (

@@ -17,13 +17,13 @@ from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.adaptive_rate import AdaptiveRate
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S, RateLimiter
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import Replicate, ReplicateTombstone
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.placement import Member
-from kvorum.v1 import shard_pb2, shard_pb2_grpc
+from kvorum.v1 import shard_pb2
 
 INTERVAL_S: Final = 0.5
 BYTES_PER_S_MIN: Final = 16 << 20
@@ -57,7 +57,6 @@ _LOG: Final = logging.getLogger(__name__)
 class _Target:
     """A node that this one sends to. `limiter` has the rate that it accepts, until `expires_s`."""
 
-    stub: shard_pb2_grpc.MoveServiceAsyncStub
     limiter: RateLimiter = field(default_factory=lambda: RateLimiter(BYTES_PER_S_MIN))
     expires_s: float = -math.inf
     unreported_bytes: int = 0
@@ -176,8 +175,7 @@ class NodeThrottle:
 
     def _target(self, member: Member) -> _Target:
         if member.name not in self._targets:
-            stub = shard_pb2_grpc.MoveServiceStub(self._channels.open(member))
-            self._targets[member.name] = _Target(stub)
+            self._targets[member.name] = _Target()
         return self._targets[member.name]
 
     async def _pace_of(self, member: Member, target: _Target) -> float:
@@ -188,11 +186,9 @@ class NodeThrottle:
             sent_bytes=target.unreported_bytes,
         )
         target.unreported_bytes = 0
+        peer = self._channels.peer(member)
         try:
-            with rpc_errors(member.name):
-                response = await target.stub.GetPace(
-                    request, timeout=_CALL_S, metadata=self._channels.metadata
-                )
+            response = await peer.call(peer.moves.GetPace, request, _CALL_S)
         except DeadlineError:
             return BYTES_PER_S_MIN
         except KvorumError:  # an older version, or a failure that the copy itself will report

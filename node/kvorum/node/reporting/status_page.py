@@ -12,10 +12,9 @@ from functools import partial
 from importlib import resources
 from typing import Any, Final, TypeAlias
 
-import grpc.aio
-
 from kvorum.core.conditions import active_conditions
 from kvorum.core.disk_status import disk_status
+from kvorum.core.errors import KvorumError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.slot_map import ClusterMapStore
@@ -23,7 +22,7 @@ from kvorum.node.http.routes import Access, Request, Response, Route
 from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
-from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
+from kvorum.v1 import cluster_pb2
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 
 _Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
@@ -67,7 +66,6 @@ class StatusPage:
         self._map_store = map_store
         self._channels = channels
         self._policies = policies
-        self._stubs: dict[Member, cluster_pb2_grpc.ClusterServiceAsyncStub] = {}
         self._lock = asyncio.Lock()
         self._cached: tuple[float, Response] | None = None
 
@@ -97,14 +95,11 @@ class StatusPage:
         slots = asyncio.Semaphore(STATUS_CALLS_MAX)
 
         async def fetch(member: Member) -> None:
-            if member not in self._stubs:
-                self._stubs[member] = cluster_pb2_grpc.ClusterServiceStub(
-                    self._channels.open(member)
-                )
+            peer = self._channels.peer(member)
             async with slots:
-                with contextlib.suppress(grpc.aio.AioRpcError):
-                    found[member.name] = await self._stubs[member].GetNodeStatus(
-                        request, timeout=_STATUS_S, metadata=tuple(self._channels.metadata)
+                with contextlib.suppress(KvorumError):
+                    found[peer.name] = await peer.call(
+                        peer.cluster.GetNodeStatus, request, _STATUS_S
                     )
 
         with contextlib.suppress(TimeoutError):

@@ -14,7 +14,8 @@ import grpc.aio
 
 from kvorum.client.transport.batch import only_response
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels, request_context, rpc_errors
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMethod
 from kvorum.node.ipc.messages import PullSource
 from kvorum.node.strong.payload import Payload, PayloadId

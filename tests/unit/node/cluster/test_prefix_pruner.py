@@ -17,7 +17,7 @@ TAIL, EMPTY = "....####....", "............"
 
 
 class Peer(Node):
-    """An engine with the methods of its driver and of its gRPC stub."""
+    """An engine with the methods of its driver and of a `Peer`."""
 
     is_reachable = True
     clock = SimpleNamespace(now_ms=lambda: 0)
@@ -32,7 +32,14 @@ class Peer(Node):
     async def apply_all(self, many):
         return [self.send(event) for event in many]
 
-    async def Prune(self, request, **_):  # noqa: N802  # gRPC's name
+    @property
+    def replication(self):
+        return self
+
+    async def call(self, method, request, _timeout_s):
+        return await method(request)
+
+    async def Prune(self, request):  # noqa: N802  # gRPC's name
         if not self.is_reachable:
             raise UnavailableError("connection refused")
         return await handle_prune(self, request)
@@ -46,11 +53,10 @@ def after_eviction(scenario):
         pruner = PrefixPruner(
             SimpleNamespace(map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1))),
             a,
-            SimpleNamespace(metadata=()),
+            SimpleNamespace(peer=dict(zip(MEMBERS, peers, strict=True)).get),
             SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0], map_digest=b"")),
             SimpleNamespace(state=lambda _: MemberState.UP),
         )
-        pruner._stubs.update(zip(MEMBERS, peers, strict=True))
         c.store(segments=[2])
         pruner.offer(EVICTED)
         task = asyncio.create_task(pruner.run())

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
-from typing import Any
 
 import grpc.aio
 import pytest
@@ -56,7 +55,6 @@ async def refetching(made: FakeNode, *answers: Answer) -> AsyncIterator[Refetche
     membership = Membership(FILE.map, own.name, clock, 3_000)
     lifecycle = Lifecycle(NodeIdentity(own, 1, FILE.digest()), clock)
     one = Refetcher(peers, channels, made.async_driver, lifecycle, membership)
-    stubs: dict[str, Any] = {}
     for peer, answer in zip(peers, answers, strict=True):
         membership.record_response(peer.name, 1, draining=False)
 
@@ -66,8 +64,7 @@ async def refetching(made: FakeNode, *answers: Answer) -> AsyncIterator[Refetche
             held = answer([block.key for block in request.blocks])
             return replication_pb2.ResendResponse(held=held)
 
-        stubs[peer.name] = SimpleNamespace(Resend=resend)
-    one._stubs = stubs
+        channels.peer(peer).replication = SimpleNamespace(Resend=resend)
     running = asyncio.create_task(one.run())
     try:
         yield one
