@@ -168,22 +168,18 @@ def test_prompt_rows_have_two_copies_only_for_systems_that_replicate():
         assert min(row["gb_s"], row["client_cpu_s_gb"], row["server_cpu_s_gb"]) > 0
 
 
-def test_tensors_compares_with_a_baseline() -> None:
-    value = bench("tensors", "--rounds=1", "--tokens=256", "--path=tls", f"--baseline={sys.prefix}")
-    own, baseline = value["rows"]
-    assert (own["system"], baseline["system"], own["path"]) == ("kvorum", "baseline", "tcp+tls")
-    assert own["hit_ratio"] == baseline["hit_ratio"] == 1
-    assert own["over_baseline"] > 0
-
-
-def test_tensors_moves_whole_prompts_through_full_replicas() -> None:
-    flags = ("--model=llama-3-8b", "--tokens=512", "--path=tcp", "--clients=1,2", "--rounds=1")
-    value = bench("tensors", *flags)
-    assert (value["tokens"], value["replicas"]) == (512, 2)
-    assert [row["clients"] for row in value["rows"]] == [1, 2]
-    for row in value["rows"]:
-        assert row["stored_ratio"] == row["hit_ratio"] == 1
-        assert row["replicated_ratio"] > 0
+def test_prompts_move_as_tensors_with_one_and_two_copies():
+    """The benchmark compares every byte, and skips a subject that fails."""
+    flags = ("--quick", "--rounds=1", "--path=tls", "--system=kvorum_tensor")
+    status, value = kvorum_bench("--prompts", *flags)
+    assert (status, value["skipped"]) == (0, [])
+    measured = {(row["model"], row["copies"], row["op"]) for row in value["prompts"]}
+    assert measured >= {
+        (model, copies, op)
+        for model in ("llama-3-8b", "llama-3-70b-tp8")
+        for copies in (1, 2)
+        for op in ("put", "get")
+    }
 
 
 def test_consensus_measures_through_a_client() -> None:

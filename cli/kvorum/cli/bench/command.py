@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 ROUNDS_DEFAULT: Final = 5
 ROUNDS_MAX: Final = 1_000
 SYSTEMS: Final = ("kvorum", "socket", "redis", "memcached", "mooncake", "memcpy")
+_TENSOR: Final = "kvorum_tensor"
+"""Kvorum with strided tensors. It needs --prompts, and is measured only if it is named."""
 PATHS: Final = ("grpc", "tcp", "tls", "unix", "shm_copy", "shm_view", "memory")
 _SIZE_NAMES: Final = {block_label(size, 1).replace(" ", ""): size for size in SIZES}
 _PROMPT_TOKENS: Final = 4_096
@@ -48,7 +50,11 @@ _CRC: Final = {"both": (True, False), "on": (True,), "off": (False,)}
 
 @click.command("bench")
 @click.option(
-    "--system", "systems", multiple=True, type=click.Choice(SYSTEMS), help="Only these systems."
+    "--system",
+    "systems",
+    multiple=True,
+    type=click.Choice((*SYSTEMS, _TENSOR)),
+    help=f"Only these systems. With --prompts, {_TENSOR} is Kvorum with an engine's tensors.",
 )
 @click.option(
     "--path", "paths", multiple=True, type=click.Choice(PATHS), help="Only these transports."
@@ -141,6 +147,8 @@ def command(  # noqa: PLR0913  # one per flag
         return _compare_prompts(
             with_paths, systems or SYSTEMS, rounds, quick=quick, check=check, as_json=as_json
         )
+    if _TENSOR in systems:
+        raise UsageError(f"--system {_TENSOR} needs --prompts", field="--system")
     wanted = sorted(set(clients)) or list(CLIENTS_DEFAULT)
     plan = BenchPlan(
         cells=_cells(sizes, wanted, _CRC[crc], quick=quick),

@@ -179,7 +179,11 @@ class Subject:
     @property
     def evicts(self) -> bool:
         """Whether puts are also measured in a full arena."""
-        return self.system in ("kvorum", "baseline") and self.path in ("tcp", "tls")
+        is_kvorum = self.system in ("kvorum", "kvorum_tensor", "baseline")
+        return is_kvorum and self.path in (
+            "tcp",
+            "tls",
+        )
 
     def supports(self, *, crc: bool) -> bool:
         """Return whether this mode exists; Kvorum always verifies reads, except for views."""

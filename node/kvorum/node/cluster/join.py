@@ -23,8 +23,8 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.cluster.channels import (
     PeerChannels,
     request_context,
-    rpc_errors,
 )
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.state import FILE, ClusterState
 from kvorum.node.config import NodeConfig
 from kvorum.node.storage.files import sync_path

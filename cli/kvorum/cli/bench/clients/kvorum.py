@@ -70,6 +70,7 @@ class KvorumClient:
         self._transport = TRANSPORTS[path]
         self._client = client
         self._cell = Cell(size_bytes=1, count=1)
+        self._tokens = 0
         self._slots: Sequence[Blocks] = ()
         self._chains: list[Chain] = []
         self._hits: list[Hit] = []
@@ -82,11 +83,12 @@ class KvorumClient:
         for chain in self._chains:
             self._client.delete(chain)
         self._cell, self._slots = cell, slots
+        self._tokens = cell.count * self._client.fingerprint.block_tokens
         self.renew()
 
     def renew(self) -> None:
         """Generate new chains, and leave the previous ones to be evicted."""
-        size_bytes = 4 * BLOCK_TOKENS * self._cell.count
+        size_bytes = 4 * self._tokens
         self._chains = [
             np.frombuffer(secrets.token_bytes(size_bytes), dtype=np.uint32) for _ in self._slots
         ]
@@ -94,7 +96,7 @@ class KvorumClient:
 
     def put(self, slot: int) -> None:
         """Store the blocks, and wait for their copies."""
-        result = self._client.store(self._chains[slot], self._slots[slot], deadline_s=_CALL_S)
+        result = self._client.store(self._chains[slot], self._source(slot), deadline_s=_CALL_S)
         if result.stored != self._cell.count:
             raise RuntimeError(f"{result.stored} of {self._cell.count} stored: {result.errors}")
         if self.copies > 1:
@@ -106,8 +108,9 @@ class KvorumClient:
 
     def get(self, slot: int, into: memoryview) -> Blocks:
         """Fetch into the caller's buffer and check that the intended transport was used."""
-        fetched = self._client.fetch(self._hits[slot], into=into, deadline_s=_CALL_S)
-        if fetched.tokens != BLOCK_TOKENS * self._cell.count:
+        destination = self._destination(into)
+        fetched = self._client.fetch(self._hits[slot], into=destination, deadline_s=_CALL_S)
+        if fetched.tokens != self._tokens:
             raise RuntimeError(f"expected {self._cell.count} blocks, got {fetched!r}")
         if set(fetched.bytes_by_transport) != {self._transport}:
             raise RuntimeError(f"expected {self._transport}, got {fetched.bytes_by_transport}")
@@ -127,10 +130,16 @@ class KvorumClient:
         """Disconnect."""
         self._client.close()
 
+    def _source(self, slot: int) -> Any:  # noqa: ANN401  # whatever `store` takes
+        return self._slots[slot]
+
+    def _destination(self, into: memoryview) -> Any:  # noqa: ANN401  # whatever `fetch` takes
+        return into
+
     def _found(self, slot: int, lease_s: float = 0.0) -> Hit:
         hit = self._client.lookup(self._chains[slot], budget_s=_CALL_S, lease_s=lease_s)
-        if hit.tokens != BLOCK_TOKENS * self._cell.count:
-            found = f"{hit.tokens // BLOCK_TOKENS} of {self._cell.count} stored blocks"
+        if hit.tokens != self._tokens:
+            found = f"{len(hit.blocks)} of {self._cell.count} stored blocks"
             raise RuntimeError(f"{found} were found in slot {slot}: {hit.reason!r}")
         return hit
 
@@ -155,7 +164,7 @@ class KvorumViewClient(KvorumClient):
         """Close the last view and open one of this slot."""
         self._close_view()
         view = self._view = self._client.view(self._hits[slot], verify=self._cell.crc)
-        if view.tokens != BLOCK_TOKENS * self._cell.count or not view.shared:
+        if view.tokens != self._tokens or not view.shared:
             raise RuntimeError(f"expected a shared view of {self._cell.count} blocks, got {view!r}")
         view.check()
         return [block.reshape(-1).view(np.uint8).data for block in view.blocks]
@@ -171,18 +180,25 @@ class KvorumViewClient(KvorumClient):
             self._view = None
 
 
-def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # common signature
-    """Connect over the transport of a path."""
-    copies = target.get("copies", 1)
+def open_client(
+    path: str, target: Mapping[str, Any], namespace: str, fingerprint: Fingerprint
+) -> Client:
+    """Return a client that is connected over the transport of a path."""
     made = Client(
         target["endpoints"],
-        namespace="bench",
-        fingerprint=FINGERPRINT,
-        policy=NamespacePolicy(replicas=copies),
+        namespace=namespace,
+        fingerprint=fingerprint,
+        policy=NamespacePolicy(replicas=target.get("copies", 1)),
         settings=ClientSettings(transport=TRANSPORTS[path]),
         tls=Tls.from_files(**target["tls"]) if "tls" in target else None,
     )
     made.connect(_CALL_S)
+    return made
+
+
+def connect(path: str, client: int, target: Mapping[str, Any], buffers: Buffers) -> KvorumClient:  # noqa: ARG001  # common signature
+    """Connect over the transport of a path."""
+    made = open_client(path, target, "bench", FINGERPRINT)
     connected = (KvorumViewClient if path == "shm_view" else KvorumClient)(path, made)
-    connected.copies = copies
+    connected.copies = target.get("copies", 1)
     return connected

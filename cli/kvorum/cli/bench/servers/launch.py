@@ -32,6 +32,7 @@ TLS: Final = "tls"
 _KVORUM_PATHS: Final = ("grpc", "tcp", TLS, "unix", "shm_copy", "shm_view")
 PATHS: Final[dict[str, tuple[str, ...]]] = {
     "kvorum": _KVORUM_PATHS,
+    "kvorum_tensor": tuple(path for path in _KVORUM_PATHS if path != "shm_view"),
     "baseline": _KVORUM_PATHS,
     "socket": ("tcp", TLS, "unix"),
     "redis": ("tcp", TLS),
@@ -40,7 +41,7 @@ PATHS: Final[dict[str, tuple[str, ...]]] = {
     "memcpy": ("memory",),
 }
 """The transports of each system."""
-REPLICATED: Final = ("kvorum", "baseline", "redis", "mooncake")
+REPLICATED: Final = ("kvorum", "kvorum_tensor", "baseline", "redis", "mooncake")
 """The systems that can keep several copies."""
 
 
@@ -267,6 +268,7 @@ def mooncake(setup: Setup) -> Iterator[Server]:
 
 START: Final[dict[str, Callable[[Setup], contextlib.AbstractContextManager[Server]]]] = {
     "kvorum": kvorum,
+    "kvorum_tensor": kvorum,
     "baseline": baseline,
     "socket": raw_socket,
     "redis": redis,
