@@ -37,6 +37,7 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, DirectDriver, fake_node
+from tests.unit.node.fake_peer import fake_peer
 from tests.unit.node.service.test_replication_stream import stored
 
 DIGEST = OPAQUE.digest()
@@ -101,7 +102,11 @@ class Edge(DirectDriver):
         super().__init__(Driver(self.engine, Arena(MIB), Clock()))
         self._driver.apply(ApplyNamespace(core.namespace(SPACE)))
         channels: Any = SimpleNamespace(
-            open=lambda _: core, metadata=(), reopen=lambda _: None, bulk=lambda _: None
+            open=lambda _: core,
+            peer=lambda _: fake_peer(core),
+            metadata=(),
+            reopen=lambda _: None,
+            bulk=lambda _: None,
         )
         own = Member("edge", "a", 0, "127.0.0.1:2")
         self.mirror = EdgeMirror(own, MAP, bytes(32), self, channels)
@@ -119,7 +124,6 @@ class Edge(DirectDriver):
 
 @pytest.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edge]]:
-    monkeypatch.setattr(mirror.edge_pb2_grpc, "EdgeServiceStub", lambda core: core)  # type: ignore[attr-defined]  # an import
     monkeypatch.setattr(mirror, "fill_frames", lambda core: core.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
     monkeypatch.setattr(invalidations, "ENTRIES_MAX", 4)

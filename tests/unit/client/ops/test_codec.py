@@ -23,6 +23,7 @@ from kvorum.client.ops.codec import (
     with_decoding,
 )
 from kvorum.client.stats import ClientStats
+from kvorum.client.transport.block_outcome import RECEIVED
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
@@ -157,7 +158,7 @@ def test_blocks_are_decoded_on_arrival_and_not_written_after_finish() -> None:
     note = with_decoding(target, lambda position, _: notified.append(position))
     for position in (0, 1):
         receive(source, target, position)
-        note(position, True)
+        note(position, RECEIVED)
     note(2, MissReason.TIMEOUT)
     assert notified == [0, 1, 2]
     wait(list(target._jobs.values()))

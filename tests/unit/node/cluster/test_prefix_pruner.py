@@ -10,6 +10,7 @@ from kvorum.node.engine import events
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.unit.client import virtual
 from tests.unit.node.engine.eviction.test_segment_links import PROMPT, SPACE, Node, keys_of
+from tests.unit.node.fake_peer import fake_peer
 
 MEMBERS = tuple(Member(zone, zone, 0, f"{zone}:1") for zone in "abc")
 EVICTED = events.SegmentEvicted(SPACE, keys_of(PROMPT, [1])[-1], keys_of(PROMPT, [2])[:1])
@@ -17,7 +18,7 @@ TAIL, EMPTY = "....####....", "............"
 
 
 class Peer(Node):
-    """An engine with the methods of its driver and of a `Peer`."""
+    """An engine with the methods of its driver and of its gRPC stub."""
 
     is_reachable = True
     clock = SimpleNamespace(now_ms=lambda: 0)
@@ -32,14 +33,7 @@ class Peer(Node):
     async def apply_all(self, many):
         return [self.send(event) for event in many]
 
-    @property
-    def replication(self):
-        return self
-
-    async def call(self, method, request, _timeout_s):
-        return await method(request)
-
-    async def Prune(self, request):  # noqa: N802  # gRPC's name
+    async def Prune(self, request, **_):  # noqa: N802  # gRPC's name
         if not self.is_reachable:
             raise UnavailableError("connection refused")
         return await handle_prune(self, request)
@@ -53,7 +47,7 @@ def after_eviction(scenario):
         pruner = PrefixPruner(
             SimpleNamespace(map=ClusterMap("c", 1, MEMBERS, SlotMap.even(1))),
             a,
-            SimpleNamespace(peer=dict(zip(MEMBERS, peers, strict=True)).get),
+            SimpleNamespace(peer=lambda member: fake_peer(peers[MEMBERS.index(member)])),
             SimpleNamespace(identity=SimpleNamespace(member=MEMBERS[0], map_digest=b"")),
             SimpleNamespace(state=lambda _: MemberState.UP),
         )

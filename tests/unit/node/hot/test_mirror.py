@@ -22,6 +22,7 @@ from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, SPACE, DirectDriver
+from tests.unit.node.fake_peer import fake_peer
 from tests.unit.node.service.test_replication_stream import stored
 from tests.unit.node.test_mirror import DIGEST, Core
 
@@ -47,7 +48,10 @@ class Node(DirectDriver):
         self.slots = ServedSlots(1, owned_by(0, members=members), lambda _: asyncio.sleep(0))
         owners = {"a": owner, "b": remote_owner}
         channels = SimpleNamespace(
-            open=lambda member: owners[member.zone], metadata=(), bulk=lambda _: None
+            open=lambda member: owners[member.zone],
+            peer=lambda member: fake_peer(owners[member.zone]),
+            metadata=(),
+            bulk=lambda _: None,
         )
         identity = NodeIdentity(MEMBERS[1], 1, bytes(32))
         self.mirror = HotMirror(identity, self.slots, self, channels, 1 << 30)
@@ -70,7 +74,6 @@ def lookup(item):
 
 @pytest.fixture(autouse=True)
 def direct_calls(monkeypatch):
-    monkeypatch.setattr(mirror.edge_pb2_grpc, "EdgeServiceStub", lambda owner: owner)
     monkeypatch.setattr(mirror, "fill_frames", lambda owner: owner.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
 

@@ -17,6 +17,7 @@ from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import mirror_messages
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import fake_node
+from tests.unit.node.fake_peer import fake_peer
 
 FILE = ClusterFile.local(3, 2, range(7000, 7006), bytes(32), "p" * 16, "a" * 16)
 FIRST, SECOND = (FILE.map.slots.owners.index(shard) for shard in (0, 1))
@@ -34,7 +35,7 @@ class Node:
             self.membership,
             ServedSlots(member.shard, FILE.map, None),
             self.fake_node.async_driver,
-            SimpleNamespace(open=lambda _: self, metadata=()),
+            SimpleNamespace(peer=lambda _: fake_peer(self)),
             Lifecycle(NodeIdentity(member, 1, FILE.digest()), clock),
             self,
         )
@@ -58,7 +59,6 @@ class Node:
 @pytest.fixture
 async def start(monkeypatch):
     monkeypatch.setattr(monitor, "MEASURE_S", 0.001)
-    monkeypatch.setattr(monitor.replication_pb2_grpc, "ReplicationServiceStub", lambda node: node)
     tasks = []
 
     def started(name):

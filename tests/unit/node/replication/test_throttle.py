@@ -20,6 +20,7 @@ from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.placement import Member
 from kvorum.v1 import shard_pb2
 from tests.unit.client import virtual
+from tests.unit.node.fake_peer import fake_peer
 
 MIB = 1 << 20
 CONFIG = NodeConfig(name="a")
@@ -69,16 +70,15 @@ async def test_throttle_compensates_for_oversleeping(monkeypatch: pytest.MonkeyP
     assert sum(slept) == pytest.approx(1.0, abs=0.03)
 
 
-def node_throttle(monkeypatch, pace, *, draining=False):
+def node_throttle(pace, *, draining=False):
     """Return the throttle of an idle node whose peers respond with `pace(request)`."""
 
     async def get_pace(request, **_):
         return pace(request)
 
     stub = SimpleNamespace(GetPace=get_pace)
-    monkeypatch.setattr(throttle.shard_pb2_grpc, "MoveServiceStub", lambda _: stub)
     identity = SimpleNamespace(member=Member("a", "a", 0, "a:1"), map_digest=bytes(32))
-    channels = SimpleNamespace(open=lambda _: None, metadata=())
+    channels = SimpleNamespace(peer=lambda _: fake_peer(stub))
     return NodeThrottle(CONFIG, channels, SimpleNamespace(identity=identity, draining=draining))
 
 
@@ -102,8 +102,8 @@ def rate_of(node, *limits):
     return virtual.run(send_all())
 
 
-def test_transfers_share_the_rate_of_the_node(monkeypatch):
-    node = node_throttle(monkeypatch, lambda _: shard_pb2.GetPaceResponse(bytes_per_s=1 << 40))
+def test_transfers_share_the_rate_of_the_node():
+    node = node_throttle(lambda _: shard_pb2.GetPaceResponse(bytes_per_s=1 << 40))
     rate = rate_of(node, CONFIG.repair_max, CONFIG.repair_max, CONFIG.repair_max)
     assert rate == pytest.approx(IDLE_BYTES_PER_S, rel=0.02)
 
@@ -118,27 +118,27 @@ def test_transfers_share_the_rate_of_the_node(monkeypatch):
     ],
     ids=["explicit limit", "busy target", "busy target of 0.3", "idle target of 0.3"],
 )
-def test_the_lowest_of_the_rates_applies(monkeypatch, limit, pace, rate):
-    node = node_throttle(monkeypatch, lambda _: shard_pb2.GetPaceResponse(**pace))
+def test_the_lowest_of_the_rates_applies(limit, pace, rate):
+    node = node_throttle(lambda _: shard_pb2.GetPaceResponse(**pace))
     assert rate_of(node, limit) == pytest.approx(rate, rel=0.02)
 
 
-def test_only_an_explicit_limit_slows_a_draining_node(monkeypatch):
+def test_only_an_explicit_limit_slows_a_draining_node():
     slow = shard_pb2.GetPaceResponse(bytes_per_s=MIB)
-    node = node_throttle(monkeypatch, lambda _: slow, draining=True)
+    node = node_throttle(lambda _: slow, draining=True)
     assert rate_of(node, 64 * MIB) == pytest.approx(64 * MIB, rel=0.02)
 
 
-async def test_a_receiver_divides_its_rate_among_the_senders(monkeypatch):
-    node = node_throttle(monkeypatch, None)
+async def test_a_receiver_divides_its_rate_among_the_senders():
+    node = node_throttle(None)
     paces = [node.pace(shard_pb2.GetPaceRequest(sender=name)) for name in "bbc"]
     assert [IDLE_BYTES_PER_S // one.bytes_per_s for one in paces] == [1, 1, 2]
     assert [one.share for one in paces] == [1, 1, 1]
 
 
-def test_a_receiver_slows_its_senders_to_the_rate_of_its_disk(monkeypatch):
+def test_a_receiver_slows_its_senders_to_the_rate_of_its_disk():
     """Method: a model of a 64 GiB arena whose disk writes 2 GiB/s, behind a link of 10 GiB/s."""
-    node, delays, arena, backlogs = node_throttle(monkeypatch, None), Histogram(), 64 << 30, [0]
+    node, delays, arena, backlogs = node_throttle(None), Histogram(), 64 << 30, [0]
 
     async def client_load():
         delays.observe(0.001)
