@@ -1,6 +1,6 @@
-"""Simulates clusters of up to 512 nodes in virtual time.
+"""Simulates clusters of up to 510 nodes in virtual time.
 
-    python -m bench.scale [--nodes 8,16,...] [--zone-nodes N] [--seed N] [--json] [--plot FILE]
+    python -m bench.scale [--nodes 6,15,...] [--zone-nodes N] [--seed N] [--json] [--plot FILE]
 
 It runs the real placement, engines, replication and clients, with CPU costs measured by
 `bench.scale.calibrate`. See docs/testing/benchmarks.md for the method. Runs are deterministic.
@@ -57,7 +57,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument(
-        "--nodes", default="8,16,32,64,128,256,512", help="cluster sizes, each at least 6"
+        "--nodes",
+        default="6,15,30,63,126,255,510",
+        help="cluster sizes, each at least 6; rounded down to a multiple of 3",
     )
     parser.add_argument(
         "--zone-nodes", type=int, default=48, help="cluster size for the zone outage; 0 skips it"

@@ -46,9 +46,9 @@ class Row:
     """The results for one cluster size.
 
     Attributes:
-        nodes: cluster size; up to two nodes are unused so that the three zones are equal.
+        nodes: the simulated nodes: the requested size, rounded down to three equal zones.
         throughput: prompts per second, with two workers per node.
-        efficiency: throughput per used node, relative to the smallest cluster.
+        efficiency: throughput per node, relative to the smallest cluster.
         p50_ms: median prompt latency.
         p99_ms: 99th percentile of prompt latency.
         jitter_ms: p99 minus p50.
@@ -117,10 +117,10 @@ def row(
     )
     throughput = len(stats.times_s) / seconds
     each = throughput / serving
-    base = each if baseline is None else baseline.throughput / (baseline.nodes // ZONES * ZONES)
+    base = each if baseline is None else baseline.throughput / baseline.nodes
     p50_ms, p99_ms = stats.ms(0.5), stats.ms(0.99)
     return Row(
-        nodes,
+        serving,
         throughput,
         each / base,
         p50_ms,

@@ -15,7 +15,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     figure = Figure(figsize=(12, 4), layout="constrained")
     speed, times, balance = figure.subplots(1, 3)
     nodes = [row.nodes for row in rows]
-    linear = [row.throughput / row.efficiency / 1e3 for row in rows]  # excludes unused nodes
+    linear = [row.throughput / row.efficiency / 1e3 for row in rows]
     speed.plot(nodes, [row.throughput / 1e3 for row in rows], "o-", label="simulated")
     speed.plot(nodes, linear, "--", label="linear")
     speed.set(title="Throughput", ylabel="thousand prompts per second", yscale="log")

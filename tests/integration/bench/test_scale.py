@@ -30,7 +30,8 @@ def test_small_cluster_throughput_is_deterministic_and_bounded_by_its_nodes() ->
     assert first == row(8, COSTS, seed=1, node_seconds=0.6)
     assert first != row(8, COSTS, seed=2, node_seconds=0.6)
     node_s = 0.0002 + 0.9 * 0.0006 + 0.1 * 0.001
-    assert 0 < first.throughput <= 6 / node_s  # two of the eight are spare
+    assert first.nodes == 6  # three equal zones
+    assert 0 < first.throughput <= 6 / node_s
     assert first.p50_ms >= 1.8
     assert first.found >= 0.95
     assert 1.0 < first.imbalance < 2.0  # two shards share the reads unevenly
