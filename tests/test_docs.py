@@ -78,9 +78,9 @@ def test_every_relative_link_and_anchor_resolves(path: Path) -> None:
     assert {link: why for link in links(path) if (why := broken(path, link))} == {}
 
 
-def test_the_index_or_the_architecture_links_to_every_page() -> None:
-    indexes = Path("docs/README.md"), Path("docs/design/architecture.md")
-    linked = {(ROOT / x.parent / y.partition("#")[0]).resolve() for x in indexes for y in links(x)}
+def test_the_index_links_to_every_page() -> None:
+    """The site's navigation is made from it."""
+    linked = {(ROOT / "docs" / link).resolve() for link in links(Path("docs/README.md"))}
     assert sorted(set(ROOT.resolve().glob("docs/*/*.md")) - linked) == []
 
 

@@ -21,7 +21,7 @@ from kvorum.client.engines.huggingface import rope
 from kvorum.core.errors import InvalidArgumentError
 from tests.unit.client.samples import build
 
-GUIDE = Path(__file__).parents[4] / "docs/design/rope.md"
+GUIDE = Path(__file__).parents[4] / "docs/guides/rope.md"
 
 KINDS: dict[str, dict[str, Any]] = {
     "default": {"rope_type": "default", "rope_theta": 10_000.0},

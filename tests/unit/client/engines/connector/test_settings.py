@@ -14,7 +14,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_name
 from tests.unit.client.samples import build
 
-GUIDE = Path(__file__).parents[5] / "docs/guides/vllm.md"
+GUIDE = Path(__file__).parents[5] / "docs/guides/connector-options.md"
 
 
 @pytest.mark.parametrize(
