@@ -22,7 +22,7 @@ CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs site fix check proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -82,6 +82,9 @@ docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboard
 	@$(BIN)/python -m docs.generate
 	@$(BIN)/python deploy/grafana/generate.py
 	@$(BIN)/python deploy/helm/generate.py
+
+site: $(VENV)/dev.stamp $(VENV)/site.stamp ## Build the documentation site in build/site; fails on a broken link; needs npm
+	@$(BIN)/python -m docs.build_site
 
 fix: $(VENV)/dev.stamp ## Format, and fix what a tool can fix
 	@$(BIN)/ruff check --fix-only --quiet .
@@ -143,6 +146,14 @@ $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN
 	@touch $@
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
+
+# The site serves its own copy of Mermaid, in the major version that Zensical's theme expects.
+$(VENV)/site.stamp: pyproject.toml | $(BIN)/python
+	@command -v npm >/dev/null || { echo "the site needs npm, to install Mermaid" >&2; exit 1; }
+	@$(PYTHON) -m venv --upgrade-deps $(VENV)/site
+	@$(VENV)/site/bin/python -m pip install --quiet --disable-pip-version-check --group site
+	@npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(VENV)/site @mermaid-js/tiny@12.4.0
+	@touch $@
 
 # The code generator has a venv of its own: it pins an old protobuf on purpose.
 $(VENV)/proto.stamp: proto/generate.py | $(BIN)/python
