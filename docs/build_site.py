@@ -92,9 +92,8 @@ class Pages:
             link = self._link(page, target.relative_to(self._root))
             return f"]({link}{match['anchor'] or ''})"
 
-        text = _CODE_OR_LINK.sub(rewrite, (self._root / page).read_text(encoding="utf-8"))
-        # Unlike GitHub's Markdown, Zensical's needs a blank line between a table and a comment.
-        text = re.sub(r"(?m)^<!-- .* -->$", "", text)
+        text = (self._root / page).read_text(encoding="utf-8")
+        text = _to_python_markdown(_CODE_OR_LINK.sub(rewrite, text))
         if page == _API:
             text += "\n" + generate.api_reference()
         return text
@@ -116,6 +115,18 @@ class Pages:
         names = [name for name in listing.split("\0") if name]
         items = [f"- [`{name}`]({self._link(path, path / name)})\n" for name in names]
         return f"{_UNSEARCHED}# `{path}/`\n\n{''.join(items)}"
+
+
+def _to_python_markdown(text: str) -> str:
+    """Adapt GitHub's Markdown where Zensical's dialect differs."""
+    # A table needs a blank line before and after it, so the markers of generated sections go.
+    text = re.sub(r"(?m)^<!-- .* -->$", "", text)
+
+    # In a table, a pipe in code needs no escape, and its backslash would be shown.
+    def unescape(row: re.Match[str]) -> str:
+        return re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0])
+
+    return re.sub(r"(?m)^\|.*", unescape, text)
 
 
 def navigation(index: str) -> list[dict[str, Any]]:
@@ -144,6 +155,7 @@ def build(root: Path, output: Path) -> int:
         pages.add(path.relative_to(root))
     (staged / "assets").mkdir()
     shutil.copyfile(TOOLS / _MERMAID, staged / "assets/mermaid.js")
+    shutil.copyfile(Path(__file__).with_name("site.css"), staged / "assets/site.css")
 
     config = tomllib.loads(Path(__file__).with_name("site.toml").read_text(encoding="utf-8"))
     config["project"]["docs_dir"] = staged.name

@@ -35,7 +35,7 @@ def test_a_valid_link_builds(tmp_path, link):
     assert build_with_link(tmp_path, link) == 0
 
 
-@pytest.mark.parametrize("link", ["docs/missing.md", "missing.py", ".."])
+@pytest.mark.parametrize("link", ["missing.md", "missing.py", ".."])
 def test_a_link_to_a_missing_file_fails_the_build(tmp_path, link):
     with pytest.raises(build_site.BrokenLinkError, match=f"README.md: {link} is not"):
         build_with_link(tmp_path, link)
