@@ -18,11 +18,19 @@ TWO_PASSES = $(BIN)/pytest -m "$(1)alone" $(ARGS); alone=$$?; $(PYTEST) -m "$(1)
 ENGINES ?= vllm lmcache sglang transformers resp
 K8S    := $(abspath $(VENV))/k8s
 CONDA  ?= $(firstword $(shell command -v micromamba; command -v mamba; command -v conda; true))
+# Installs conda-forge's packages $(3) into $(1), unless all programs $(2) are there or on PATH.
+PROVIDE = for tool in $(2); do \
+    test -x "$(1)/bin/$$tool" || command -v $$tool >/dev/null && continue; \
+    test -n "$(CONDA)" || { echo "$$tool is not on PATH, and installing it needs micromamba, mamba or conda" >&2; exit 1; }; \
+    exec "$(CONDA)" create --quiet --yes --prefix "$(1)" --override-channels --channel conda-forge $(3) >&2; \
+    done
+TOOLS  := $(abspath $(VENV))/tools
+DIST   ?= dist
 
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs site fix check proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs site fix check check-workflows dist dist-manylinux proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -56,12 +64,8 @@ test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control p
 	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario gpu-hosts)
 
 k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers from conda-forge, unless they are on PATH
-	@for tool in helm kubectl kube-apiserver kube-controller-manager kube-scheduler; do \
-	    test -x "$(K8S)/bin/$$tool" || command -v $$tool >/dev/null && continue; \
-	    test -n "$(CONDA)" || { echo "$$tool is not on PATH, and installing it needs micromamba, mamba or conda" >&2; exit 1; }; \
-	    exec "$(CONDA)" create --quiet --yes --prefix "$(K8S)" --override-channels --channel conda-forge \
-	        kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 >&2; \
-	done
+	@$(call PROVIDE,$(K8S),helm kubectl kube-apiserver kube-controller-manager kube-scheduler,\
+	    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4)
 
 bench: $(VENV)/dev.stamp ## Measure put, get and lookup next to other systems; ARGS="--json"
 	@$(BIN)/kvorum bench $(ARGS)
@@ -99,6 +103,23 @@ check: $(VENV)/dev.stamp proto-check ## Everything that CI checks besides the te
 	$(BIN)/deptry .
 	cd proto && ../$(BIN)/buf lint
 	for release in tests/compat/v*/; do $(BIN)/buf breaking proto --against $${release}proto.binpb || exit 1; done
+
+check-workflows: export PATH := $(TOOLS)/actionlint/bin:$(PATH)
+check-workflows: | $(BIN)/python ## Lint the GitHub workflows and their shell commands
+	@$(call PROVIDE,$(TOOLS)/actionlint,actionlint shellcheck,actionlint shellcheck)
+	actionlint .github/workflows/*.yml
+
+# `build` makes the wheel from the sdist, so a file that the sdist lacks fails here.
+dist: export PATH := $(K8S)/bin:$(TOOLS)/helm/bin:$(PATH)
+dist: $(VENV)/dist.stamp ## Build the sdist, a wheel with the C module, and the chart into dist/
+	@$(call PROVIDE,$(TOOLS)/helm,helm,kubernetes-helm=4)
+	rm -f "$(DIST)"/kvorum-*
+	KVORUM_NATIVE=required $(VENV)/dist/bin/python -m build --outdir "$(DIST)"
+	helm package deploy/helm/kvorum --destination "$(DIST)"
+
+dist-manylinux: dist ## Also build portable wheels for every Python into dist/manylinux/; needs Docker
+	rm -f "$(DIST)"/manylinux/kvorum-*
+	$(VENV)/dist/bin/cibuildwheel --platform linux --output-dir "$(DIST)/manylinux" "$(DIST)"/kvorum-*.tar.gz
 
 proto: $(VENV)/proto.stamp ## Regenerate proto/kvorum/v1/*_pb2*
 	@$(VENV)/proto/bin/python proto/generate.py
@@ -153,6 +174,12 @@ $(VENV)/site.stamp: pyproject.toml | $(BIN)/python
 	@$(PYTHON) -m venv --upgrade-deps $(VENV)/site
 	@$(VENV)/site/bin/python -m pip install --quiet --disable-pip-version-check --group site
 	@npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(VENV)/site @mermaid-js/tiny@12.4.0
+	@touch $@
+
+# Packaging needs none of the project's dependencies.
+$(VENV)/dist.stamp: pyproject.toml | $(BIN)/python
+	@$(BIN)/python -m venv --upgrade-deps $(VENV)/dist
+	@$(VENV)/dist/bin/python -m pip install --quiet --disable-pip-version-check --group dist
 	@touch $@
 
 # The code generator has a venv of its own: it pins an old protobuf on purpose.
