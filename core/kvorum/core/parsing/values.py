@@ -117,6 +117,17 @@ def parse_rate(text: str, field: str) -> float:
     return parse_size(text.removesuffix("ps"), field)
 
 
+def parse_size_per_s(text: str, field: str) -> int:
+    """Parse a rate into whole bytes per second. A size, even "1Gb", is that many bytes per second.
+
+    Raises:
+        InvalidArgumentError: the text is neither a size nor a rate.
+    """
+    with contextlib.suppress(InvalidArgumentError):
+        return parse_size(text, field)
+    return math.ceil(parse_rate(text, field))  # not down to 0, which may mean "off"
+
+
 def parse_link_rate(text: str, field: str) -> float:
     """Parse the rate of a network link into bytes per second; "100G" and "100Gb" are in bits.
 
@@ -148,6 +159,16 @@ def parse_count(text: str, field: str, thousand: int = 1_000) -> float:
             return float(count)
     raise InvalidArgumentError(
         f"invalid number {shown(text)}", field=field, hint="use a number such as 8000 or 8k"
+    )
+
+
+def parse_integer(text: str, field: str) -> int:
+    """Parse an integer that is not negative; raises `InvalidArgumentError` otherwise."""
+    with contextlib.suppress(ValueError):
+        if (number := int(text)) >= 0:
+            return number
+    raise InvalidArgumentError(
+        f"invalid integer {shown(text)}", field=field, limit="a whole number, 0 or more"
     )
 
 
