@@ -10,7 +10,13 @@ from typing import Final, Self, TypeVar
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.validation import check_adaptive, check_at_writer, check_integer
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    check_fields,
+    setting,
+)
+from kvorum.core.validation import check_adaptive, check_at_writer
 from kvorum.v1 import common_pb2, namespace_pb2
 
 OneT = TypeVar("OneT", bound=enum.StrEnum)
@@ -72,10 +78,10 @@ class NamespacePolicy:
             "local" or "writer" is combined with more replicas or the strong tier.
     """
 
-    replicas: int = 0
-    ttl_s: float = 0.0
-    idle_ttl_s: float = 0.0
-    quota_bytes: int = 0
+    replicas: int = setting(0, INTEGER, 0, limits.REPLICAS_MAX)
+    ttl_s: float = setting(0.0, DURATION, 0, 2**40)
+    idle_ttl_s: float = setting(0.0, DURATION, 0, 2**40)
+    quota_bytes: int = setting(0, INTEGER, 0, 2**63 - 1)
     codec: CodecPolicy | str = CodecPolicy.RAW
     adaptive_ttl: bool = False
     tier: Tier | str = "eventual"
@@ -86,15 +92,7 @@ class NamespacePolicy:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
         object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
-        check_integer(self.replicas, 0, limits.REPLICAS_MAX, "policy.replicas")
-        check_integer(self.quota_bytes, 0, 2**63 - 1, "policy.quota_bytes")
-        for name in ("ttl_s", "idle_ttl_s"):
-            value = getattr(self, name)
-            number = isinstance(value, int | float) and not isinstance(value, bool)
-            if not number or not math.isfinite(value) or not 0 <= value <= 2**40:
-                raise InvalidArgumentError(
-                    f"{name} is {value!r}", field=f"policy.{name}", limit="0 or more seconds"
-                )
+        check_fields(self, "policy.")
         if self.adaptive_ttl:
             check_adaptive(self.ttl_s, self.idle_ttl_s, "policy.adaptive_ttl")
         if self.locality in _AT_WRITER:

@@ -3,40 +3,31 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Final
 
 from kvorum.client.options import Tls, Transport, call_metadata
 from kvorum.core import limits
 from kvorum.core.codecs import Calibration
-from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
-from kvorum.core.validation import check_integer, check_real
+from kvorum.core.settings import (
+    BOOLEAN,
+    DURATION,
+    INTEGER,
+    NUMBER,
+    TEXT,
+    check_fields,
+    choice,
+    require,
+    require_order,
+    setting,
+)
 
 __all__ = ["DEFAULT_SETTINGS", "ClientSettings", "Tls", "Transport", "call_metadata"]
 
 _STRONG_STALLS: Final = 6
 _MIB: Final = 1 << 20
-_OPTIONAL_WAITS_S_MAX: Final = {"poll_s": SPAN_S_MAX, "connect_wait_s": limits.CALL_S_MAX}
-_NOT_NUMBERS: Final = (
-    "transport",
-    "calibration",
-    "offload",
-    "one_sided_transport",
-    "history",
-    "report_usage",
-)
-_COUNTS: Final = {
-    "breaker_failures": (1, 1_000),
-    "breaker_timeouts": (1, 1_000),
-    "channels_per_node": (1, 16),
-    "bulk_channels_per_node": (1, 64),
-    "attempts_max": (1, 16),
-    "hedge_burst": (0, 1_000),
-    "retry_burst": (0, 1_000),
-    "put_batch_bytes": (_MIB, 1 << 40),
-    "codec_threads": (1, 64),
-}
+_WAIT_S: Final = (1e-6, 3_600)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,42 +95,42 @@ class ClientSettings:
         InvalidArgumentError: a value is out of range, or two values contradict each other.
     """
 
-    lookup_budget_s: float | None = None
-    strong_budget_s: float = 3.0
-    fetch_deadline_s: float = 10.0
-    store_deadline_s: float = 30.0
-    call_deadline_s: float = 5.0
-    connect_wait_s: float = 2.0
-    stall_s: float = 0.5
-    attempts_max: int = limits.REPLICAS_MAX + 1
-    hedge_quantile: float = 0.95
-    hedge_lookup_s: float = 0.002
-    hedge_fetch_s: float = 0.02
-    hedge_min_s: float = 0.001
-    hedge_max_s: float = 0.25
-    hedge_budget: float = 0.05
-    hedge_burst: int = 16
-    retry_budget: float = 0.05
-    retry_burst: int = 16
-    breaker_failures: int = 3
-    breaker_timeouts: int = 3
-    breaker_open_s: float = 0.1
-    breaker_open_max_s: float = 2.0
-    probe_timeout_s: float = 1.0
-    backoff_min_s: float = 0.05
-    backoff_max_s: float = 2.0
-    channels_per_node: int = 1
-    transport: str = "auto"
-    bulk_channels_per_node: int = 16
-    poll_s: float = SPAN_S_DEFAULT
-    put_batch_bytes: int = 64 * _MIB
-    codec_threads: int = 2
-    filter_age_s: float = 0.0
-    offload: str = "software"
+    lookup_budget_s: float | None = setting(None, DURATION, *_WAIT_S)
+    strong_budget_s: float = setting(3.0, DURATION, *_WAIT_S)
+    fetch_deadline_s: float = setting(10.0, DURATION, *_WAIT_S)
+    store_deadline_s: float = setting(30.0, DURATION, *_WAIT_S)
+    call_deadline_s: float = setting(5.0, DURATION, *_WAIT_S)
+    connect_wait_s: float = setting(2.0, DURATION, 0, limits.CALL_S_MAX)
+    stall_s: float = setting(0.5, DURATION, *_WAIT_S)
+    attempts_max: int = setting(limits.REPLICAS_MAX + 1, INTEGER, 1, 16)
+    hedge_quantile: float = setting(0.95, NUMBER, 0, 1)
+    hedge_lookup_s: float = setting(0.002, DURATION, *_WAIT_S)
+    hedge_fetch_s: float = setting(0.02, DURATION, *_WAIT_S)
+    hedge_min_s: float = setting(0.001, DURATION, *_WAIT_S)
+    hedge_max_s: float = setting(0.25, DURATION, *_WAIT_S)
+    hedge_budget: float = setting(0.05, NUMBER, 0, 1)
+    hedge_burst: int = setting(16, INTEGER, 0, 1_000)
+    retry_budget: float = setting(0.05, NUMBER, 0, 1)
+    retry_burst: int = setting(16, INTEGER, 0, 1_000)
+    breaker_failures: int = setting(3, INTEGER, 1, 1_000)
+    breaker_timeouts: int = setting(3, INTEGER, 1, 1_000)
+    breaker_open_s: float = setting(0.1, DURATION, *_WAIT_S)
+    breaker_open_max_s: float = setting(2.0, DURATION, *_WAIT_S)
+    probe_timeout_s: float = setting(1.0, DURATION, *_WAIT_S)
+    backoff_min_s: float = setting(0.05, DURATION, *_WAIT_S)
+    backoff_max_s: float = setting(2.0, DURATION, *_WAIT_S)
+    channels_per_node: int = setting(1, INTEGER, 1, 16)
+    transport: str = choice("auto", tuple(Transport))
+    bulk_channels_per_node: int = setting(16, INTEGER, 1, 64)
+    poll_s: float = setting(SPAN_S_DEFAULT, DURATION, 0, SPAN_S_MAX)
+    put_batch_bytes: int = setting(64 * _MIB, INTEGER, _MIB, 1 << 40)
+    codec_threads: int = setting(2, INTEGER, 1, 64)
+    filter_age_s: float = setting(0.0, DURATION, 0, limits.FILTER_AGE_S_MAX)
+    offload: str = setting("software", TEXT, 1, limits.OFFLOAD_CHARS_MAX)
     calibration: Calibration | None = None
     history: str | os.PathLike[str] | None = None
-    report_usage: bool = True
-    one_sided_transport: str = ""
+    report_usage: bool = setting(True, BOOLEAN)
+    one_sided_transport: str = setting("", TEXT, 0, limits.OFFLOAD_CHARS_MAX)
 
     def __post_init__(self) -> None:
         self.validate()
@@ -150,77 +141,20 @@ class ClientSettings:
 
     def validate(self) -> None:
         """Check every value and their relations; raises `InvalidArgumentError`."""
-        self._check_transport()
-        self._check_flag("report_usage")
-        if not isinstance(self.calibration, Calibration | None):
-            raise InvalidArgumentError(
-                f"calibration is {shown(self.calibration)}",
-                field="settings.calibration",
-                limit="a Calibration",
-            )
-        if not isinstance(self.history, str | os.PathLike | None) or self.history == "":
-            raise InvalidArgumentError(
-                f"history is {shown(self.history)}",
-                field="settings.history",
-                limit="the path of a file",
-            )
-        is_name = isinstance(self.offload, str)
-        if not is_name or not 0 < len(self.offload) <= limits.OFFLOAD_CHARS_MAX:
-            raise InvalidArgumentError(
-                f"offload is {shown(self.offload)}",
-                field="settings.offload",
-                limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
-            )
-        for setting in fields(self):
-            value, field = getattr(self, setting.name), f"settings.{setting.name}"
-            is_unset = setting.name == "lookup_budget_s" and self.lookup_budget_s is None
-            if is_unset or setting.name in _NOT_NUMBERS:
-                continue
-            if setting.name in _COUNTS:
-                check_integer(value, *_COUNTS[setting.name], field)
-            elif setting.name == "filter_age_s" and self.filter_age_s:
-                check_real(value, limits.FILTER_AGE_S_MIN, limits.FILTER_AGE_S_MAX, field)
-            elif setting.name in _OPTIONAL_WAITS_S_MAX:
-                check_real(value, 0.0, _OPTIONAL_WAITS_S_MAX[setting.name], field)
-            elif setting.name in ("filter_age_s", "hedge_quantile", "hedge_budget", "retry_budget"):
-                check_real(value, 0.0, 1.0, field)
-            else:
-                check_real(value, 1e-6, 3_600.0, field)
-        self._check_order("hedge_min_s", "hedge_lookup_s", "hedge_max_s")
-        self._check_order("hedge_min_s", "hedge_fetch_s", "hedge_max_s")
-        self._check_order("breaker_open_s", "breaker_open_max_s")
-        self._check_order("backoff_min_s", "backoff_max_s")
-
-    def _check_transport(self) -> None:
-        name = self.one_sided_transport
-        if not isinstance(name, str) or len(name) > limits.OFFLOAD_CHARS_MAX:
-            raise InvalidArgumentError(
-                f"one_sided_transport is {shown(name)}",
-                field="settings.one_sided_transport",
-                limit=f"a name of at most {limits.OFFLOAD_CHARS_MAX} characters",
-            )
-        names = [kind.value for kind in Transport]
-        if self.transport not in names:
-            raise InvalidArgumentError(
-                f"transport is {shown(self.transport)}",
-                field="settings.transport",
-                limit=" or ".join(names),
-            )
-
-    def _check_flag(self, name: str) -> None:
-        if not isinstance(value := getattr(self, name), bool):
-            raise InvalidArgumentError(
-                f"{name} is {shown(value)}", field=f"settings.{name}", limit="True or False"
-            )
-
-    def _check_order(self, *names: str) -> None:
-        values = [getattr(self, name) for name in names]
-        if values != sorted(values):
-            raise InvalidArgumentError(
-                ", ".join(f"{name} is {getattr(self, name):g}" for name in names),
-                field=f"settings.{names[0]}",
-                limit=" <= ".join(names),
-            )
+        check_fields(self, "settings.")
+        is_calibration = isinstance(self.calibration, Calibration | None)
+        require(self, "settings.calibration", is_calibration, "a Calibration")
+        is_path = isinstance(self.history, str | os.PathLike | None) and self.history != ""
+        require(self, "settings.history", is_path, "the path of a file")
+        is_age = self.filter_age_s == 0 or self.filter_age_s >= limits.FILTER_AGE_S_MIN
+        require(self, "settings.filter_age_s", is_age, f"0, or at least {limits.FILTER_AGE_S_MIN}")
+        for name in ("hedge_lookup_s", "hedge_fetch_s"):
+            delay_s = getattr(self, name)
+            is_between = self.hedge_min_s <= delay_s <= self.hedge_max_s
+            limit = f"hedge_min_s <= {name} ({delay_s}) <= hedge_max_s ({self.hedge_max_s})"
+            require(self, "settings.hedge_min_s", is_between, limit)
+        require_order(self, "settings.breaker_open_s", "breaker_open_max_s")
+        require_order(self, "settings.backoff_min_s", "backoff_max_s")
 
 
 DEFAULT_SETTINGS: Final = ClientSettings()

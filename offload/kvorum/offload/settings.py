@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    TEXT,
+    check_fields,
+    require_order,
+    setting,
+)
 from kvorum.offload.item_engine import PENDING_ITEMS_MAX, WORKERS_MAX
 
 SOFTWARE: Final = "software"
-_COUNTS: Final = {
-    "workers": (0, WORKERS_MAX),
-    "pending_items_max": (1, 1 << 20),
-    "verify_every": (0, 1 << 20),
-    "failures_max": (1, 1_000),
-}
-_SECONDS: Final = ("start_s", "deadline_s", "deadline_s_per_mib", "open_s", "open_s_max")
+_WAIT_S: Final = (1e-6, 3_600)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,37 +42,18 @@ class OffloadSettings:
         InvalidArgumentError: a value is out of range, or two values conflict.
     """
 
-    engine: str = SOFTWARE
+    engine: str = setting(SOFTWARE, TEXT, 1, limits.OFFLOAD_CHARS_MAX)
     strict: bool = False
-    workers: int = 0
-    pending_items_max: int = PENDING_ITEMS_MAX
-    start_s: float = 5.0
-    deadline_s: float = 0.1
-    deadline_s_per_mib: float = 0.02
-    verify_every: int = 16
-    failures_max: int = 3
-    open_s: float = 1.0
-    open_s_max: float = 60.0
+    workers: int = setting(0, INTEGER, 0, WORKERS_MAX)
+    pending_items_max: int = setting(PENDING_ITEMS_MAX, INTEGER, 1, 1 << 20)
+    start_s: float = setting(5.0, DURATION, *_WAIT_S)
+    deadline_s: float = setting(0.1, DURATION, *_WAIT_S)
+    deadline_s_per_mib: float = setting(0.02, DURATION, *_WAIT_S)
+    verify_every: int = setting(16, INTEGER, 0, 1 << 20)
+    failures_max: int = setting(3, INTEGER, 1, 1_000)
+    open_s: float = setting(1.0, DURATION, *_WAIT_S)
+    open_s_max: float = setting(60.0, DURATION, *_WAIT_S)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.engine, str) or not 0 < len(self.engine) <= limits.OFFLOAD_CHARS_MAX:
-            raise InvalidArgumentError(
-                f"engine is {shown(self.engine)}",
-                field="settings.engine",
-                limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
-            )
-        for name, (low, high) in _COUNTS.items():
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-                raise _range_error(name, value, f"{low} to {high}")
-        for name in _SECONDS:
-            value = getattr(self, name)
-            is_number = isinstance(value, int | float) and not isinstance(value, bool)
-            if not is_number or not math.isfinite(value) or not 1e-6 <= value <= 3_600.0:
-                raise _range_error(name, value, "1e-06 to 3600")
-        if self.open_s > self.open_s_max:
-            raise _range_error("open_s", self.open_s, "open_s_max")
-
-
-def _range_error(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{name} is {shown(value)}", field=f"settings.{name}", limit=limit)
+        check_fields(self, "settings.")
+        require_order(self, "settings.open_s", "open_s_max")

@@ -5,7 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.settings import (
+    DURATION,
+    NUMBER,
+    check_fields,
+    require_order,
+    setting,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +27,8 @@ class GeneratorSettings:
             most 1; applies when that exceeds `fetch_min_s`.
         store_generated: whether to also store full blocks of generated tokens, for multi-turn
             conversations. Only `CachedGenerator` does.
-        store_deadline_s: time limit in seconds for storing one window of up to 128 MiB.
+        store_deadline_s: time limit in seconds for storing one window of up to 128 MiB; None uses
+            the client's.
         store_jobs_max: maximum prompts in the store queue.
         store_bytes_max: maximum KV bytes in the store queue; a prompt that does not fit is
             truncated. None for 1 GiB, not counting the largest prompt.
@@ -34,30 +41,19 @@ class GeneratorSettings:
         InvalidArgumentError: a value is out of range.
     """
 
-    lookup_budget_s: float | None = None
-    lease_s: float = limits.LEASE_S_DEFAULT
-    fetch_min_s: float | None = None
-    fetch_deadline_s: float = limits.CALL_S_MAX
-    fetch_share: float = 0.25
+    lookup_budget_s: float | None = setting(None, DURATION, above=0, high=limits.CALL_S_MAX)
+    lease_s: float = setting(limits.LEASE_S_DEFAULT, DURATION, above=0, high=limits.LEASE_S_MAX)
+    fetch_min_s: float | None = setting(None, DURATION, above=0)
+    fetch_deadline_s: float = setting(limits.CALL_S_MAX, DURATION, above=0, high=limits.CALL_S_MAX)
+    fetch_share: float = setting(0.25, NUMBER, above=0, high=1)
     store_generated: bool = True
-    store_deadline_s: float = 30.0
+    store_deadline_s: float | None = setting(30.0, DURATION, above=0, high=limits.CALL_S_MAX)
     store_jobs_max: int = 8
     store_bytes_max: int | None = None
     verify_weights: bool = True
     break_even: bool = True
 
     def __post_init__(self) -> None:
-        bounds = {
-            "lease_s": limits.LEASE_S_MAX,
-            "fetch_deadline_s": limits.CALL_S_MAX,
-            "fetch_min_s": self.fetch_deadline_s,
-            "fetch_share": 1.0,
-            "store_deadline_s": limits.CALL_S_MAX,
-            "lookup_budget_s": limits.CALL_S_MAX,
-        }
-        for name, high in bounds.items():
-            value = getattr(self, name)
-            if value is not None and not 0 < value <= high:
-                raise InvalidArgumentError(
-                    f"{name} is {value!r}", field=f"settings.{name}", limit=f"above 0 to {high:g}"
-                )
+        check_fields(self, "settings.")
+        if self.fetch_min_s is not None:
+            require_order(self, "settings.fetch_min_s", "fetch_deadline_s")

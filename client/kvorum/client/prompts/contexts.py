@@ -15,8 +15,13 @@ import msgspec
 from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
 from kvorum.client.prompts.records import short_name
 from kvorum.client.prompts.similarity import Ids, SimilarRun, TfIdfIndex, terms_of
-from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
+from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.settings import (
+    NUMBER,
+    check_fields,
+    setting,
+)
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_duration
 
@@ -41,21 +46,15 @@ class ContextSettings:
         idle_s: seconds without a request for its prefix after which a context is released.
     """
 
-    requests: int = 10
-    jaccard: float = 0.85
-    cosine: float = 0.5
-    quota_tokens: int = 32_768
+    requests: int = setting(10, NUMBER, above=0, high=1 << 20)
+    jaccard: float = setting(0.85, NUMBER, above=0, high=1)
+    cosine: float = setting(0.5, NUMBER, above=0, high=1)
+    quota_tokens: int = setting(32_768, NUMBER, above=0, high=1 << 20)
     idle_s: float = 600.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "idle_s", check_duration(self.idle_s, "idle_s"))
-        ranges = {"requests": 1 << 20, "jaccard": 1, "cosine": 1, "quota_tokens": 1 << 20}
-        for name, high in ranges.items():
-            value = getattr(self, name)
-            if not isinstance(value, int | float) or not 0 < value <= high:
-                raise InvalidArgumentError(
-                    f"{name} is {shown(value)}", field=name, limit=f"above 0, at most {high}"
-                )
+        check_fields(self)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from kvorum import native
 from kvorum.client import environment
@@ -18,26 +18,34 @@ from kvorum.client.policy import NamespacePolicy
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
-from kvorum.core.errors import (
-    InvalidArgumentError,
-    KvorumError,
-    shown,
-)
+from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.parsing.values import (
     parse_addresses,
-    parse_boolean,
-    parse_duration,
     parse_host,
-    parse_size,
+)
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    KEYWORD,
+    SIZE,
+    Kind,
+    check_fields,
+    dotted_fields,
+    load,
+    setting,
+    unknown_setting,
 )
 from kvorum.core.validation import check_name
 
 _LOG: Final = logging.getLogger(__name__)
 
 _ALIASES: Final = {"endpoint": "endpoints", "placement": "locality", "ttl": "ttl_s"}
-_MEMORY_BYTES_MIN: Final = 1 << 20
-_RANGES: Final = {"metrics_port": (1, 65_535), "transfer_threads": (1, 64)}
+# Only an option's text is checked here. The client checks the values when it uses them.
+_ADDRESSES: Final = Kind("addresses", object, parse_addresses)
+_HOST: Final = Kind("host", object, parse_host)
+_NAME: Final = Kind("name", object, check_name)
+_PATH: Final = Kind("path", object, lambda text, _: Path(text).expanduser())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,38 +79,30 @@ class ConnectorSettings:
         InvalidArgumentError: a value is out of range.
     """
 
-    endpoints: tuple[str, ...] | None = None
-    zone: str | None = None
-    namespace: str | None = None
-    locality: str = "auto"
+    endpoints: tuple[str, ...] | None = setting(None, _ADDRESSES)
+    zone: str | None = setting(None, _NAME)
+    namespace: str | None = setting(None, _NAME)
+    locality: str = setting("auto", KEYWORD)
     prefer_latency: bool = False
     replicas: int = 0
-    ttl_s: float = 0.0
-    token_file: Path | None = None
-    tls_ca: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    memory_bytes: int = 256 << 20
+    ttl_s: float = setting(0.0, DURATION)
+    token_file: Path | None = setting(None, _PATH)
+    tls_ca: Path | None = setting(None, _PATH)
+    tls_cert: Path | None = setting(None, _PATH)
+    tls_key: Path | None = setting(None, _PATH)
+    memory_bytes: int = setting(256 << 20, SIZE, 1 << 20)
     break_even: bool = True
-    metrics_port: int | None = None
-    metrics_host: str = "127.0.0.1"
-    transfer_threads: int = 3
-    transport: str = DEFAULT_SETTINGS.transport
-    one_sided_transport: str = DEFAULT_SETTINGS.one_sided_transport
+    metrics_port: int | None = setting(None, INTEGER, 1, 65_535)
+    metrics_host: str = setting("127.0.0.1", _HOST)
+    transfer_threads: int = setting(3, INTEGER, 1, 64)
+    transport: str = setting(DEFAULT_SETTINGS.transport, KEYWORD)
+    one_sided_transport: str = setting(DEFAULT_SETTINGS.one_sided_transport, KEYWORD)
     bulk_channels_per_node: int = DEFAULT_SETTINGS.bulk_channels_per_node
 
     def __post_init__(self) -> None:
-        if self.memory_bytes < _MEMORY_BYTES_MIN:
-            raise InvalidArgumentError(
-                f"memory_bytes is {self.memory_bytes}", field="memory_bytes", limit="at least 1MiB"
-            )
-        for name, (low, high) in _RANGES.items():
-            if (value := getattr(self, name)) is not None and not low <= value <= high:
-                raise InvalidArgumentError(
-                    f"{name} is {value}", field=name, limit=f"{low} to {high}"
-                )
         self._client_settings()
         self._policy()
+        check_fields(self)
 
     def _policy(self) -> NamespacePolicy:
         return NamespacePolicy(
@@ -123,23 +123,21 @@ class ConnectorSettings:
     def parse(cls, options: Mapping[str, object] | None, *, others: Sequence[str] = ()) -> Self:
         """Build settings from an engine's JSON or YAML options. Null or "" selects the default.
 
-        The error for an unknown option also lists `others`, the connector's own options.
+        The error for an unknown option may suggest one of `others`, the connector's own options.
 
         Raises:
             InvalidArgumentError: an option is unknown or invalid.
         """
-        values: dict[str, Any] = {}
+        known = dotted_fields(cls)
+        given = {}
         for key, value in (options or {}).items():
             name = _ALIASES.get(key, str(key).replace("-", "_"))
-            if name not in _PARSERS:
-                raise InvalidArgumentError(
-                    f"unknown Kvorum option {shown(key)}",
-                    field="options",
-                    limit="one of " + ", ".join([*_PARSERS, *others]),
-                )
+            if name not in known:
+                what = f"Kvorum option {shown(key)}"
+                raise unknown_setting(name, [*known, *others], what, "options")
             if text := _text(value):
-                values[name] = _PARSERS[name](text, name)
-        return cls(**values)
+                given[name] = text
+        return load(cls, given)
 
     def open_client(
         self, fingerprint: Fingerprint, part: int = 0, writer: str | None = None
@@ -264,40 +262,3 @@ def _text(value: object) -> str:
     if isinstance(value, list | tuple):
         return ",".join(map(str, value))
     return "" if value is None else str(value).strip()
-
-
-def _parse_path(text: str, _field: str) -> Path:
-    return Path(text).expanduser()
-
-
-def _parse_integer(text: str, field: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise InvalidArgumentError(f"{field} is {shown(text)}", field=field, limit="a whole number")
-    return int(text)
-
-
-def _parse_choice(text: str, _field: str) -> str:
-    return text.lower()
-
-
-_PARSERS: Final[Mapping[str, Callable[[str, str], object]]] = {
-    "endpoints": parse_addresses,
-    "zone": check_name,
-    "namespace": check_name,
-    "locality": _parse_choice,
-    "prefer_latency": parse_boolean,
-    "replicas": _parse_integer,
-    "ttl_s": parse_duration,
-    "token_file": _parse_path,
-    "tls_ca": _parse_path,
-    "tls_cert": _parse_path,
-    "tls_key": _parse_path,
-    "memory_bytes": parse_size,
-    "break_even": parse_boolean,
-    "metrics_port": _parse_integer,
-    "metrics_host": parse_host,
-    "transfer_threads": _parse_integer,
-    "transport": _parse_choice,
-    "one_sided_transport": _parse_choice,
-    "bulk_channels_per_node": _parse_integer,
-}
