@@ -1,18 +1,9 @@
-"""Argument and settings checks shared by the consensus backends."""
+"""Argument checks shared by the consensus backends."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, TooLargeError
 from kvorum.core.parsing.values import is_loopback_host
-
-
-def check_settings(rules: Iterable[tuple[str, bool, str]]) -> None:
-    """Raise `InvalidArgumentError` for the first (setting, is valid, limit) rule that fails."""
-    for name, is_valid, limit in rules:
-        if not is_valid:
-            raise InvalidArgumentError(f"invalid {name}", field=f"consensus.{name}", limit=limit)
 
 
 def check_deadline(deadline_s: float) -> None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.consensus.validation import check_settings
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    SIZE,
+    check_fields,
+    require,
+    setting,
+)
 
 FORMAT_VERSION: Final = 2
 """Version of the wire and disk formats."""
@@ -60,20 +67,20 @@ class EmbeddedSettings:
     election_min_s: float = 0.5
     election_max_s: float = 1.0
     quorum_silence_s: float = 0.75
-    tick_s: float = 0.03
-    command_bytes_max: int = 256 << 10
-    proposals_max: int = 4_096
+    tick_s: float = setting(0.03, DURATION, above=0)
+    command_bytes_max: int = setting(256 << 10, SIZE, above=0, high=COMMAND_BYTES_LIMIT)
+    proposals_max: int = setting(4_096, INTEGER, 1)
     proposals_bytes_max: int = 64 << 20
-    reads_max: int = 16_384
-    inflight_max: int = 8
-    segment_bytes: int = 16 << 20
-    snapshot_entries: int = 50_000
+    reads_max: int = setting(16_384, INTEGER, 1)
+    inflight_max: int = setting(8, INTEGER, 1)
+    segment_bytes: int = setting(16 << 20, SIZE, above=0)
+    snapshot_entries: int = setting(50_000, INTEGER, 2)
     snapshot_log_bytes: int = 64 << 20
-    keep_entries: int = 5_000
-    keep_bytes: int = 8 << 20
+    keep_entries: int = setting(5_000, INTEGER, 0)
+    keep_bytes: int = setting(8 << 20, SIZE, 0)
     log_bytes_max: int = 1 << 30
-    snapshot_bytes_max: int = 8 << 30
-    disk_reserve_bytes: int = 64 << 20
+    snapshot_bytes_max: int = setting(8 << 30, SIZE, above=0)
+    disk_reserve_bytes: int = setting(64 << 20, SIZE, 0)
     ballast_bytes: int = 0
 
     @property
@@ -101,53 +108,29 @@ class EmbeddedSettings:
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        check_settings(self._rules())
+        for name in ("cluster", "group"):
+            require(self, f"consensus.{name}", _is_name(getattr(self, name)), _NAME_LIMIT)
+        require(self, "consensus.voters", all(map(_is_name, self.voters)), _NAME_LIMIT)
+        are_distinct = 0 < len(set(self.voters)) == len(self.voters) <= VOTERS_MAX
+        require(self, "consensus.voters", are_distinct, f"1 to {VOTERS_MAX} distinct names")
+        require(self, "consensus.node", self.node in self.voters, "one of voters")
+        check_fields(self, "consensus.")
+        has_room = self.proposals_bytes_max >= self.command_bytes_max
+        require(self, "consensus.proposals_bytes_max", has_room, "at least command_bytes_max")
+        fits = self.segment_bytes <= self.snapshot_log_bytes < self.log_bytes_max
+        limit = "at least segment_bytes, below log_bytes_max"
+        require(self, "consensus.snapshot_log_bytes", fits, limit)
+        self._check_timers()
 
-    def _rules(self) -> tuple[tuple[str, bool, str], ...]:
-        return (
-            ("cluster", _is_name(self.cluster), _NAME_LIMIT),
-            ("group", _is_name(self.group), _NAME_LIMIT),
-            ("voters", all(map(_is_name, self.voters)), _NAME_LIMIT),
-            ("voters", len(set(self.voters)) == len(self.voters), "distinct names"),
-            ("voters", 1 <= len(self.voters) <= VOTERS_MAX, f"1 to {VOTERS_MAX}"),
-            ("node", self.node in self.voters, "one of voters"),
-            ("tick_s", 0 < self.tick_s <= self.heartbeat_s / 2, "above 0, at most heartbeat_s / 2"),
-            (
-                "heartbeat_s",
-                0 < self.heartbeat_s * 3 < self.election_min_s,
-                "above 0, below election_min_s / 3",
-            ),
-            ("election_max_s", self.election_min_s < self.election_max_s, "above election_min_s"),
-            (
-                "quorum_silence_s",
-                self.election_min_s <= self.quorum_silence_s <= self.election_max_s,
-                "from election_min_s to election_max_s",
-            ),
-            (
-                "command_bytes_max",
-                0 < self.command_bytes_max <= COMMAND_BYTES_LIMIT,
-                f"1 to {COMMAND_BYTES_LIMIT} bytes",
-            ),
-            ("proposals_max", self.proposals_max > 0, "above 0"),
-            (
-                "proposals_bytes_max",
-                self.proposals_bytes_max >= self.command_bytes_max,
-                "at least command_bytes_max",
-            ),
-            ("reads_max", self.reads_max > 0, "above 0"),
-            ("inflight_max", self.inflight_max > 0, "above 0"),
-            ("segment_bytes", self.segment_bytes > 0, "above 0"),
-            ("snapshot_entries", self.snapshot_entries > 1, "above 1"),
-            (
-                "snapshot_log_bytes",
-                self.segment_bytes <= self.snapshot_log_bytes < self.log_bytes_max,
-                "at least segment_bytes, below log_bytes_max",
-            ),
-            ("keep_entries", self.keep_entries >= 0, "0 or more"),
-            ("keep_bytes", self.keep_bytes >= 0, "0 or more"),
-            ("snapshot_bytes_max", self.snapshot_bytes_max > 0, "above 0"),
-            ("disk_reserve_bytes", self.disk_reserve_bytes >= 0, "0 or more"),
-        )
+    def _check_timers(self) -> None:
+        is_fine = self.tick_s <= self.heartbeat_s / 2
+        require(self, "consensus.tick_s", is_fine, "at most heartbeat_s / 2")
+        is_frequent = self.heartbeat_s * 3 < self.election_min_s
+        require(self, "consensus.heartbeat_s", is_frequent, "below election_min_s / 3")
+        is_range = self.election_min_s < self.election_max_s
+        require(self, "consensus.election_max_s", is_range, "above election_min_s")
+        is_within = self.election_min_s <= self.quorum_silence_s <= self.election_max_s
+        require(self, "consensus.quorum_silence_s", is_within, "election_min_s to election_max_s")
 
 
 _NAME_LIMIT: Final = "1 to 128 characters"

@@ -6,9 +6,17 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.consensus.validation import check_settings, is_loopback
+from kvorum.consensus.validation import is_loopback
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    SIZE,
+    check_fields,
+    require,
+    setting,
+)
 from kvorum.system.tls_files import TlsFiles
 
 FORMAT_VERSION: Final = 1
@@ -82,18 +90,18 @@ class EtcdSettings:
     tls: EtcdTls | TlsFiles | None = None
     username: str = ""
     password: str = field(default="", repr=False)
-    lease_s: int = 3
-    call_s: float = 2.0
-    silence_s: float = 3.0
+    lease_s: int = setting(3, DURATION, _LEASE_MIN_S, 60)
+    call_s: float = setting(2.0, DURATION, above=0, high=10)
+    silence_s: float = setting(3.0, DURATION, above=0, high=60)
     backoff_min_s: float = 0.02
-    backoff_max_s: float = 1.0
-    command_bytes_max: int = 256 << 10
-    proposals_max: int = 4_096
+    backoff_max_s: float = setting(1.0, DURATION, high=10)
+    command_bytes_max: int = setting(256 << 10, SIZE, above=0, high=COMMAND_BYTES_LIMIT)
+    proposals_max: int = setting(4_096, INTEGER, 1)
     proposals_bytes_max: int = 64 << 20
-    reads_max: int = 16_384
-    snapshot_entries: int = 10_000
-    keep_entries: int = 1_000
-    snapshot_bytes_max: int = 256 << 20
+    reads_max: int = setting(16_384, INTEGER, 1)
+    snapshot_entries: int = setting(10_000, INTEGER, 2)
+    keep_entries: int = setting(1_000, INTEGER, 0)
+    snapshot_bytes_max: int = setting(256 << 20, SIZE, above=0)
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -106,71 +114,38 @@ class EtcdSettings:
         Raises:
             InvalidArgumentError: a setting is invalid; the error names it and its limit.
         """
-        check_settings((*self._group_rules(), *self._etcd_rules(), *self._bounds()))
+        for name in ("cluster", "group"):
+            require(self, f"consensus.{name}", _is_name(getattr(self, name)), _NAME_LIMIT)
+        require(self, "consensus.voters", all(map(_is_name, self.voters)), _NAME_LIMIT)
+        are_distinct = 0 < len(set(self.voters)) == len(self.voters) <= VOTERS_MAX
+        require(self, "consensus.voters", are_distinct, f"1 to {VOTERS_MAX} distinct names")
+        require(self, "consensus.node", self.node in self.voters, "one of voters")
+        check_fields(self, "consensus.")
+        has_room = self.proposals_bytes_max >= self.command_bytes_max
+        require(self, "consensus.proposals_bytes_max", has_room, "at least command_bytes_max")
+        is_range = 0 < self.backoff_min_s <= self.backoff_max_s
+        require(self, "consensus.backoff_max_s", is_range, "at least backoff_min_s, itself above 0")
+        self._check_connection()
 
-    def _group_rules(self) -> tuple[tuple[str, bool, str], ...]:
-        return (
-            ("cluster", _is_name(self.cluster), _NAME_LIMIT),
-            ("group", _is_name(self.group), _NAME_LIMIT),
-            ("voters", all(map(_is_name, self.voters)), _NAME_LIMIT),
-            ("voters", len(set(self.voters)) == len(self.voters), "distinct names"),
-            ("voters", 0 < len(self.voters) <= VOTERS_MAX, f"1 to {VOTERS_MAX}"),
-            ("node", self.node in self.voters, "one of voters"),
-        )
-
-    def _etcd_rules(self) -> tuple[tuple[str, bool, str], ...]:
-        return (
-            ("endpoints", 0 < len(self.endpoints) <= ENDPOINTS_MAX, f"1 to {ENDPOINTS_MAX}"),
-            ("endpoints", all(map(_is_address, self.endpoints)), "host:port"),
-            (
-                "endpoints",
-                self.tls is not None or all(map(is_loopback, self.endpoints)),
-                "loopback addresses, or TLS",
-            ),
-            ("prefix", all(map(_is_name, self.prefix.split("/"))), f"names ({_NAME_LIMIT}) and /"),
-            (
-                "tls.key",
-                not isinstance(self.tls, EtcdTls) or bool(self.tls.key) == bool(self.tls.chain),
-                "a key and a chain, or neither",
-            ),
-            ("password", bool(self.username) == bool(self.password), "with a username, or neither"),
-            ("lease_s", _LEASE_MIN_S <= self.lease_s <= 60, f"{_LEASE_MIN_S} to 60 s"),
-            ("call_s", 0 < self.call_s <= 10, "above 0, up to 10 s"),
-            ("silence_s", 0 < self.silence_s <= 60, "above 0, up to 60 s"),
-            (
-                "backoff_max_s",
-                0 < self.backoff_min_s <= self.backoff_max_s <= 10,
-                "backoff_min_s to 10 s",
-            ),
-        )
-
-    def _bounds(self) -> tuple[tuple[str, bool, str], ...]:
-        return (
-            (
-                "command_bytes_max",
-                0 < self.command_bytes_max <= COMMAND_BYTES_LIMIT,
-                f"1 to {COMMAND_BYTES_LIMIT} bytes",
-            ),
-            ("proposals_max", self.proposals_max > 0, "above 0"),
-            (
-                "proposals_bytes_max",
-                self.proposals_bytes_max >= self.command_bytes_max,
-                "at least command_bytes_max",
-            ),
-            ("reads_max", self.reads_max > 0, "above 0"),
-            ("snapshot_entries", self.snapshot_entries > 1, "above 1"),
-            ("keep_entries", self.keep_entries >= 0, "0 or more"),
-            ("snapshot_bytes_max", self.snapshot_bytes_max > 0, "above 0"),
-        )
+    def _check_connection(self) -> None:
+        has_endpoints = 0 < len(self.endpoints) <= ENDPOINTS_MAX
+        require(self, "consensus.endpoints", has_endpoints, f"1 to {ENDPOINTS_MAX}")
+        for endpoint in self.endpoints:
+            split_address(endpoint, "consensus.endpoints")
+        is_private = self.tls is not None or all(map(is_loopback, self.endpoints))
+        require(self, "consensus.endpoints", is_private, "loopback addresses, or TLS")
+        is_path = all(map(_is_name, self.prefix.split("/")))
+        require(self, "consensus.prefix", is_path, f"names ({_NAME_LIMIT}) and /")
+        # Not `require`, whose error would show these secrets.
+        if isinstance(self.tls, EtcdTls) and bool(self.tls.key) != bool(self.tls.chain):
+            raise InvalidArgumentError(
+                "invalid tls.key", field="consensus.tls.key", limit="a key and a chain, or neither"
+            )
+        if bool(self.username) != bool(self.password):
+            raise InvalidArgumentError(
+                "invalid password", field="consensus.password", limit="with a username, or neither"
+            )
 
 
 def _is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
-
-
-def _is_address(endpoint: str) -> bool:
-    try:
-        split_address(endpoint)
-    except InvalidArgumentError:
-        return False
-    return True

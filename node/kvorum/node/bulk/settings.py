@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    check_fields,
+    require,
+    setting,
+)
 
 _MIB: Final = 1 << 20
 
@@ -47,7 +53,7 @@ class BulkSettings:
     """
 
     host: str = "127.0.0.1"
-    port: int = 0
+    port: int = setting(0, INTEGER, 0)
     unix: bool = True
     unix_dir: str = ""
     fallback_dir: str = ""
@@ -59,18 +65,18 @@ class BulkSettings:
     tenants: tuple[str, ...] = ()
     share_arena_across_tenants: bool = False
     one_sided_transport: str = ""
-    connections_max: int = 1_024
-    requests_max: int = 32
-    handles_max: int = 64
-    granted_bytes_max: int = 8_192 * _MIB
-    staging_bytes_max: int = 64 * _MIB
-    board_slots: int = 4_096
-    part_bytes_max: int = limits.PART_BYTES_MAX
-    call_s_max: float = limits.CALL_S_MAX
-    stall_s: float = 10.0
-    auth_s: float = 5.0
-    poll_s: float = SPAN_S_DEFAULT
-    io_threads: int = 16
+    connections_max: int = setting(1_024, INTEGER, 1)
+    requests_max: int = setting(32, INTEGER, 1)
+    handles_max: int = setting(64, INTEGER, 1)
+    granted_bytes_max: int = setting(8_192 * _MIB, INTEGER, 1)
+    staging_bytes_max: int = setting(64 * _MIB, INTEGER, 0)
+    board_slots: int = setting(4_096, INTEGER, 1)
+    part_bytes_max: int = setting(limits.PART_BYTES_MAX, INTEGER, 1, limits.PART_BYTES_MAX)
+    call_s_max: float = setting(limits.CALL_S_MAX, DURATION, above=0, high=limits.CALL_S_MAX)
+    stall_s: float = setting(10.0, DURATION, above=0, high=limits.CALL_S_MAX)
+    auth_s: float = setting(5.0, DURATION, above=0, high=limits.CALL_S_MAX)
+    poll_s: float = setting(SPAN_S_DEFAULT, DURATION, 0, SPAN_S_MAX)
+    io_threads: int = setting(16, INTEGER, 0)
 
     def __post_init__(self) -> None:
         self.validate()
@@ -87,25 +93,8 @@ class BulkSettings:
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting."""
-        for field in fields(self):
-            value = getattr(self, field.name)
-            low = 0 if field.name in ("port", "staging_bytes_max", "io_threads") else 1
-            if field.type == "int" and (type(value) is not int or value < low):
-                raise _invalid(field.name, value, f"an integer of at least {low}")
-            if field.name == "poll_s":
-                if not 0 <= value <= SPAN_S_MAX:
-                    raise _invalid(field.name, value, f"0 to {SPAN_S_MAX:g} s")
-            elif field.type == "float" and not 0 < value <= limits.CALL_S_MAX:
-                raise _invalid(field.name, value, f"more than 0, at most {limits.CALL_S_MAX:g} s")
-        if self.part_bytes_max > limits.PART_BYTES_MAX:
-            raise _invalid(
-                "part_bytes_max", self.part_bytes_max, f"at most {limits.PART_BYTES_MAX} bytes"
-            )
-        given = [bool(path) for path in (self.tls_cert, self.tls_key, self.tls_ca)]
-        if any(given) and not all(given):
-            name = ("tls_cert", "tls_key", "tls_ca")[given.index(False)]
-            raise _invalid(name, "", "all of tls_cert, tls_key and tls_ca, or none")
-
-
-def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"invalid {name}: {value!r}", field=f"bulk.{name}", limit=limit)
+        check_fields(self, "bulk.")
+        if self.tls_cert or self.tls_key or self.tls_ca:
+            limit = "all of tls_cert, tls_key and tls_ca, or none"
+            for name in ("tls_cert", "tls_key", "tls_ca"):
+                require(self, f"bulk.{name}", getattr(self, name), limit)

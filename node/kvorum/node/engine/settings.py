@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import tuning
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.settings import (
+    INTEGER,
+    check_fields,
+    choice,
+    require,
+    require_order,
+    setting,
+)
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 
 PAGE_BYTES: Final = 4096
@@ -50,20 +57,20 @@ class EngineSettings:
     """
 
     capacity_bytes: int
-    read_buffer_bytes: int = 0
-    eviction: str = DEFAULT_EVICTION
-    staged_bytes_max: int = 0
-    staged_ttl_ms: int = 30_000
-    pinned_bytes_max: int = 0
-    unpins_max: int = 32_768
-    index_bytes_max: int = 0
-    open_reads_max: int = 131_072
-    history_blocks_max: int = 65_536
-    tombstones_max: int = 65_536
-    tombstone_ttl_ms: int = 86_400_000
-    clock_ahead_ms_max: int = AHEAD_MS_MAX
-    evictions_max: int = 8_192
-    tick_items_max: int = 1_024
+    read_buffer_bytes: int = setting(0, INTEGER, 0)
+    eviction: str = choice(DEFAULT_EVICTION, EVICTIONS)
+    staged_bytes_max: int = setting(0, INTEGER, 0)
+    staged_ttl_ms: int = setting(30_000, INTEGER, 1)
+    pinned_bytes_max: int = setting(0, INTEGER, 0)
+    unpins_max: int = setting(32_768, INTEGER, 0)
+    index_bytes_max: int = setting(0, INTEGER, 0)
+    open_reads_max: int = setting(131_072, INTEGER, 1)
+    history_blocks_max: int = setting(65_536, INTEGER, 0)
+    tombstones_max: int = setting(65_536, INTEGER, 0)
+    tombstone_ttl_ms: int = setting(86_400_000, INTEGER, 0)
+    clock_ahead_ms_max: int = setting(AHEAD_MS_MAX, INTEGER, 0)
+    evictions_max: int = setting(8_192, INTEGER, 1)
+    tick_items_max: int = setting(1_024, INTEGER, 1)
 
     def __post_init__(self) -> None:
         self.validate()
@@ -75,30 +82,16 @@ class EngineSettings:
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""
-        for field in fields(self):
-            value = getattr(self, field.name)
-            if field.type == "int" and (type(value) is not int or value < 0):
-                raise _invalid(field.name, value, "a non-negative integer")
-        if self.capacity_bytes == 0 or self.capacity_bytes % PAGE_BYTES:
-            raise _invalid(
-                "capacity_bytes", self.capacity_bytes, f"a positive multiple of {PAGE_BYTES}"
-            )
-        if self.eviction not in EVICTIONS:
-            raise _invalid("eviction", self.eviction, "one of " + ", ".join(sorted(EVICTIONS)))
-        for name in ("staged_bytes_max", "pinned_bytes_max"):
-            if getattr(self, name) > self.capacity_bytes:
-                raise _invalid(name, getattr(self, name), "capacity_bytes")
-        for name in ("staged_ttl_ms", "open_reads_max", "evictions_max", "tick_items_max"):
-            if getattr(self, name) == 0:
-                raise _invalid(name, 0, "a positive integer")
+        capacity = self.capacity_bytes
+        is_pages = type(capacity) is int and capacity > 0 and capacity % PAGE_BYTES == 0
+        require(self, "engine.capacity_bytes", is_pages, f"a positive multiple of {PAGE_BYTES}")
+        check_fields(self, "engine.")
+        require_order(self, "engine.staged_bytes_max", "capacity_bytes")
+        require_order(self, "engine.pinned_bytes_max", "capacity_bytes")
 
     def _derive(self, name: str, value: int) -> None:
         if getattr(self, name) == 0:
             object.__setattr__(self, name, value)
-
-
-def _invalid(name: str, value: object, limit: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"invalid {name}: {value!r}", field=f"engine.{name}", limit=limit)
 
 
 def default_index_bytes(capacity_bytes: int) -> int:

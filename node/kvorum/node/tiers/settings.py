@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    NUMBER,
+    SIZE,
+    SIZE_PER_S,
+    check_fields,
+    require,
+    setting,
+)
 
 _MIB: Final = 1 << 20
 GRANULE_BYTES: Final = 4_096
@@ -38,15 +47,15 @@ class SegmentSettings:
 
     directory: Path
     bytes_max: int
-    segment_bytes: int = 0
-    index_bytes_max: int = 8 * _MIB
-    batch_bytes_max: int = 32 * _MIB
-    batch_records_max: int = 256
-    batch_delay_s: float = 0.002
-    queue_bytes_max: int = 128 * _MIB
-    threads: int = 12
-    compact_below: float = 0.5
-    compact_bytes_s: int = 64 * _MIB
+    segment_bytes: int = setting(0, SIZE, 0)
+    index_bytes_max: int = setting(8 * _MIB, SIZE, 0)
+    batch_bytes_max: int = setting(32 * _MIB, SIZE, above=0)
+    batch_records_max: int = setting(256, INTEGER, 1)
+    batch_delay_s: float = setting(0.002, DURATION, 0)
+    queue_bytes_max: int = setting(128 * _MIB, SIZE, above=0)
+    threads: int = setting(12, INTEGER, 1)
+    compact_below: float = setting(0.5, NUMBER, 0, 0.9)
+    compact_bytes_s: int = setting(64 * _MIB, SIZE_PER_S, 0)
     is_direct: bool = True
 
     def __post_init__(self) -> None:
@@ -60,20 +69,13 @@ class SegmentSettings:
 
     def validate(self) -> None:
         """Raise `InvalidArgumentError` naming the first invalid setting and its limit."""
-        for field in fields(self):
-            value = getattr(self, field.name)
-            if field.type in ("int", "float") and (isinstance(value, bool) or not value >= 0):
-                raise invalid_setting(field.name, value, "a non-negative number")
-        for name in ("batch_bytes_max", "batch_records_max", "queue_bytes_max", "threads"):
-            if not getattr(self, name):
-                raise invalid_setting(name, 0, "a positive integer")
-        if self.segment_bytes < 16 * GRANULE_BYTES or self.segment_bytes % GRANULE_BYTES:
-            limit = f"a multiple of {GRANULE_BYTES}, at least {16 * GRANULE_BYTES}"
-            raise invalid_setting("segment_bytes", self.segment_bytes, limit)
-        if self.bytes_max < SEGMENTS_MIN * self.segment_bytes:
-            raise invalid_setting("bytes_max", self.bytes_max, f"at least {SEGMENTS_MIN} segments")
-        if self.compact_below > 0.9:
-            raise invalid_setting("compact_below", self.compact_below, "at most 0.9")
+        check_fields(self, "tiers.")
+        smallest = 16 * GRANULE_BYTES
+        is_aligned = self.segment_bytes >= smallest and self.segment_bytes % GRANULE_BYTES == 0
+        limit = f"a multiple of {GRANULE_BYTES}, at least {smallest}"
+        require(self, "tiers.segment_bytes", is_aligned, limit)
+        has_room = self.bytes_max >= SEGMENTS_MIN * self.segment_bytes
+        require(self, "tiers.bytes_max", has_room, f"at least {SEGMENTS_MIN} segments")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,26 +95,18 @@ class TieringSettings:
         drain_s: time spent demoting the blocks that the node's drain has left.
     """
 
-    demote_bytes_max: int = 64 * _MIB
+    demote_bytes_max: int = setting(64 * _MIB, SIZE, 1)
     daily_bytes_max: int = 0
-    period_s: float = 0.02
-    reads_max: int = 8
-    read_bytes_max: int = 48 * _MIB
-    promote_s_max: float = 10.0
-    settle_s_max: float = 2.0
-    restore_after_s: float = 0.0
-    drain_s: float = 3.0
+    period_s: float = setting(0.02, DURATION, above=0, high=60)
+    reads_max: int = setting(8, INTEGER, 1)
+    read_bytes_max: int = setting(48 * _MIB, SIZE, 1)
+    promote_s_max: float = setting(10.0, DURATION, above=0, high=60)
+    settle_s_max: float = setting(2.0, DURATION, above=0, high=60)
+    restore_after_s: float = setting(0.0, DURATION, 0, 120)
+    drain_s: float = setting(3.0, DURATION, 0, 120)
 
     def __post_init__(self) -> None:
-        for name in ("drain_s", "restore_after_s"):
-            if not 0.0 <= getattr(self, name) <= 120.0:
-                raise invalid_setting(name, getattr(self, name), "0 to 120")
-        for name in ("demote_bytes_max", "reads_max", "read_bytes_max"):
-            if getattr(self, name) < 1:
-                raise invalid_setting(name, getattr(self, name), "a positive integer")
-        for name in ("period_s", "promote_s_max", "settle_s_max"):
-            if not 0.0 < getattr(self, name) <= 60.0:
-                raise invalid_setting(name, getattr(self, name), "above 0, to 60")
+        check_fields(self, "tiers.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,25 +126,16 @@ class RemoteSettings:
         breaker_s: how long the breaker stays open before a trial call.
     """
 
-    call_s_max: float = 5.0
-    attempts_max: int = 3
-    backoff_s: float = 0.05
-    queue_bytes_max: int = 256 * _MIB
-    deletes_max: int = 65_536
-    recalls_max: int = 1_024
-    batch_items_max: int = 16
-    calls_max: int = 8
-    breaker_failures: int = 3
-    breaker_s: float = 5.0
+    call_s_max: float = setting(5.0, DURATION, above=0)
+    attempts_max: int = setting(3, INTEGER, 1)
+    backoff_s: float = setting(0.05, DURATION, above=0)
+    queue_bytes_max: int = setting(256 * _MIB, SIZE, above=0)
+    deletes_max: int = setting(65_536, INTEGER, 1)
+    recalls_max: int = setting(1_024, INTEGER, 1)
+    batch_items_max: int = setting(16, INTEGER, 1)
+    calls_max: int = setting(8, INTEGER, 1)
+    breaker_failures: int = setting(3, INTEGER, 1)
+    breaker_s: float = setting(5.0, DURATION, above=0)
 
     def __post_init__(self) -> None:
-        for field in fields(self):
-            if not getattr(self, field.name) > 0:
-                raise invalid_setting(field.name, getattr(self, field.name), "above 0")
-
-
-def invalid_setting(name: str, value: object, limit: str) -> InvalidArgumentError:
-    """Return the error for a tier setting that is out of range."""
-    return InvalidArgumentError(
-        f"invalid {name}: {shown(value)}", field=f"tiers.{name}", limit=limit
-    )
+        check_fields(self, "tiers.")

@@ -22,6 +22,15 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    NUMBER,
+    SIZE,
+    check_fields,
+    require,
+    setting,
+)
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortRecode,
@@ -33,7 +42,6 @@ from kvorum.node.engine.events import (
     Recodable,
     StageRecode,
 )
-from kvorum.node.tiers.settings import invalid_setting
 
 if TYPE_CHECKING:
     from kvorum.core.codecs import FrameShape
@@ -66,32 +74,20 @@ class WarmSettings:
 
     start_above: float = 0.90
     stop_below: float = 0.75
-    compact_above: float = 0.50
-    compact_idle_s: float = 10.0
-    gain_min: float = 0.10
-    sample_bytes: int = 16 * _MIB
-    retry_s: float = 600.0
-    round_bytes_max: int = 4 * _MIB
-    round_blocks_max: int = 64
-    period_s: float = 0.5
-    rest: float = 1.0
+    compact_above: float = setting(0.50, NUMBER, 0, below=1)
+    compact_idle_s: float = setting(10.0, DURATION, above=0, high=86_400)
+    gain_min: float = setting(0.10, NUMBER, 0, below=1)
+    sample_bytes: int = setting(16 * _MIB, SIZE, 1)
+    retry_s: float = setting(600.0, DURATION, above=0, high=86_400)
+    round_bytes_max: int = setting(4 * _MIB, SIZE, 1)
+    round_blocks_max: int = setting(64, INTEGER, 1)
+    period_s: float = setting(0.5, DURATION, above=0, high=86_400)
+    rest: float = setting(1.0, NUMBER, 0, 100)
 
     def __post_init__(self) -> None:
-        if not 0.0 <= self.stop_below <= self.start_above <= 1.0:
-            raise invalid_setting(
-                "stop_below", self.stop_below, "0 to start_above, which is 1 at most"
-            )
-        for name in ("gain_min", "compact_above"):
-            if not 0.0 <= getattr(self, name) < 1.0:
-                raise invalid_setting(name, getattr(self, name), "0 to below 1")
-        for name in ("sample_bytes", "round_bytes_max", "round_blocks_max"):
-            if getattr(self, name) < 1:
-                raise invalid_setting(name, getattr(self, name), "a positive integer")
-        for name in ("period_s", "retry_s", "compact_idle_s"):
-            if not 0.0 < getattr(self, name) <= 86_400.0:
-                raise invalid_setting(name, getattr(self, name), "above 0, at most 86400")
-        if not 0.0 <= self.rest <= 100.0:
-            raise invalid_setting("rest", self.rest, "0 to 100")
+        check_fields(self, "tiers.")
+        is_ordered = 0 <= self.stop_below <= self.start_above <= 1
+        require(self, "tiers.stop_below", is_ordered, "0 to start_above, which is 1 at most")
 
 
 class MemoryPressure:
