@@ -31,7 +31,8 @@ from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
 from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.settings import GeneratorSettings
-from kvorum.node.config import SIZES, NodeConfig
+from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
+from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
@@ -98,15 +99,16 @@ def format_value(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else f"`{value!r}`"
 
 
-def format_default(name: str, value: object) -> str:
+def format_default(field: dataclasses.Field[Any], value: object) -> str:
     """Format a setting's default as a user would write it."""
     if value == "":
         return "none"
-    if type(value) is int and (name in SIZES or "_bytes" in name):
+    kind = declaration(field).kind
+    if type(value) is int and (kind in (SIZE, SIZE_PER_S) or "_bytes" in field.name):
         for shift, unit in ((30, "GiB"), (20, "MiB"), (10, "KiB")):
             if value and not value % (1 << shift):
                 return f"{value >> shift}{unit}"
-    if isinstance(value, int | float) and name.endswith(("_s", "_s_max")) and "per_s" not in name:
+    if isinstance(value, int | float) and kind is DURATION:
         for seconds, unit in ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"), (0.001, "ms")):
             if value and (unit == "ms" or not value % seconds):
                 return f"{value / seconds:g}{unit}"
@@ -124,7 +126,7 @@ def settings(cls: type, common: str = "") -> str:
         default = field.default
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
-        shown = "" if dataclasses.is_dataclass(default) else format_default(field.name, default)
+        shown = "" if dataclasses.is_dataclass(default) else format_default(field, default)
         rows[field.name] = (f"`{field.name}`", shown, described[field.name])
     if not common:
         return table(header, rows.values())
@@ -319,6 +321,9 @@ def stub(module: str, node: ast.stmt, doc: str) -> str:
     quoted = f'"""{doc}\n"""' if "\n" in doc else doc and f'"""{doc}"""'
     if isinstance(node, ast.Assign | ast.AnnAssign):
         text = ast.unparse(node)
+        match node.value:
+            case ast.Call(func=ast.Name("setting" | "choice"), args=[default, *_]):
+                text = f"{text.split(' = ')[0]} = {ast.unparse(default)}"
         return f"{text if len(text) <= _WIDTH else text.split(' = ')[0]}\n{quoted}".strip()
     lines = [f"@{ast.unparse(decorator)}" for decorator in node.decorator_list]
     body = [quoted] if doc else []

@@ -14,17 +14,16 @@ import json
 import math
 import re
 import tomllib
-from collections.abc import Callable, Mapping
-from dataclasses import Field, fields
+from collections.abc import Mapping
+from dataclasses import Field
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.autoscaler import schedule
-from kvorum.autoscaler.settings import SECTIONS, AutoscalerSettings, load_settings
+from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.settings import declaration, dotted_fields
 from kvorum.node import config, memory_budget
-from kvorum.node.engine.settings import COLD_BYTES_PER_INDEX_BYTE, EVICTIONS, READ_BUFFER_BYTES_MAX
+from kvorum.node.engine.settings import COLD_BYTES_PER_INDEX_BYTE, READ_BUFFER_BYTES_MAX
 
 Schema = dict[str, Any]
 
@@ -49,14 +48,6 @@ SET_BY_CHART: Final = frozenset(
 )
 """Settings and sections that the values may not contain."""
 
-_CHOICES: Final = {
-    "consensus": config.BACKENDS,
-    "eviction": EVICTIONS,
-    "log_format": config.LOG_FORMATS,
-    "pipe_compression": config.COMPRESSIONS,
-    "schedule.night_policy": schedule.POLICIES,
-    "schedule.peak_policy": schedule.POLICIES,
-}
 _ORDERS: Final = {
     "node": [
         ("concurrent_gets_max", "at most", "concurrent_calls_max"),
@@ -80,93 +71,68 @@ _ORDERS: Final = {
         ("signals.timeout_s", "below", "signals.stale_s"),
     ],
 }
-_DEPENDENT_BOUNDS: Final = {
-    "forecast.backtest_s": {"min"},
-    "forecast.history_s": {"min", "max"},
-    "forecast.horizon_s": {"max"},
-    "interval_s": {"max"},
-    "wait_max_s": {"min"},
-}
-"""Bounds that move with other settings."""
 
 _NUMBER: Final = r"([0-9]+(\.[0-9]+)?|\.[0-9]+)"
 _TIME_UNIT: Final = "(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?)"
+_SIZE: Final = f"[0-9]+ ?[bB]?|{_NUMBER} ?[kKmMgGtTpP][iI]?[bB]?"
 _KINDS: Final[Mapping[str, tuple[str, str]]] = {
     "bool": ("boolean", "true|false|on|off|yes|no|1|0"),
     "int": ("integer", "[0-9]+"),
     "float": ("number", f"{_NUMBER}%?"),
     "duration": ("number", f"{_NUMBER}|({_NUMBER} ?{_TIME_UNIT} ?)+"),
     "rate": ("number", f"{_NUMBER} ?([kKMGTP]i?)?(B|bps|bits?)?(/s)?"),
-    "size": ("integer", f"[0-9]+ ?[bB]?|{_NUMBER} ?[kKmMgGtTpP][iI]?[bB]?"),
+    "price": ("number", _NUMBER),
+    "size": ("integer", _SIZE),
+    "size_per_s": ("integer", f"{_SIZE}|([0-9]+ ?|{_NUMBER} ?[kKMGTP]i?)B/s"),
     "time": ("string", "([01]?[0-9]|2[0-3]):[0-5][0-9]"),
     "str": ("string", ".*"),
 }
 """The JSON type of each kind of setting, and the pattern of its text."""
 
 
-def _kind(name: str, field: Field[Any]) -> str:
-    if name in config.SIZES:
-        return "size"
-    if name in {"schedule.peak_start", "schedule.peak_end"}:
-        return "time"
-    if name.endswith("bytes_per_s"):
-        return "rate"
-    return "duration" if name.endswith(("_s", "_s_max")) else str(field.type)
+def _chart_fields(cls: type) -> dict[str, Field[Any]]:
+    """Return the settings that the values may contain, by dotted name."""
+    found = dotted_fields(cls)
+    return {name: found[name] for name in found if name.partition(".")[0] not in SET_BY_CHART}
 
 
-def _bounds(name: str, load: Callable[[dict[str, object]], object]) -> dict[str, float]:
-    """Return a setting's range, as its own error for a negative value states it."""
-    try:
-        load({name: -1})
-    except InvalidArgumentError as error:
-        limit = error.limit
-    else:
-        return {}
-    if match := re.search(r"(\S+) to (\S+)$", limit):
-        found = {"min": float(match[1]), "max": float(match[2])}
-    else:
-        found = {word: float(n) for word, n in re.findall(r"(above|below) ([\d.]+)", limit)}
-    dependent = _DEPENDENT_BOUNDS.get(name, ())
-    return {key: n for key, n in found.items() if key not in dependent and math.isfinite(n)}
+def _describe(field: Field[Any]) -> Schema:
+    declared = declaration(field)
+    described = {"kind": declared.kind.name, "default": field.default}
+    bounds = {
+        "min": declared.low,
+        "max": declared.high,
+        "above": declared.above,
+        "below": declared.below,
+    }
+    for key, bound in bounds.items():
+        if declared.kind.type is not str and bound is not None and math.isfinite(bound):
+            described[key] = float(bound)
+    return described
 
 
 def settings() -> dict[str, dict[str, Schema]]:
     """Return the kind, default and range of each setting of a node and of the autoscaler."""
-
-    def describe(
-        classes: Mapping[str, Any], load: Callable[[dict[str, object]], object]
-    ) -> dict[str, Schema]:
-        found = {}
-        for section, cls in classes.items():
-            for field in fields(cls):
-                name = f"{section}.{field.name}".lstrip(".")
-                if name not in classes and name.partition(".")[0] not in SET_BY_CHART:
-                    kind = _kind(name, field)
-                    bounds = {} if kind in {"bool", "str", "time"} else _bounds(name, load)
-                    found[name] = {"kind": kind, "default": field.default, **bounds}
-        return found
-
     return {
-        "node": describe({"": config.NodeConfig}, lambda f: config.load_config({"name": "n", **f})),
-        "autoscaler": describe(
-            {"": AutoscalerSettings, **SECTIONS}, lambda f: load_settings(flags=f)
-        ),
+        program: {name: _describe(field) for name, field in _chart_fields(cls).items()}
+        for program, cls in (("node", config.NodeConfig), ("autoscaler", AutoscalerSettings))
     }
 
 
-def _settings_schema(known: Mapping[str, Schema]) -> Schema:
+def _settings_schema(cls: type) -> Schema:
     """Null is allowed, because that is how an upgrade removes a value."""
     nullable = {"type": ["object", "null"]}
     schema = _object() | nullable
-    for name, setting in known.items():
+    for name, field in _chart_fields(cls).items():
+        declared = declaration(field)
         section, _, key = name.rpartition(".")
         parent = schema
         if section:
             parent = schema["properties"].setdefault(section, _object() | nullable)
-        json_type, pattern = _KINDS[setting["kind"]]
+        json_type, pattern = _KINDS[declared.kind.name]
         parent["properties"][key] = (
-            {"enum": [*sorted(_CHOICES[name]), None]}
-            if name in _CHOICES
+            {"enum": [*sorted(declared.choices), None]}
+            if declared.choices
             else {"type": sorted({json_type, "string", "null"}), "pattern": f"^({pattern})$"}
         )
     return schema
@@ -263,7 +229,7 @@ def schema() -> Schema:
             "replicas",
             enabled=flag,
             replicas=_integer(0, 16),
-            settings=_settings_schema(settings()["autoscaler"]),
+            settings=_settings_schema(AutoscalerSettings),
             **pod,
         ),
         tls=_record(
@@ -314,7 +280,7 @@ def schema() -> Schema:
         "quantity": _text(f"{_NUMBER}([KMGTP]i|[kMGTP]|[eE][0-9]+)?")
         | {"type": ["string", "integer"], "minimum": 1},
         "peers": {"type": "array", "items": peer | {"minProperties": 1}},
-        "nodeSettings": _settings_schema(settings()["node"]),
+        "nodeSettings": _settings_schema(config.NodeConfig),
     }
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",

@@ -49,7 +49,7 @@ EVERYTHING = {
     "monitoring.prometheusRule.runbookUrl": "https://example.com/runbooks",
     "tls.mode": "certManager",
     "maxShards": 4,
-    "node.settings": {"drain_s": "1m30s", "repair_max": 2 * 10**9, "cold_store": "s3://b/$(X)$$"},
+    "node.settings": {"drain_s": "1m30s", "repair_max": "2GB/s", "cold_store": "s3://b/$(X)$$"},
     "autoscaler.settings": {
         "interval_s": "30s",
         "control": {"shards_min": 2, "target_load": "70%"},

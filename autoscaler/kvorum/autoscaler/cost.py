@@ -9,9 +9,13 @@ from typing import Final
 import numpy as np
 
 from kvorum.autoscaler.control import ControlSettings
-from kvorum.autoscaler.fields import check_real
 from kvorum.autoscaler.model import MissRatioCurve
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.settings import (
+    NUMBER,
+    check_fields,
+    require,
+    setting,
+)
 
 _GIB: Final = 1 << 30
 
@@ -28,22 +32,18 @@ class CostSettings:
         marginal_min: a lower marginal performance per cost means that more shards do not pay.
     """
 
-    compute_per_node_hour: float = 0.2
-    storage_per_gib_hour: float = 0.005
-    hit_weight: float = 1.0
-    throughput_weight: float = 1.0
-    marginal_min: float = 0.15
+    compute_per_node_hour: float = setting(0.2, NUMBER, 0, 10**9)
+    storage_per_gib_hour: float = setting(0.005, NUMBER, 0, 10**9)
+    hit_weight: float = setting(1.0, NUMBER, 0, 10**9)
+    throughput_weight: float = setting(1.0, NUMBER, 0, 10**9)
+    marginal_min: float = setting(0.15, NUMBER, 0, 1)
 
     def __post_init__(self) -> None:
-        for pair in (
-            ("compute_per_node_hour", "storage_per_gib_hour"),
-            ("hit_weight", "throughput_weight"),
-        ):
-            for name in pair:
-                check_real(self, name, 0, 1e9)
-            if not any(getattr(self, name) for name in pair):
-                raise InvalidArgumentError(f"{' and '.join(pair)} are both 0", field=pair[0])
-        check_real(self, "marginal_min", 0, 1)
+        check_fields(self)
+        has_price = self.compute_per_node_hour or self.storage_per_gib_hour
+        require(self, "compute_per_node_hour", has_price, "above 0 if storage_per_gib_hour is 0")
+        has_weight = self.hit_weight or self.throughput_weight
+        require(self, "hit_weight", has_weight, "above 0 if throughput_weight is 0")
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.settings import (
+    BOOLEAN,
+    TEXT,
+    check_fields,
+    choice,
+    setting,
+)
+from kvorum.core.tuning import EVICTIONS
 
 _TIME: Final = re.compile(r"([01]?[0-9]|2[0-3]):([0-5][0-9])")
-POLICIES: Final = ("learned", "prefix-lru", "radix-lru", "lfu", "lru-k", "hybrid", "s3-fifo")
-"""The nodes' eviction policies; this layer cannot import them, so a test compares the lists."""
+_TIME_OF_DAY: Final = TEXT._replace(name="time")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,22 +35,18 @@ class EvictionSchedule:
         night_policy: policy at other times.
     """
 
-    enabled: bool = False
+    enabled: bool = setting(False, BOOLEAN)
     time_zone: str = "UTC"
-    peak_start: str = "08:00"
-    peak_end: str = "22:00"
-    peak_policy: str = "prefix-lru"
-    night_policy: str = "lfu"
+    peak_start: str = setting("08:00", _TIME_OF_DAY)
+    peak_end: str = setting("22:00", _TIME_OF_DAY)
+    peak_policy: str = choice("prefix-lru", EVICTIONS)
+    night_policy: str = choice("lfu", EVICTIONS)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.enabled, bool):
-            raise self._invalid("enabled", "true or false")
+        check_fields(self)
         self._zone()
         if self._time("peak_start") == self._time("peak_end"):
             raise self._invalid("peak_end", "a time other than peak_start")
-        for name in ("peak_policy", "night_policy"):
-            if getattr(self, name) not in POLICIES:
-                raise self._invalid(name, ", ".join(POLICIES))
 
     def policy_at(self, time_s: float) -> str:
         """Return the name of the policy at a Unix time; "" if the schedule is disabled."""
@@ -63,8 +66,7 @@ class EvictionSchedule:
             raise self._invalid("time_zone", "a name in this host's time zone database") from None
 
     def _time(self, name: str) -> dt.time:
-        value = getattr(self, name)
-        if not isinstance(value, str) or not (match := _TIME.fullmatch(value)):
+        if not (match := _TIME.fullmatch(getattr(self, name))):
             raise self._invalid(name, 'a string from "00:00" to "23:59"')
         return dt.time(int(match[1]), int(match[2]))
 

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, is_dataclass
 from typing import Any, Final, get_type_hints
 
 from kvorum.autoscaler.actuators.aws import STEP_INSTANCES, AwsSettings
 from kvorum.autoscaler.actuators.kubernetes import KubernetesSettings
 from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.cost import CostSettings
-from kvorum.autoscaler.fields import check_real
 from kvorum.autoscaler.forecast import ForecastSettings
 from kvorum.autoscaler.schedule import EvictionSchedule
 from kvorum.autoscaler.signals import SignalSettings
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.documents import parse_toml
-from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_number, parse_rate
+from kvorum.core.settings import (
+    DURATION,
+    check_fields,
+    choice,
+    dotted_fields,
+    load,
+    require,
+    setting,
+    unknown_setting,
+)
 
 ENVIRONMENT_PREFIX: Final = "KVORUM_AUTOSCALER_"
 ACTUATORS: Final = ("dry-run", "local", "aws", "kubernetes")
@@ -49,10 +56,10 @@ class AutoscalerSettings:
         kubernetes: the Kubernetes actuator.
     """
 
-    actuator: str = "dry-run"
-    interval_s: float = 15.0
-    lease_s: float = 15.0
-    wait_max_s: float = 900.0
+    actuator: str = choice("dry-run", ACTUATORS)
+    interval_s: float = setting(15.0, DURATION, 0.1)
+    lease_s: float = setting(15.0, DURATION, 1, 3_600)
+    wait_max_s: float = setting(900.0, DURATION, high=86_400)
     local_dir: str = ""
     signals: SignalSettings = field(default_factory=SignalSettings)
     control: ControlSettings = field(default_factory=ControlSettings)
@@ -63,15 +70,11 @@ class AutoscalerSettings:
     kubernetes: KubernetesSettings = field(default_factory=KubernetesSettings)
 
     def __post_init__(self) -> None:
-        check_real(self, "interval_s", 0.1, min(self.control.gap_max_s, self.signals.stale_s / 2))
-        check_real(self, "lease_s", 1, 3_600)
-        check_real(self, "wait_max_s", self.interval_s, 86_400)
-        if self.actuator not in ACTUATORS:
-            raise InvalidArgumentError(
-                f"unknown actuator {shown(self.actuator)}",
-                field="actuator",
-                limit=", ".join(ACTUATORS),
-            )
+        check_fields(self)
+        longest_s = min(self.control.gap_max_s, self.signals.stale_s / 2)
+        limit = f"at most control.gap_max_s and half of signals.stale_s, so {longest_s}"
+        require(self, "interval_s", self.interval_s <= longest_s, limit)
+        require(self, "wait_max_s", self.wait_max_s >= self.interval_s, "at least interval_s")
         required = {
             "local": ("local_dir", self.local_dir),
             "aws": ("aws.groups", self.aws.groups),
@@ -85,13 +88,6 @@ class AutoscalerSettings:
 SECTIONS: Final[Mapping[str, Any]] = {
     name: kind for name, kind in get_type_hints(AutoscalerSettings).items() if is_dataclass(kind)
 }
-_TYPES: Final = {
-    **{one.name: str(one.type) for one in fields(AutoscalerSettings) if one.name not in SECTIONS},
-    **{
-        f"{name}.{one.name}": str(one.type) for name, cls in SECTIONS.items() for one in fields(cls)
-    },
-}
-"""The type of each setting, by its dotted name."""
 
 
 def sizing_values(settings: AutoscalerSettings) -> dict[str, float]:
@@ -121,16 +117,20 @@ def load_settings(
     Raises:
         InvalidArgumentError: a name is unknown or a value is invalid; `field` is its dotted name.
     """
-    given = {name: value for name, value in (defaults or {}).items() if name in _TYPES}
-    given |= dict(_flattened(parse_toml(toml_text, "the settings file", "settings")))
-    names = {environment_of(name): name for name in _TYPES}
+    known = dotted_fields(AutoscalerSettings)
+    given = {name: value for name, value in (defaults or {}).items() if name in known}
+    given |= _flattened(parse_toml(toml_text, "the settings file", "settings"))
+    names = {environment_of(name): name for name in known}
     for variable, text in (environment or {}).items():
-        if variable.startswith(ENVIRONMENT_PREFIX):
-            given[names.get(variable, variable)] = text
-    values = {name: _parse(name, value) for name, value in (given | dict(flags or {})).items()}
-    values = {**_ACTUATOR_DEFAULTS.get(values.get("actuator", ""), {}), **values}
-    sections = {name: _section(name, values) for name in SECTIONS}
-    return AutoscalerSettings(**{n: v for n, v in values.items() if "." not in n}, **sections)
+        if variable in names:
+            given[names[variable]] = text
+        elif variable.startswith(ENVIRONMENT_PREFIX):
+            name = variable.removeprefix(ENVIRONMENT_PREFIX)
+            raise unknown_setting(name, known, f"setting {shown(variable)}", variable)
+    given |= flags or {}
+    given |= {name: value.strip() for name, value in given.items() if isinstance(value, str)}
+    actuator = str(given.get("actuator")).lower()
+    return load(AutoscalerSettings, {**_ACTUATOR_DEFAULTS.get(actuator, {}), **given})
 
 
 def _flattened(document: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
@@ -139,54 +139,3 @@ def _flattened(document: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
             yield from ((f"{name}.{key}", item) for key, item in value.items())
         else:
             yield name, value
-
-
-def _section(section: str, values: Mapping[str, Any]) -> Any:  # noqa: ANN401  # one of `SECTIONS`
-    prefix = f"{section}."
-    own = {n.removeprefix(prefix): value for n, value in values.items() if n.startswith(prefix)}
-    try:
-        return SECTIONS[section](**own)
-    except InvalidArgumentError as error:
-        error.field = prefix + error.field
-        raise
-
-
-def _parse(name: str, value: object) -> Any:  # noqa: ANN401  # the setting's type
-    """Convert text to the setting's type. The settings classes check everything else."""
-    kind = _TYPES.get(name)
-    if kind is None:
-        similar = difflib.get_close_matches(
-            name.removeprefix(ENVIRONMENT_PREFIX).lower(), [*_TYPES, *SECTIONS]
-        )
-        raise InvalidArgumentError(
-            f"unknown setting {shown(name)}",
-            field=name[:100],
-            hint=f"did you mean {similar[0]}?" if similar else "",
-        )
-    if not isinstance(value, str):
-        if kind == "str":
-            raise InvalidArgumentError(f"{name} is {shown(value)}", field=name, limit="a string")
-        return value
-    if kind == "float":
-        stem = name.removesuffix("_max")
-        kind = next((unit for unit in ("bytes_per_s", "_s") if stem.endswith(unit)), kind)
-    return _PARSERS[kind](value, name)
-
-
-def _parse_integer(text: str, name: str) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise InvalidArgumentError(
-            f"{name} is {shown(text)}", field=name, limit="an integer"
-        ) from None
-
-
-_PARSERS: Final[Mapping[str, Callable[[str, str], object]]] = {
-    "str": lambda text, _: text.strip(),
-    "bool": parse_boolean,
-    "int": _parse_integer,
-    "float": parse_number,
-    "bytes_per_s": parse_rate,
-    "_s": parse_duration,
-}

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -23,11 +23,24 @@ from kvorum.core.parsing.documents import parse_toml
 from kvorum.core.parsing.values import (
     is_loopback_host,
     parse_addresses,
-    parse_boolean,
-    parse_duration,
-    parse_size,
-    parse_unit_price,
     split_address,
+)
+from kvorum.core.settings import (
+    BOOLEAN,
+    DURATION,
+    INTEGER,
+    PRICE,
+    SIZE,
+    SIZE_PER_S,
+    TEXT,
+    check_fields,
+    choice,
+    dotted_fields,
+    load,
+    require,
+    require_order,
+    setting,
+    unknown_setting,
 )
 from kvorum.core.validation import check_name
 from kvorum.core.zone_prices import PRICE_MAX
@@ -51,46 +64,8 @@ UNIX_PATH_BYTES_MAX: Final = 107
 
 _PID_MAX: Final = 2**22
 
-COMPRESSIONS: Final = ("auto", "on", "off")
-LOG_FORMATS: Final = ("text", "json")
-BACKENDS: Final = ("embedded", "etcd")
 HEARTBEAT_DEADLINE_S: Final = 1.0
 DRIVES_MAX: Final = 64
-
-
-_RANGES: Final[dict[str, tuple[float, float]]] = {
-    "memory": (MEMORY_MIN, CAPACITY_BYTES_MAX),
-    "memory_limit": (0, 1 << 50),
-    "part_max": (0, limits.PART_BYTES_MAX),
-    "index_max": (0, 1 << 50),
-    "pinned_max": (0, 1 << 50),
-    "shard": (0, limits.SHARDS_MAX - 1),
-    "bulk_port": (0, 65_535),
-    "resp_connections_max": (1, 65_536),
-    "staging_max": (0, 1 << 40),
-    "poll_s": (0.0, SPAN_S_MAX),
-    "io_threads": (0, 64),
-    "cold_max": (0, 1 << 60),
-    "cold_daily_max": (0, 1 << 60),
-    "payload_max": (0, 1 << 60),
-    "concurrent_calls_max": (1, 65_536),
-    "concurrent_gets_max": (1, 65_536),
-    "concurrent_puts_max": (1, 65_536),
-    "call_s_max": (0.01, limits.CALL_S_MAX),
-    "heartbeat_s": (0.05, 60.0),
-    "down_after_s": (0.05, 3_600.0),
-    "pipe_bytes_max": (limits.FRAME_BYTES, 1 << 50),
-    "pipe_entries_max": (2, 1 << 24),
-    "window": (limits.FRAME_BYTES, 1 << 40),
-    "repair_s": (0.05, 3_600.0),
-    "repair_max": (0, UNLIMITED_BYTES_PER_S),
-    "heal_after_s": (0.0, 86_400.0),
-    "spread_max": (0, 1 << 40),
-    "scrub_max": (0, 1 << 40),
-    "drain_s": (0.0, 3_600.0),
-    "cross_zone_price": (0.0, PRICE_MAX),
-    "auto_replicas": (0, limits.REPLICAS_MAX),
-}
 
 ENVIRONMENT_PREFIX: Final = "KVORUM_NODE_"
 AWAIT_READINESS_VARIABLE: Final = "_KVORUM_AWAIT_READINESS"
@@ -98,26 +73,6 @@ AWAIT_READINESS_VARIABLE: Final = "_KVORUM_AWAIT_READINESS"
 
 `LocalCluster` sets it. It is no setting, because a node of an earlier release would reject that.
 """
-
-SIZES: Final = frozenset(
-    {
-        "cold_daily_max",
-        "cold_max",
-        "index_max",
-        "memory",
-        "memory_limit",
-        "part_max",
-        "payload_max",
-        "pinned_max",
-        "pipe_bytes_max",
-        "repair_max",
-        "scrub_max",
-        "spread_max",
-        "staging_max",
-        "window",
-    }
-)
-"""Settings that take a size such as "512MiB"."""
 
 _SERVICE_LINK: Final = re.compile(
     r"\w*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*"
@@ -239,14 +194,14 @@ class NodeConfig:
     name: str
     join: str = ""
     zone: str = ""
-    shard: int = 0
+    shard: int = setting(0, INTEGER, 0, limits.SHARDS_MAX - 1)
     address: str = ""
     peer_token_file: str = ""
     state_dir: str = ""
-    rejoin: bool = False
-    auto_readmit: bool = True
-    discard_retired_state: bool = False
-    consensus: str = "embedded"
+    rejoin: bool = setting(False, BOOLEAN)
+    auto_readmit: bool = setting(True, BOOLEAN)
+    discard_retired_state: bool = setting(False, BOOLEAN)
+    consensus: str = choice("embedded", ("embedded", "etcd"))
     etcd_endpoints: str = ""
     etcd_prefix: str = "kvorum"
     etcd_ca: str = ""
@@ -254,54 +209,54 @@ class NodeConfig:
     etcd_key: str = ""
     etcd_username: str = ""
     etcd_password_file: str = ""
-    payload_max: int = 0
+    payload_max: int = setting(0, SIZE, 0, 1 << 60)
     listen: str = ""
     http_listen: str = ""
     metrics_token_file: str = ""
     resp_port: str = "off"
-    resp_connections_max: int = 1_024
-    log_format: str = "text"
-    memory: int = 512 * _MIB
-    memory_limit: int = 0
-    part_max: int = 0
-    index_max: int = 0
-    pinned_max: int = 0
-    eviction: str = DEFAULT_EVICTION
-    compact_raw: bool = True
-    bulk: bool = True
-    bulk_port: int = 0
+    resp_connections_max: int = setting(1_024, INTEGER, 1, 65_536)
+    log_format: str = choice("text", ("text", "json"))
+    memory: int = setting(512 * _MIB, SIZE, MEMORY_MIN, CAPACITY_BYTES_MAX)
+    memory_limit: int = setting(0, SIZE, 0, 1 << 50)
+    part_max: int = setting(0, SIZE, 0, limits.PART_BYTES_MAX)
+    index_max: int = setting(0, SIZE, 0, 1 << 50)
+    pinned_max: int = setting(0, SIZE, 0, 1 << 50)
+    eviction: str = choice(DEFAULT_EVICTION, EVICTIONS)
+    compact_raw: bool = setting(True, BOOLEAN)
+    bulk: bool = setting(True, BOOLEAN)
+    bulk_port: int = setting(0, INTEGER, 0, 65_535)
     unix_dir: str = ""
-    share_arena_across_tenants: bool = False
-    one_sided_transport: str = ""
-    staging_max: int = 64 * _MIB
-    io_threads: int = 16
-    poll_s: float = SPAN_S_DEFAULT
+    share_arena_across_tenants: bool = setting(False, BOOLEAN)
+    one_sided_transport: str = setting("", TEXT, 0, limits.OFFLOAD_CHARS_MAX)
+    staging_max: int = setting(64 * _MIB, SIZE, 0, 1 << 40)
+    io_threads: int = setting(16, INTEGER, 0, 64)
+    poll_s: float = setting(SPAN_S_DEFAULT, DURATION, 0, SPAN_S_MAX)
     cold_dir: str = ""
-    cold_max: int = 0
-    cold_daily_max: int = 0
+    cold_max: int = setting(0, SIZE, 0, 1 << 60)
+    cold_daily_max: int = setting(0, SIZE, 0, 1 << 60)
     cold_store: str = ""
-    offload: str = "software"
+    offload: str = setting("software", TEXT, 1, limits.OFFLOAD_CHARS_MAX)
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""
-    concurrent_calls_max: int = 1_024
-    concurrent_gets_max: int = 32
-    concurrent_puts_max: int = 32
-    call_s_max: float = limits.CALL_S_MAX
-    heartbeat_s: float = 1.0
-    down_after_s: float = 3.0
-    pipe_bytes_max: int = 8_192 * _MIB
-    pipe_entries_max: int = 65_536
-    window: int = 32 * _MIB
-    pipe_compression: str = "auto"
-    repair_s: float = 10.0
-    repair_max: int = UNLIMITED_BYTES_PER_S
-    heal_after_s: float = 30.0
-    spread_max: int = 32 * _MIB
-    scrub_max: int = 16 * _MIB
-    drain_s: float = 10.0
-    cross_zone_price: float = 0.0
-    auto_replicas: int = 0
+    concurrent_calls_max: int = setting(1_024, INTEGER, 1, 65_536)
+    concurrent_gets_max: int = setting(32, INTEGER, 1, 65_536)
+    concurrent_puts_max: int = setting(32, INTEGER, 1, 65_536)
+    call_s_max: float = setting(limits.CALL_S_MAX, DURATION, 0.01, limits.CALL_S_MAX)
+    heartbeat_s: float = setting(1.0, DURATION, 0.05, 60)
+    down_after_s: float = setting(3.0, DURATION, 0.05, 3_600)
+    pipe_bytes_max: int = setting(8_192 * _MIB, SIZE, limits.FRAME_BYTES, 1 << 50)
+    pipe_entries_max: int = setting(65_536, INTEGER, 2, 1 << 24)
+    window: int = setting(32 * _MIB, SIZE, limits.FRAME_BYTES, 1 << 40)
+    pipe_compression: str = choice("auto", ("auto", "on", "off"))
+    repair_s: float = setting(10.0, DURATION, 0.05, 3_600)
+    repair_max: int = setting(UNLIMITED_BYTES_PER_S, SIZE_PER_S, 0, UNLIMITED_BYTES_PER_S)
+    heal_after_s: float = setting(30.0, DURATION, 0, 86_400)
+    spread_max: int = setting(32 * _MIB, SIZE_PER_S, 0, 1 << 40)
+    scrub_max: int = setting(16 * _MIB, SIZE_PER_S, 0, 1 << 40)
+    drain_s: float = setting(10.0, DURATION, 0, 3_600)
+    cross_zone_price: float = setting(0.0, PRICE, 0, PRICE_MAX)
+    auto_replicas: int = setting(0, INTEGER, 0, limits.REPLICAS_MAX)
 
     def __post_init__(self) -> None:
         self.validate()
@@ -366,36 +321,14 @@ class NodeConfig:
                         field=field,
                         hint="use a loopback address or enable TLS",
                     )
-        self._check_ranges()
+        check_fields(self)
         self._check_listen()
         self._check_resp()
-        if self.eviction not in EVICTIONS:
-            raise InvalidArgumentError(
-                f"unknown eviction policy {shown(self.eviction)}",
-                field="eviction",
-                limit="one of " + ", ".join(sorted(EVICTIONS)),
-            )
-        if self.log_format not in LOG_FORMATS:
-            raise InvalidArgumentError(
-                f"invalid log_format {shown(self.log_format)}",
-                field="log_format",
-                limit="one of " + ", ".join(LOG_FORMATS),
-            )
-        if self.pipe_compression not in COMPRESSIONS:
-            raise InvalidArgumentError(
-                f"invalid pipe_compression {shown(self.pipe_compression)}",
-                field="pipe_compression",
-                limit="one of " + ", ".join(COMPRESSIONS),
-            )
         self._check_tls()
         self._check_consensus()
-        self._check_flags()
         self._check_bulk()
         self._check_cold()
-        self._check_offload()
-        _check(self.concurrent_gets_max <= self.concurrent_calls_max, self, "concurrent_gets_max")
-        _check(self.concurrent_puts_max <= self.concurrent_calls_max, self, "concurrent_puts_max")
-        self._check_sizes()
+        self._check_limits()
 
     def _check_tls(self) -> None:
         given = [bool(path) for path in (self.tls_cert, self.tls_key, self.tls_ca)]
@@ -407,12 +340,6 @@ class NodeConfig:
             )
 
     def _check_consensus(self) -> None:
-        if self.consensus not in BACKENDS:
-            raise InvalidArgumentError(
-                f"unknown consensus backend {shown(self.consensus)}",
-                field="consensus",
-                limit="one of " + ", ".join(BACKENDS),
-            )
         if (self.consensus == "etcd") != bool(self.etcd_endpoints):
             raise InvalidArgumentError(
                 f"consensus is {self.consensus!r}, but etcd_endpoints is "
@@ -435,30 +362,8 @@ class NodeConfig:
                 hint="unset rejoin",
             )
 
-    def _check_flags(self) -> None:
-        for name in (
-            "auto_readmit",
-            "bulk",
-            "compact_raw",
-            "discard_retired_state",
-            "rejoin",
-            "share_arena_across_tenants",
-        ):
-            value = getattr(self, name)
-            if not isinstance(value, bool):
-                raise InvalidArgumentError(
-                    f"{name} is {shown(value)}", field=name, limit="true or false"
-                )
-
     def _check_bulk(self) -> None:
-        transport = self.one_sided_transport
-        if not isinstance(transport, str) or len(transport) > limits.OFFLOAD_CHARS_MAX:
-            raise InvalidArgumentError(
-                f"one_sided_transport is {shown(transport)}",
-                field="one_sided_transport",
-                limit=f"a name of at most {limits.OFFLOAD_CHARS_MAX} characters",
-            )
-        if transport and not self.bulk:
+        if self.one_sided_transport and not self.bulk:
             raise InvalidArgumentError(
                 "one_sided_transport requires the bulk plane",
                 field="one_sided_transport",
@@ -487,65 +392,25 @@ class NodeConfig:
                 )
         distinct = set(map(os.path.normpath, self.cold_dirs))
         is_list = 0 < len(distinct) == len(self.cold_dirs) <= DRIVES_MAX
-        if self.cold_dir and not is_list:
-            raise InvalidArgumentError(
-                f"invalid cold_dir {shown(self.cold_dir)}",
-                field="cold_dir",
-                limit=f"1 to {DRIVES_MAX} different directories, separated by commas",
-            )
+        limit = f"1 to {DRIVES_MAX} different directories, separated by commas"
+        require(self, "cold_dir", is_list or not self.cold_dir, limit)
 
-    def _check_offload(self) -> None:
-        is_name = isinstance(self.offload, str)
-        if not is_name or not 0 < len(self.offload) <= limits.OFFLOAD_CHARS_MAX:
-            raise InvalidArgumentError(
-                f"offload is {shown(self.offload)}",
-                field="offload",
-                limit=f"1 to {limits.OFFLOAD_CHARS_MAX} characters",
-            )
-
-    def _check_sizes(self) -> None:
-        if self.memory < _PARTS_MIN * self.part_bytes_max:
-            raise InvalidArgumentError(
-                f"memory is {self.memory} bytes",
-                field="memory",
-                limit=f"at least {_PARTS_MIN} * part_max",
-            )
-        if self.pinned_max > self.capacity_bytes:
-            raise InvalidArgumentError(
-                f"pinned_max is {self.pinned_max} bytes",
-                field="pinned_max",
-                limit=f"memory, {self.capacity_bytes} bytes",
-            )
-        if self.down_after_s < self.heartbeat_s + HEARTBEAT_DEADLINE_S:
-            raise InvalidArgumentError(
-                f"down_after_s is {self.down_after_s}",
-                field="down_after_s",
-                limit=f"at least heartbeat_s + {HEARTBEAT_DEADLINE_S}",
-            )
-        if self.pipe_bytes_max < self.window:
-            raise InvalidArgumentError(
-                f"pipe_bytes_max is {self.pipe_bytes_max}",
-                field="pipe_bytes_max",
-                limit="at least window",
-            )
-
-    def _check_ranges(self) -> None:
-        for name, (low, high) in _RANGES.items():
-            value = getattr(self, name)
-            if isinstance(value, bool) or not low <= value <= high:
-                raise InvalidArgumentError(
-                    f"{name} is {value!r}", field=name, limit=f"{low} to {high}"
-                )
+    def _check_limits(self) -> None:
+        require_order(self, "concurrent_gets_max", "concurrent_calls_max")
+        require_order(self, "concurrent_puts_max", "concurrent_calls_max")
+        holds_parts = self.memory >= _PARTS_MIN * self.part_bytes_max
+        require(self, "memory", holds_parts, f"at least {_PARTS_MIN} * part_max")
+        capacity = self.capacity_bytes
+        require(self, "pinned_max", self.pinned_max <= capacity, f"memory, {capacity} bytes")
+        can_respond = self.down_after_s >= self.heartbeat_s + HEARTBEAT_DEADLINE_S
+        require(self, "down_after_s", can_respond, f"at least heartbeat_s + {HEARTBEAT_DEADLINE_S}")
+        require(self, "pipe_bytes_max", self.pipe_bytes_max >= self.window, "at least window")
 
     def _check_resp(self) -> None:
         port = self.resp_port
         is_number = re.fullmatch(r"[0-9]{1,5}", str(port)) and 0 < int(port) <= 65_535
-        if port not in ("off", "auto") and not is_number:
-            raise InvalidArgumentError(
-                f"invalid resp_port {shown(port)}",
-                field="resp_port",
-                limit='1 to 65535, "auto" or "off"',
-            )
+        is_valid = is_number or port in ("off", "auto")
+        require(self, "resp_port", is_valid, '1 to 65535, "auto" or "off"')
 
     def _check_listen(self) -> None:
         if self.http_listen not in ("", "off"):
@@ -568,13 +433,6 @@ class NodeConfig:
             )
 
 
-def _check(holds: bool, config: NodeConfig, name: str) -> None:
-    if not holds:
-        raise InvalidArgumentError(
-            f"{name} is {getattr(config, name)}", field=name, limit="at most concurrent_calls_max"
-        )
-
-
 def load_config(
     flags: Mapping[str, object], environment: Mapping[str, str] | None = None, toml_text: str = ""
 ) -> NodeConfig:
@@ -588,91 +446,26 @@ def load_config(
     Raises:
         InvalidArgumentError: a name is unknown, a value has the wrong type, or validation fails.
     """
-    given = {name: value for name, value in flags.items() if value is not None}
-    merged = (
-        _check_names(parse_toml(toml_text, "the settings file", "settings"))
-        | _from_environment(environment or {})
-        | _check_names(given)
-    )
-    missing = [f.name for f in fields(NodeConfig) if f.default is MISSING and f.name not in merged]
-    for name in missing:
-        raise InvalidArgumentError(
-            f"{name} is not set", field=name, hint="this setting is required"
-        )
-    values = {name: _parse(name, value) for name, value in merged.items()}
-    return NodeConfig(**values)  # type: ignore[arg-type]  # each parser returns its field's type
+    given = parse_toml(toml_text, "the settings file", "settings")
+    given |= _from_environment(environment or {})
+    given |= {name: value for name, value in flags.items() if value is not None}
+    # These two are text, but a file may also give a number and a list.
+    if type(port := given.get("resp_port")) is int:
+        given["resp_port"] = str(port)
+    drives = given.get("cold_dir")
+    if type(drives) is list and all(type(drive) is str for drive in drives):
+        given["cold_dir"] = ",".join(drives)
+    return load(NodeConfig, given)
 
 
-def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
-    values: dict[str, object] = {}
+def _from_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    known = dotted_fields(NodeConfig)
+    values = {}
     for key, value in environment.items():
         if key.startswith(ENVIRONMENT_PREFIX) and not _SERVICE_LINK.fullmatch(f"{key}={value}"):
             name = key.removeprefix(ENVIRONMENT_PREFIX).lower()
-            values |= _check_names({name: value}, f" in the variable {key:.100}")
+            if name not in known:
+                what = f"setting {shown(name)} in the variable {key:.100}"
+                raise unknown_setting(name, known, what)
+            values[name] = value
     return values
-
-
-def _check_names(values: Mapping[str, object], source: str = "") -> dict[str, object]:
-    names = {field.name for field in fields(NodeConfig)}
-    for name in values:
-        if name not in names:
-            raise InvalidArgumentError(
-                f"unknown setting {name!r:.100}{source}",
-                field=name[:100],
-                hint="known settings: " + ", ".join(sorted(names)),
-            )
-    return dict(values)
-
-
-def _parse(name: str, value: object) -> object:
-    types = {field.name: str(field.type) for field in fields(NodeConfig)}
-    kind = "size" if name in SIZES else "price" if name.endswith("_price") else types[name]
-    if name == "resp_port" and type(value) is int:
-        value = str(value)
-    if name == "cold_dir" and type(value) is list and all(type(one) is str for one in value):
-        value = ",".join(value)
-    if isinstance(value, str):
-        return _FROM_TEXT[kind](value, name)
-    wanted: dict[str, type | tuple[type, ...]] = {
-        "size": int,
-        "int": int,
-        "float": (int, float),
-        "price": (int, float),
-        "bool": bool,
-    }
-    is_flag = isinstance(value, bool) == (kind == "bool")
-    if not is_flag or kind not in wanted or not isinstance(value, wanted[kind]):
-        raise _type_error(name, kind)
-    return value
-
-
-def _parse_integer(text: str, name: str) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise _type_error(name, "int") from None
-
-
-_FROM_TEXT: Final[Mapping[str, Callable[[str, str], object]]] = {
-    "size": parse_size,
-    "int": _parse_integer,
-    "float": parse_duration,
-    "price": parse_unit_price,
-    "bool": parse_boolean,
-    "str": lambda text, _: text.strip("\r\n"),  # a variable filled from a file ends in a newline
-}
-
-
-def _type_error(name: str, kind: str) -> InvalidArgumentError:
-    return InvalidArgumentError(
-        f"{name} has the wrong type",
-        field=name,
-        limit={
-            "str": "text",
-            "int": "an integer",
-            "float": "a duration",
-            "price": "a number",
-            "size": "a size",
-            "bool": "true or false",
-        }[kind],
-    )

@@ -4,9 +4,8 @@ import datetime as dt
 
 import pytest
 
-from kvorum.autoscaler.schedule import POLICIES, EvictionSchedule
+from kvorum.autoscaler.schedule import EvictionSchedule
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.settings import EVICTIONS
 
 BERLIN = {"enabled": True, "time_zone": "Europe/Berlin"}
 OVERNIGHT = {"enabled": True, "peak_start": "20:00", "peak_end": "2:00"}
@@ -43,7 +42,3 @@ def test_invalid_schedule_settings_are_rejected_by_name(name, value):
     with pytest.raises(InvalidArgumentError) as caught:
         EvictionSchedule(**{name: value})
     assert caught.value.field == name
-
-
-def test_the_policies_are_those_of_the_nodes():
-    assert POLICIES == EVICTIONS

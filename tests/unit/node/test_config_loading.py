@@ -97,6 +97,26 @@ def test_sizes_and_durations_are_parsed_with_units() -> None:
     assert load_config({}, {"KVORUM_NODE_NAME": "m\n"}).name == "m"
 
 
+@pytest.mark.parametrize("name", ["repair_max", "scrub_max", "spread_max"])
+@pytest.mark.parametrize(
+    ("text", "rate"),
+    [("64MiB/s", 64 * MIB), ("64MiB", 64 * MIB), ("8Gbit", 10**9), ("1Gb", 10**9), ("1bit", 1)],
+)
+def test_a_rate_is_written_as_a_rate_or_as_a_size(name: str, text: str, rate: int) -> None:
+    assert getattr(load_config({"name": "n", name: text}), name) == rate
+
+
+@pytest.mark.parametrize(
+    ("flags", "environment"), [({"memmory": "1G"}, {}), ({}, {"KVORUM_NODE_MEMMORY": "1G"})]
+)
+def test_a_misspelled_name_gets_a_short_suggestion(
+    flags: dict[str, object], environment: dict[str, str]
+) -> None:
+    with pytest.raises(InvalidArgumentError, match=r"did you mean memory\?") as caught:
+        load_config({"name": "n", **flags}, environment)
+    assert len(str(caught.value)) < 120
+
+
 def test_kubernetes_service_variables_are_ignored() -> None:
     links = {
         "KVORUM_NODE_SERVICE_HOST": "10.0.0.1",

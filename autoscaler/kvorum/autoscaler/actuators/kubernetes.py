@@ -13,7 +13,13 @@ from kvorum.autoscaler.kubernetes.objects import Cluster, Status
 from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step
 from kvorum.client import AsyncAdmin
-from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.settings import (
+    BOOLEAN,
+    check_fields,
+    require,
+    setting,
+)
 from kvorum.placement import ClusterMap
 
 if TYPE_CHECKING:
@@ -30,17 +36,11 @@ class KubernetesSettings:
     """
 
     cluster: str = ""
-    edges: bool = False
+    edges: bool = setting(False, BOOLEAN)
 
     def __post_init__(self) -> None:
-        if not re.fullmatch(r"[a-z0-9-]{0,63}", self.cluster):
-            raise InvalidArgumentError(
-                f"invalid name {shown(self.cluster)}", field="cluster", limit="a DNS label"
-            )
-        if not isinstance(self.edges, bool):
-            raise InvalidArgumentError(
-                f"edges is {shown(self.edges)}", field="edges", limit="true or false"
-            )
+        check_fields(self)
+        require(self, "cluster", re.fullmatch(r"[a-z0-9-]{0,63}", self.cluster), "a DNS label")
 
 
 class KubernetesActuator:

@@ -5,9 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final
 
-from kvorum.autoscaler.fields import check_integer, check_order, check_real
 from kvorum.core import limits
+from kvorum.core.settings import (
+    DURATION,
+    INTEGER,
+    NUMBER,
+    check_fields,
+    require_order,
+    setting,
+)
 
+_DIVISOR_S_MIN: Final = 0.001
 _DURATION_S_MAX: Final = 30 * 86_400
 _EDGES_MAX: Final = 1_024
 
@@ -45,47 +53,37 @@ class ControlSettings:
             does not end a cooldown.
     """
 
-    shards_min: int = 1
-    shards_max: int = 64
-    step_shards: int = 1
-    edges_min: int = 0
-    edges_max: int = 48
-    target_load: float = 0.65
-    scale_out_load: float = 0.8
-    offload_load: float = 1.2
-    take_back_load: float = 1.0
-    offload_share: float = 0.5
-    scale_in_margin: float = 0.15
-    warm_rise: float = 0.15
-    gain: float = 0.9
-    integral_s: float = 36_000.0
-    derivative_s: float = 30.0
-    derivative_filter_s: float = 300.0
-    peak_decay_s: float = 3_600.0
-    scale_out_cooldown_s: float = 60.0
-    scale_in_cooldown_s: float = 900.0
-    dwell_s: float = 3_600.0
-    offload_cooldown_s: float = 120.0
-    edge_idle_s: float = 180.0
-    gap_max_s: float = 300.0
+    shards_min: int = setting(1, INTEGER, 1, limits.SHARDS_MAX)
+    shards_max: int = setting(64, INTEGER, 1, limits.SHARDS_MAX)
+    step_shards: int = setting(1, INTEGER, 1, limits.SHARDS_MAX)
+    edges_min: int = setting(0, INTEGER, 0, _EDGES_MAX)
+    edges_max: int = setting(48, INTEGER, 0, _EDGES_MAX)
+    target_load: float = setting(0.65, NUMBER, 0.05, 10)
+    scale_out_load: float = setting(0.8, NUMBER, 0.05, 10)
+    offload_load: float = setting(1.2, NUMBER, 0.05, 10)
+    take_back_load: float = setting(1.0, NUMBER, 0.05, 10)
+    offload_share: float = setting(0.5, NUMBER, 0.01, 1)
+    scale_in_margin: float = setting(0.15, NUMBER, 0.01, 1)
+    warm_rise: float = setting(0.15, NUMBER, 0.01, 1)
+    gain: float = setting(0.9, NUMBER, 0.05, 10)
+    integral_s: float = setting(36_000.0, DURATION, _DIVISOR_S_MIN, _DURATION_S_MAX)
+    derivative_s: float = setting(30.0, DURATION, 0, _DURATION_S_MAX)
+    derivative_filter_s: float = setting(300.0, DURATION, _DIVISOR_S_MIN, _DURATION_S_MAX)
+    peak_decay_s: float = setting(3_600.0, DURATION, _DIVISOR_S_MIN, _DURATION_S_MAX)
+    scale_out_cooldown_s: float = setting(60.0, DURATION, 0, _DURATION_S_MAX)
+    scale_in_cooldown_s: float = setting(900.0, DURATION, 0, _DURATION_S_MAX)
+    dwell_s: float = setting(3_600.0, DURATION, 0, _DURATION_S_MAX)
+    offload_cooldown_s: float = setting(120.0, DURATION, 0, _DURATION_S_MAX)
+    edge_idle_s: float = setting(180.0, DURATION, 0, _DURATION_S_MAX)
+    gap_max_s: float = setting(300.0, DURATION, _DIVISOR_S_MIN, _DURATION_S_MAX)
 
     def __post_init__(self) -> None:
-        for name in ("shards_min", "shards_max", "step_shards"):
-            check_integer(self, name, 1, limits.SHARDS_MAX)
-        for name in ("edges_min", "edges_max"):
-            check_integer(self, name, 0, _EDGES_MAX)
-        for name in ("target_load", "scale_out_load", "offload_load", "take_back_load", "gain"):
-            check_real(self, name, 0.05, 10)
-        for name in ("offload_share", "scale_in_margin", "warm_rise"):
-            check_real(self, name, 0.01, 1)
-        for name in self._durations():
-            is_divisor = name in {"integral_s", "derivative_filter_s", "peak_decay_s", "gap_max_s"}
-            check_real(self, name, 0.001 if is_divisor else 0, _DURATION_S_MAX)
-        check_order(self, "shards_min", "shards_max")
-        check_order(self, "edges_min", "edges_max")
-        check_order(self, "target_load", "scale_out_load", strict=True)
-        check_order(self, "scale_out_load", "take_back_load")
-        check_order(self, "take_back_load", "offload_load", strict=True)
+        check_fields(self)
+        require_order(self, "shards_min", "shards_max")
+        require_order(self, "edges_min", "edges_max")
+        require_order(self, "target_load", "scale_out_load", strict=True)
+        require_order(self, "scale_out_load", "take_back_load")
+        require_order(self, "take_back_load", "offload_load", strict=True)
 
     def faster(self, factor: float) -> ControlSettings:
         """Return these settings with every duration but `gap_max_s` divided by `factor`.

@@ -8,10 +8,17 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from kvorum.autoscaler.fields import check_order, check_real
 from kvorum.autoscaler.forecast import seasonal
 from kvorum.autoscaler.forecast.history import History, Series
-from kvorum.core.errors import InvalidArgumentError, install_hint, shown
+from kvorum.core.errors import InvalidArgumentError, install_hint
+from kvorum.core.settings import (
+    BOOLEAN,
+    DURATION,
+    check_fields,
+    require,
+    require_order,
+    setting,
+)
 
 if TYPE_CHECKING:
     from kvorum.autoscaler.forecast.lstm import LstmTrainer
@@ -41,26 +48,22 @@ class ForecastSettings:
         refit_s: time between backtests.
     """
 
-    enabled: bool = True
-    lstm: bool = False
-    bucket_s: float = 300.0
-    history_s: float = 28.0 * _DAY_S
-    horizon_s: float = 300.0
-    backtest_s: float = 1.0 * _DAY_S
-    refit_s: float = 3_600.0
+    enabled: bool = setting(True, BOOLEAN)
+    lstm: bool = setting(False, BOOLEAN)
+    bucket_s: float = setting(300.0, DURATION, 0.1, _DAY_S)
+    history_s: float = setting(28.0 * _DAY_S, DURATION)
+    horizon_s: float = setting(300.0, DURATION, 0)
+    backtest_s: float = setting(1.0 * _DAY_S, DURATION)
+    refit_s: float = setting(3_600.0, DURATION, 1, 7 * _DAY_S)
 
     def __post_init__(self) -> None:
-        for name in ("enabled", "lstm"):
-            if not isinstance(value := getattr(self, name), bool):
-                raise InvalidArgumentError(
-                    f"{name} is {shown(value)}", field=name, limit="true or false"
-                )
-        check_real(self, "bucket_s", 0.1, _DAY_S)
-        check_real(self, "history_s", self.bucket_s, self.bucket_s * BUCKETS_MAX)
-        check_real(self, "horizon_s", 0, self.bucket_s * _HORIZON_BUCKETS_MAX)
-        check_real(self, "backtest_s", self.bucket_s, math.inf)
-        check_real(self, "refit_s", 1, 7 * _DAY_S)
-        check_order(self, "backtest_s", "history_s")
+        check_fields(self)
+        fits = self.bucket_s <= self.history_s <= self.bucket_s * BUCKETS_MAX
+        require(self, "history_s", fits, f"1 to {BUCKETS_MAX} times bucket_s")
+        is_near = self.horizon_s <= self.bucket_s * _HORIZON_BUCKETS_MAX
+        require(self, "horizon_s", is_near, f"at most {_HORIZON_BUCKETS_MAX} times bucket_s")
+        require(self, "backtest_s", self.backtest_s >= self.bucket_s, "at least bucket_s")
+        require_order(self, "backtest_s", "history_s")
 
     def buckets(self, duration_s: float) -> int:
         """Return how many buckets cover `duration_s`."""

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.settings import (
+    DURATION,
+    NUMBER,
+    RATE,
+    check_fields,
+    require,
+    setting,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,27 +33,15 @@ class SignalSettings:
         timeout_s: timeout for the cluster map, and for all reports together.
     """
 
-    rated_cpu_cores: float = 0.6
-    rated_bytes_per_s: float = 1e9
-    hit_goal: float = 0.9
-    replication_lag_s_max: float = 30.0
-    surge_window_s: float = 300.0
-    stale_s: float = 300.0
-    timeout_s: float = 3.0
+    rated_cpu_cores: float = setting(0.6, NUMBER, above=0, below=math.inf)
+    rated_bytes_per_s: float = setting(1e9, RATE, above=0, below=math.inf)
+    hit_goal: float = setting(0.9, NUMBER, above=0, below=1)
+    replication_lag_s_max: float = setting(30.0, DURATION, above=0, below=math.inf)
+    surge_window_s: float = setting(300.0, DURATION, above=0, below=math.inf)
+    stale_s: float = setting(300.0, DURATION, above=0, below=math.inf)
+    timeout_s: float = setting(3.0, DURATION, above=0, below=math.inf)
 
     def __post_init__(self) -> None:
-        for field in fields(self):
-            value = getattr(self, field.name)
-            end = 1 if field.name == "hit_goal" else math.inf
-            if type(value) not in (int, float) or not 0 < value < end:
-                raise InvalidArgumentError(
-                    f"invalid {field.name}: {shown(value)}",
-                    field=field.name,
-                    limit="above 0 and below 1" if end == 1 else "a finite number above 0",
-                )
-        if self.stale_s <= self.timeout_s:
-            raise InvalidArgumentError(
-                f"invalid stale_s: {self.stale_s}",
-                field="stale_s",
-                limit=f"above timeout_s, which is {self.timeout_s}",
-            )
+        check_fields(self)
+        limit = f"above timeout_s, which is {self.timeout_s}"
+        require(self, "stale_s", self.stale_s > self.timeout_s, limit)

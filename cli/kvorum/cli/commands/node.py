@@ -18,13 +18,14 @@ from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.output import common_options, format_size, print_result
 from kvorum.cli.parameters import read_file
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
-from kvorum.node.config import ENVIRONMENT_PREFIX, SIZES, NodeConfig, load_config
+from kvorum.core.settings import SIZE, SIZE_PER_S, declaration
+from kvorum.node.config import ENVIRONMENT_PREFIX, NodeConfig, load_config
 from kvorum.node.main import run
 from kvorum.node.metrics.logs import use_json_logs
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
-_METAVARS: Final = {"int": "NUMBER", "float": "DURATION", "str": "TEXT", "bool": "BOOLEAN"}
+_METAVARS: Final = {"int": "NUMBER", "str": "TEXT", "bool": "BOOLEAN", "size_per_s": "RATE"}
 
 _LEVELS: Final = ("debug", "info", "warning", "error")
 _FILE: Final = click.Path(path_type=Path)
@@ -45,9 +46,8 @@ def config_options(function: FunctionT, hidden: tuple[str, ...]) -> FunctionT:
 
 
 def _metavar(setting: Field[Any]) -> str:
-    if setting.name.endswith("_price"):
-        return "PRICE"
-    return "SIZE" if setting.name in SIZES else _METAVARS[str(setting.type)]
+    kind = declaration(setting).kind.name
+    return _METAVARS.get(kind, kind.upper())
 
 
 def flag_of(name: str) -> str:
@@ -71,7 +71,8 @@ def descriptions(cls: type) -> Mapping[str, str]:
 def _help(setting: Field[Any], description: str) -> str:
     text = description[0].upper() + description[1:].removesuffix(".") + "."
     if setting.default not in (MISSING, ""):
-        default = format_size(setting.default) if setting.name in SIZES else setting.default
+        is_size = declaration(setting).kind in (SIZE, SIZE_PER_S)
+        default = format_size(setting.default) if is_size else setting.default
         if isinstance(default, bool):
             default = str(default).lower()
         text += f" Default: {default}."

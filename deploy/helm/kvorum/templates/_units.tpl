@@ -34,7 +34,7 @@
 {{/* The numeric value of a setting. Takes kind and value. A rate keeps only its sign. */}}
 {{- define "kvorum.number" -}}
 {{- if not (kindIs "string" .value) }}{{ toJson .value }}
-{{- else if eq .kind "size" }}{{ include "kvorum.bytes" .value }}
+{{- else if has .kind (list "size" "size_per_s") }}{{ include "kvorum.bytes" (trimSuffix "/s" .value) }}
 {{- else if eq .kind "duration" }}{{ include "kvorum.seconds" .value }}
 {{- else }}{{ divf (regexFind "[0-9.]+" .value | float64) (ternary 100 1 (hasSuffix "%" .value)) | toJson }}
 {{- end -}}

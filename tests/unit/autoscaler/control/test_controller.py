@@ -147,7 +147,7 @@ def test_every_setting_is_checked(name):
     [("shards_min", 65), ("edges_min", 49), ("target_load", 0.8), ("take_back_load", 1.2)],
 )
 def test_relations_between_settings_are_checked(name, value):
-    with pytest.raises(InvalidArgumentError, match="must be") as caught:
+    with pytest.raises(InvalidArgumentError, match=", which is ") as caught:
         ControlSettings(**{name: value})
     assert caught.value.field == name
 
