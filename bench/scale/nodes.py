@@ -204,7 +204,7 @@ class Node:
             monitor=cast("Any", None),
         )
         self.edges = EdgeService(context, cast("Any", None), tls=False)
-        self.namespaces = NamespaceService(context, self.membership)
+        self.namespaces = NamespaceService(context, self.membership, config.auto_replicas)
         self.replication = ReplicationService(context, self.membership, self.replicator.resend)
 
     async def run(self) -> None:
