@@ -80,7 +80,13 @@ async def test_a_new_installation_keeps_the_size_that_its_volumes_had(admin):
     assert (api.current.spec.shards, status.shards, status.nodes) == (2, 2, "2/2")
 
 
-async def test_rollout_precedes_scaling_and_skips_a_node_that_is_not_safe_to_stop(admin):
+async def test_rollout_precedes_scaling_and_skips_a_node_that_is_not_safe_to_stop(
+    admin, monkeypatch
+):
+    async def a_peer_is_not_ready(*names):
+        return [NodeHealth(name, (), (), ("a peer is not ready",)) for name in names]
+
+    monkeypatch.setattr(admin, "health", a_peer_is_not_ready)
     api = FakeKubernetes("a", 2, shards=3)
     api.running = [pod("a", 0, "v0"), pod("a", 1, "v0", is_started=False, is_ready=False)]
     assert "waiting for kvorum-a-1" in (await reconcile(api, admin)).message

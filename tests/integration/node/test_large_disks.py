@@ -242,6 +242,7 @@ async def test_a_full_disk_is_not_refilled_with_the_blocks_that_it_evicted(
             sent = f"refill sent: peer={file.map.members[1].name}"
             await eventually_async(lambda: sent in caplog.text, deadline_s=TIMEOUT_S)
             assert f"{sent} blocks=0" in caplog.text
+            await asyncio.sleep(2)  # several rounds of repair
             assert not await held(second, parts[:16])
 
 

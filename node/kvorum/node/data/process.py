@@ -310,7 +310,11 @@ class DataProcess:
 
     def _digest(self, request: GetDigest) -> NamespaceDigest:
         room_bytes = 0 if self._tiers is None else self._tiers.repair_room_bytes
-        return self._driver.apply(GetDigest(request.namespace, room_bytes))
+        digest = self._driver.apply(GetDigest(request.namespace, room_bytes))
+        # A restart frees the arena, but repair would fill it with what the disk has evicted.
+        if self._tiers is not None and self._tiers.is_full:
+            return digest._replace(has_room=False, room_bytes=0)
+        return digest
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:

@@ -135,6 +135,12 @@ class Tiers:
         return 0 if self._has_large_backlog else self._drives.room_bytes
 
     @property
+    def is_full(self) -> bool:
+        """Whether a new block costs another one, because the drives hold more than the arena."""
+        arena_bytes = self._driver.engine.settings.capacity_bytes
+        return self._drives.capacity_bytes > arena_bytes and not self._drives.room_bytes
+
+    @property
     def _has_large_backlog(self) -> bool:
         return self._driver.engine.unwritten_share > _BACKLOG_SHARE_MAX
 

@@ -121,6 +121,11 @@ class Drives:
         return sum(drive.store.room_bytes for drive in self.working)
 
     @property
+    def capacity_bytes(self) -> int:
+        """The size limit of the drives that have not failed."""
+        return sum(drive.store.settings.bytes_max for drive in self.working)
+
+    @property
     def usable(self) -> int:
         """Number of drives that have not failed."""
         return len(self.working)
@@ -246,7 +251,7 @@ class Drives:
         return {
             "drives": len(self.all),
             "failed_drives": len(self.all) - self.usable,
-            "capacity_bytes": sum(drive.store.settings.bytes_max for drive in self.working),
+            "capacity_bytes": self.capacity_bytes,
             "room_bytes": self.room_bytes,
             "records": sum(map(len, catalogs)),
             "segments": sum(len(one.segments) for one in catalogs),
