@@ -333,6 +333,6 @@ def test_blocks_stay_in_their_zone_when_slots_move(kvorum):
         kvorum(cluster, "shards", "add", "1", admin=True)
         eventually(lambda: a.topology().slots_by_shard.get(1) == 8_192, "moves", deadline_s=180)
         eventually(lambda: all(hits(client, n) for n, client in owners.items()), "hits")
-        # `stat` leaves out a node that is slow to respond.
+        # `stat` uses the client's map, which may not have the last batch yet.
         expected = [{"abc"[n % 3]} for n in owners]
         eventually(lambda: [zones(a, n) for n in owners], "zones", holds=expected.__eq__)
