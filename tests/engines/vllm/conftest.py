@@ -27,7 +27,7 @@ def cluster():
 def long_time_limits(monkeypatch):
     """A shared machine may stall any process, which must not cost a hit or a save."""
     monkeypatch.setattr("kvorum.core.limits.LOOKUP_BUDGET_S_CAP", 30.0)
-    monkeypatch.setattr("kvorum.client.ops.planner.default_budget_s", lambda *_: 30.0)
+    monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 30.0)
     for limit in (
         "connector.admission.BACKLOG_S_MAX",
         "vllm.planner._LOOKUP_WAIT_S_MAX",
