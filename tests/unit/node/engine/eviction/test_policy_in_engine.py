@@ -180,9 +180,8 @@ class FaultyPolicy(NewestFirst):
 
 
 def engine_with(policy: type[NewestFirst], monkeypatch: pytest.MonkeyPatch) -> Engine:
-    monkeypatch.setattr("kvorum.node.engine.settings.EVICTIONS", ("mine",))
-    monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"mine": policy})
-    engine = Engine(EngineSettings(capacity_bytes=3 * PAGE, eviction="mine"))
+    monkeypatch.setattr("kvorum.node.engine.state.POLICIES", {"lfu": policy})
+    engine = Engine(EngineSettings(capacity_bytes=3 * PAGE, eviction="lfu"))
     define(engine, "chat")
     return engine
 
