@@ -35,6 +35,7 @@ from kvorum.core.settings import (
     TEXT,
     check_fields,
     choice,
+    convert_fields,
     dotted_fields,
     load,
     require,
@@ -259,6 +260,7 @@ class NodeConfig:
     auto_replicas: int = setting(0, INTEGER, 0, limits.REPLICAS_MAX)
 
     def __post_init__(self) -> None:
+        convert_fields(self)
         self.validate()
 
     @property
@@ -284,9 +286,12 @@ class NodeConfig:
     @property
     def cold_dirs(self) -> tuple[str, ...]:
         """The directories in `cold_dir`. An existing directory whose name has a comma is one."""
-        if "," not in self.cold_dir or os.path.isdir(self.cold_dir):  # noqa: PTH112  # never raises
-            return (self.cold_dir,) if self.cold_dir else ()
-        return tuple(filter(None, map(str.strip, self.cold_dir.split(","))))
+        if not self.cold_dir:
+            return ()
+        given = str(self.cold_dir)  # programs also pass a `Path`
+        if "," not in given or os.path.isdir(given):  # noqa: PTH112  # never raises
+            return (given,)
+        return tuple(filter(None, map(str.strip, given.split(","))))
 
     @property
     def read_buffer_bytes(self) -> int:

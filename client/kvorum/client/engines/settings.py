@@ -9,6 +9,7 @@ from kvorum.core.settings import (
     DURATION,
     NUMBER,
     check_fields,
+    convert_fields,
     require_order,
     setting,
 )
@@ -54,6 +55,7 @@ class GeneratorSettings:
     break_even: bool = True
 
     def __post_init__(self) -> None:
+        convert_fields(self)
         check_fields(self, "settings.")
         if self.fetch_min_s is not None:
             require_order(self, "settings.fetch_min_s", "fetch_deadline_s")

@@ -20,6 +20,7 @@ from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.settings import (
     NUMBER,
     check_fields,
+    convert_fields,
     setting,
 )
 from kvorum.core.tokens import Tokens, token_array
@@ -54,6 +55,7 @@ class ContextSettings:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "idle_s", check_duration(self.idle_s, "idle_s"))
+        convert_fields(self)
         check_fields(self)
 
 

@@ -12,6 +12,7 @@ from kvorum.core.settings import (
     DURATION,
     INTEGER,
     check_fields,
+    convert_fields,
     require,
     setting,
 )
@@ -79,6 +80,7 @@ class BulkSettings:
     io_threads: int = setting(16, INTEGER, 0)
 
     def __post_init__(self) -> None:
+        convert_fields(self)
         self.validate()
 
     @property
