@@ -93,18 +93,17 @@ RAFT: Final[dict[str, tuple[SourcePatch, ...]]] = {
         ),
     ),
     # A leader without a quorum does not step down.
-    "h6-no-quorum-check": (_cut("raft:Raft.tick", "self._check_quorum()", "pass"),),
+    "h6-no-quorum-check": (
+        _cut("raft:Raft.tick", "self.now_s >= self._quorum_deadline_s()", "False"),
+        _cut("raft:Raft.next_deadline_s", ", self._quorum_deadline_s()", ""),
+    ),
     # A command that raises in the state machine halts the replica instead of returning an error.
     "h7-apply-raises": (
         _cut("requests:Proposals._apply", "except Exception as error:", "except OSError as error:"),
     ),
     # A proposal gets the result applied at its index, even that of another leader's command.
     "h8-answer-by-index": (
-        _cut(
-            "requests:Proposals.apply_committed",
-            "outcome if waiting[0] == term else lost",
-            "outcome",
-        ),
+        _cut("requests:Proposals.apply_committed", "if waiting[0] != term:", "if False:"),
     ),
     # A leader never backtracks to where its log and a follower's diverge.
     "h9-no-backtracking": (
@@ -172,16 +171,6 @@ DISK: Final[dict[str, tuple[SourcePatch, ...]]] = {
     ),
     # Recovered data is not synced, although it may have been only in the page cache.
     "recovery-no-sync": (_cut("storage.wal:recover", "            Sync(SCRATCH),\n", ""),),
-    # After a failed sync the kernel marks the pages clean and does not write them again.
-    "recovery-no-rewrite": (
-        _cut(
-            "storage.wal:recover",
-            "            Append(SCRATCH, bytes(data[: files[-1].size_bytes])),\n"
-            "            Sync(SCRATCH),\n"
-            "            Rename(SCRATCH, segment_name(files[-1].number)),\n",
-            "            Sync(segment_name(files[-1].number)),\n",
-        ),
-    ),
     # The directory entry of a new log segment may be lost in a power failure.
     "segment-no-folder-sync": (
         _cut("storage.wal:_create_segment", "        SyncDirectory(),\n", ""),

@@ -5,11 +5,15 @@ until one shows the expected violation, so that a patch that only crashes does n
 to the engine changes what a seed does, so other seeds are tried after the recorded one.
 """
 
+from importlib import import_module
+from operator import attrgetter
+
 import pytest
 
 from tests.sim.ablations import ABLATIONS
 from tests.sim.engines import Choice, simulate
 from tests.sim.fault_profiles import FAULT_PROFILES
+from tests.sim.source_patches import patched
 
 TRIED = 25
 
@@ -27,23 +31,22 @@ FAILING = {
     "h9-no-backtracking": (4, "no-progress"),
     "h10-unconfirmed-reads": (24, "not-linearizable"),
     "h10-reads-before-first-commit": (4, "not-linearizable"),
-    "h11-counts-itself-early": (46, "lost-write"),
+    "h11-counts-itself-early": (466, "lost-write"),
     "commits-earlier-terms": (3, "divergence"),
     "wal-no-sync": (6, "lost-write"),
     "ack-before-durable": (6, "would truncate committed entry"),
     "vote-before-durable": (287, "term-backwards"),
     "torn-tail-stays": (7, "acknowledged entries are lost"),
-    "recovery-no-rewrite": (10_460, "term-backwards"),
     "recovery-no-sync": (2, "has no valid header"),
     "segment-no-folder-sync": (77, "term-backwards"),
     "snapshot-no-sync": (6, "its state is lost"),
     "snapshot-no-folder-sync": (16, "there is no snapshot"),
     "received-no-sync": (106, "its state is lost"),
     "no-fail-stop": (38, "no-progress"),
-    "no-checksum": (78, "applied-again"),
+    "no-checksum": (378, "applied-again"),
     "any-incarnation": (128, "divergence"),
     "joining-votes": (8, "no-progress"),
-    "readmitted-unheard": (488, "stuck"),
+    "readmitted-unheard": (508, "stuck"),
 }
 """For each fix, a seed that fails without it, and the violation's kind or a part of its text."""
 VOTERS = {"readmitted-unheard": 5}
@@ -52,6 +55,16 @@ VOTERS = {"readmitted-unheard": 5}
 
 def test_every_ablation_has_a_failing_seed_entry() -> None:
     assert sorted(FAILING) == sorted(ABLATIONS)
+
+
+@pytest.mark.parametrize("fix", ABLATIONS)
+def test_the_patch_applies_to_the_source(fix: str) -> None:
+    """The simulations are too slow for every change, but an outdated patch can be found at once."""
+    for cut in ABLATIONS[fix]:
+        module, _, path = cut.where.partition(":")
+        before = attrgetter(path)(import_module(module))
+        with patched([cut]):
+            assert attrgetter(path)(import_module(module)) is not before
 
 
 @pytest.mark.slow

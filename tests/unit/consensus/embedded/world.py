@@ -124,6 +124,8 @@ class Clock:
 class MemoryDisk:
     """An in-memory directory. `crash` keeps synced data, and optionally unsynced data.
 
+    As on Linux, what a failed sync left can be read, but no later sync makes it durable.
+
     Attributes:
         sync_s: seconds that a sync takes; `fail`: raised by the next operation of that type.
     """
@@ -139,6 +141,7 @@ class MemoryDisk:
         self._busy_until_s: dict[Lane, float] = {}
         self._generation = 0
         self._broken = False
+        self._sync_failed: set[str] = set()
 
     def names(self) -> list[str]:
         return sorted(self.files)
@@ -156,21 +159,26 @@ class MemoryDisk:
     def _do(self, operation: Operation) -> None:
         error = self.fail.pop(type(operation), None)
         if error is not None:
+            if isinstance(operation, Sync):
+                self._sync_failed.add(operation.name)
             raise error
         match operation:
             case Append(name, data):
                 self.files.setdefault(name, bytearray()).extend(data)
             case Sync(name):
                 self.syncs += 1
-                self.synced[name] = len(self.files[name])
+                if name not in self._sync_failed:
+                    self.synced[name] = len(self.files[name])
             case Truncate(name, size_bytes):
                 del self.files[name][size_bytes:]
             case Rename(source, target):
                 self.files[target] = self.files.pop(source)
                 self.synced[target] = self.synced.pop(source, 0)
+                self._sync_failed.discard(target)
             case Unlink(name):
                 self.files.pop(name, None)
                 self.synced.pop(name, None)
+                self._sync_failed.discard(name)
             case SyncDirectory():
                 pass
 

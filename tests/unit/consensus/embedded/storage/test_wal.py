@@ -188,6 +188,20 @@ def test_recovery_syncs_unsynced_blocks() -> None:
     assert rig.indexes() == [1, 2]
 
 
+def test_a_vote_that_is_recovered_after_a_failed_sync_is_durable() -> None:
+    rig = Rig()
+    rig.disk.fail[Sync] = DiskFailedError("input/output error")
+    rig.wal.record_ballot(5, "n2")
+    rig.write()
+    assert rig.failures
+    rig.wal.stop()
+    rig.open()  # a restart of the process, which keeps the page cache
+    assert (rig.state.term, rig.state.vote) == (5, "n2")
+    rig.crash()
+    rig.open()
+    assert (rig.state.term, rig.state.vote) == (5, "n2")
+
+
 def test_corruption_of_any_byte_of_an_acknowledged_block_is_detected() -> None:
     rig = Rig()
     rig.write(1)
