@@ -97,8 +97,12 @@ class KvorumClient:
     def put(self, slot: int) -> None:
         """Store the blocks, and wait for their copies."""
         result = self._client.store(self._chains[slot], self._source(slot), deadline_s=_CALL_S)
-        if result.stored != self._cell.count:
-            raise RuntimeError(f"{result.stored} of {self._cell.count} stored: {result.errors}")
+        stored = result.stored
+        if self.copies > 1:
+            # A slow store is repeated at the other replica, which may already have its blocks.
+            stored += result.already_stored
+        if stored != self._cell.count:
+            raise RuntimeError(f"{stored} of {self._cell.count} stored: {result.errors}")
         if self.copies > 1:
             wait_for_copies(self._client, self._chains[slot], self.copies)
 
