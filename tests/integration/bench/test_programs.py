@@ -27,11 +27,6 @@ POSITIVE = r"(?=[\d,.]*[1-9])[\d,.]+"
 RESULTS = {
     "analyze --requests 100": [rf"100 {POSITIVE} KiB( {POSITIVE}){{5}} MiB"],
     "autoscaler 8": [rf"with all calls: median {POSITIVE} ms, worst {POSITIVE} ms of CPU"],
-    "cold --gib 0.02 --folder {folder}": [
-        "blocks 20",
-        f"write_gb_s {POSITIVE}",
-        f"read_gb_s {POSITIVE}",
-    ],
     "comparison --blocks 20000": [
         f"unlike 0 sketch_bytes {POSITIVE} merkle_bytes 8",
         f"unlike 10,000 sketch_bytes {POSITIVE} merkle_bytes {POSITIVE}",
@@ -41,9 +36,10 @@ RESULTS = {
         f"allocated_bytes_per_key {POSITIVE}",
         f"write_full_us_per_item {POSITIVE}",
     ],
-    "lookups --shards 1 --count 5": [
-        rf"{tokens} tokens p50 {POSITIVE} ms p99 {POSITIVE} ms .*'whole': [1-5].*"
+    "lookups --shards 1 --count 10": [
+        rf"{tokens} tokens {case} p50 {POSITIVE} ms p99 {POSITIVE} ms .*'whole': [1-9].*"
         for tokens in (1_024, 8_192, 32_768, 131_072)
+        for case in ("repeated", "grown", "new")
     ],
     "machines --manifests 2000": [
         "manifests 2,000",

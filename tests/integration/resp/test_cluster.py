@@ -107,6 +107,15 @@ def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster
         assert 0 < one.dbsize() < 72
 
 
+def test_set_returns_each_old_value_once_at_any_size_and_node(cluster):
+    values = [os.urandom(size) for size in (3 * MIB, 0, 5 * MIB, 10, 200_000)]
+    for endpoint in cluster.resp_endpoints:
+        with Wire(endpoint) as wire:
+            swaps = [("SET", "key", value, "GET") for value in values]
+            replies = wire.pipeline([*swaps, ("SET", "key", "x", "NX", "GET"), ("DEL", "key")])
+            assert replies == [None, *values, 1]
+
+
 def write_and_check(wire, value):
     """Write all keys, and read each one directly after its write."""
     commands = [words for key in KEYS for words in (("SET", key, value), ("GET", key))]
@@ -187,12 +196,3 @@ def test_every_key_is_served_with_a_zone_dead(cluster):
         assert wire.call("EXISTS", *KEYS) == 40
         eventually(lambda: wire.call("FLUSHDB") == "OK", "the control group has a leader")
         assert other.call("DBSIZE") == 0
-
-
-def test_set_returns_each_old_value_once_at_any_size_and_node(cluster):
-    values = [os.urandom(size) for size in (3 * MIB, 0, 5 * MIB, 10, 200_000)]
-    for endpoint in cluster.resp_endpoints:
-        with Wire(endpoint) as wire:
-            swaps = [("SET", "key", value, "GET") for value in values]
-            replies = wire.pipeline([*swaps, ("SET", "key", "x", "NX", "GET"), ("DEL", "key")])
-            assert replies == [None, *values, 1]
