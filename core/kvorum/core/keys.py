@@ -152,8 +152,11 @@ class KnownKeys:
 
 
 def blocks_per_segment(block_tokens: int) -> int:
-    """Return how many blocks of this size a segment of at most 2,048 tokens holds."""
-    return limits.SEGMENT_TOKENS // block_tokens
+    """Return how many blocks of this size a segment of at most 2,048 tokens holds.
+
+    A longer block, such as a row of vLLM's tier route, is a segment by itself.
+    """
+    return limits.SEGMENT_TOKENS // block_tokens or 1
 
 
 def root_key(fingerprint: Fingerprint, salt: bytes) -> bytes:
@@ -220,7 +223,7 @@ def chain_of(
 ) -> Chain:
     """Return the chain from `root` for token ids packed as little-endian uint32."""
     block_bytes = _ID_BYTES * block_tokens
-    segment_bytes = limits.SEGMENT_TOKENS // block_tokens * block_bytes
+    segment_bytes = blocks_per_segment(block_tokens) * block_bytes
     suffixes = _segment_suffixes(extras, block_tokens) if extras else {}
     whole = ids[: len(ids) - len(ids) % block_bytes]
     keys: list[bytes] = []

@@ -22,7 +22,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.keys import Chain, chain, root_key, slot_of, tenant_salt
+from kvorum.core.keys import Chain, chain, chain_of, root_key, slot_of, tenant_salt
 from kvorum.core.tokens import token_array
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "keys.json"
@@ -325,3 +325,17 @@ def test_tenant_salt_rejects_an_invalid_secret_or_tenant(
         tenant_salt(secret, tenant)
     assert caught.value.field == field
     assert "ssss" not in str(caught.value)
+
+
+@pytest.mark.parametrize("block_tokens", [1, 528, 1_025, 2_048, 2_049, 2_304, 4_352])
+def test_keys_follow_the_definition_for_any_block_size(block_tokens):
+    # vLLM's tier route names its rows by these keys, and a row can be longer than a segment.
+    ids = np.arange(10_000, dtype="<u4")
+    extras = KeyExtras(cache_salt="s", media=[MediaHash(5_000, 10, "image")])
+    suffixes = extras.suffixes(block_tokens)
+    key, expected = b"", []
+    for index in range(len(ids) // block_tokens):
+        block = ids[index * block_tokens : (index + 1) * block_tokens]
+        key = hashlib.sha3_512(key + block.tobytes() + suffixes.get(index, b"")).digest()
+        expected.append(key)
+    assert chain_of(b"", block_tokens, ids.tobytes(), extras).keys == tuple(expected)
