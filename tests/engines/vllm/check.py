@@ -53,6 +53,14 @@ def progress(text):
     sys.stderr.write(f"{text}\n")
 
 
+def reset(server):
+    """Empty a server's prefix cache before a timed request."""
+    server.reset_prefix_cache()
+    # The connector checksums the weights at the first request after a reset, which an ordinary
+    # request does not wait for. This prompt is shorter than a block, so it caches nothing.
+    server.complete([1, 2, 3], 1)
+
+
 def run_case(tokens, plain, writer, reader, *, writer_first):
     results = {}
     for server in (writer, plain) if writer_first else (plain, writer):
@@ -60,9 +68,10 @@ def run_case(tokens, plain, writer, reader, *, writer_first):
         completion = server.complete(tokens, NEW_TOKENS)
         server.reset_prefix_cache()  # waits for the saves, which so count as overhead
         results[server] = completion, time.perf_counter() - started
+        reset(server)
     (cold, plain_s), (miss, miss_s) = results[plain], results[writer]
     case = Case(tokens, cold, miss, reader.complete(tokens, NEW_TOKENS), plain_s, miss_s)
-    reader.reset_prefix_cache()
+    reset(reader)
     progress(
         f"{len(tokens)} tokens: TTFT {cold.ttft_s:.2f} s without a cache, {miss.ttft_s:.2f} s on a "
         f"miss, {case.hit.ttft_s:.2f} s with {case.hit.cached_tokens} cached"
@@ -79,8 +88,8 @@ def compare_with_lmcache(cases, reader):
             peer.complete(case.prompt, 1)
             times = {reader: [], peer: []}
             for _, server in itertools.product(range(PEER_ROUNDS), times):
-                peer.reset_prefix_cache()
-                reader.reset_prefix_cache()
+                reset(peer)
+                reset(reader)
                 lmcache.clear_l1()
                 hit = server.complete(case.prompt, 1)
                 assert hit.cached_tokens == case.cacheable, (server is peer, hit)
@@ -124,7 +133,7 @@ def compare_with_fs_tier(cases):
             stack.enter_context(server)
         for turn, case, server in itertools.product(range(2 + TIER_ROUNDS), cases, servers):
             hit = server.complete(case.prompt, 1)
-            server.reset_prefix_cache()
+            reset(server)
             if turn >= 2:  # the first turn stores, and the second opens connections
                 assert hit.cached_tokens == case.cacheable, (server is peer, hit)
                 times[server, len(case.prompt)].append(hit.ttft_s)
