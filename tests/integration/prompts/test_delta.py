@@ -45,7 +45,9 @@ def test_a_lost_base_is_a_miss_until_the_next_write(store):
     values, data = DeltaValues(store), random.Random(0).randbytes(10_000)
     values.put("v", data)
     values.put("v", data + b"1")
-    store.table("deltas", quota_bytes=1).delete(next(iter(values._bases)))
+    table, base = store.table("deltas", quota_bytes=1), next(iter(values._bases))
+    table.delete(base)
+    eventually(lambda: table.get(base) is None, "the deletion replicates")
     fresh = DeltaValues(store)
     assert fresh.get("v") is None
     assert fresh.put("v", data + b"2") > len(data)
@@ -69,7 +71,7 @@ def test_deletion_removes_all_bases_even_after_expiry(store):
         values.put("v", value, ttl_s=1e-6)
     bases, table = list(values._bases), store.table("deltas", quota_bytes=1)
     assert values.delete("v")
-    assert [table.get(base) for base in bases] == [None] * 3
+    eventually(lambda: [table.get(base) for base in bases] == [None] * 3, "the deletions replicate")
 
 
 def test_expiry_and_outage_are_misses(store, dead_store):
