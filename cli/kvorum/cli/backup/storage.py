@@ -13,6 +13,7 @@ from urllib.parse import unquote, urlsplit
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.core.errors import install_hint
 from kvorum.node.storage.files import sync_path
+from kvorum.system.paths import exists
 
 _SCHEMES: Final = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
 _FIELD: Final = "LOCATION"
@@ -68,7 +69,7 @@ class Directory:
     def is_empty(self) -> bool:
         """See `Storage`."""
         with self._errors("list"):
-            return not self._path.exists() or not any(self._path.iterdir())
+            return not exists(self._path) or not any(self._path.iterdir())
 
     def write(self, name: str, data: bytes) -> None:
         """See `Storage`. It never replaces a file, so two backups cannot mix."""
@@ -86,7 +87,7 @@ class Directory:
         """See `Storage`."""
         path = self._path / name
         with self._errors(f"read {name} in"):
-            if not path.is_file():
+            if not exists(path) or not path.is_file():
                 return None
             with path.open("rb") as file:
                 return file.read(min(size_bytes_max, path.stat().st_size))

@@ -15,6 +15,7 @@ from kvorum.cli.plan.model.config import Config, malformed
 from kvorum.cli.plan.model.quantization import default_kv_bits
 from kvorum.core.errors import install_hint, shown
 from kvorum.core.parsing.documents import parse_json
+from kvorum.system.paths import exists
 
 _CONFIG: Final = "config.json"
 _QUANTIZATION: Final = "hf_quant_config.json"
@@ -57,7 +58,7 @@ def read_checkpoint(name: str) -> Checkpoint:
             return _read_directory(path)
         if path.name == _CONFIG:
             return _read_directory(path.parent)
-        if path.exists() or path.suffix == ".json":
+        if exists(path) or path.suffix == ".json":
             return Checkpoint(_read_object(path), path.name.removesuffix(".json"))
     except OSError as error:
         raise FileError(f"cannot read {shown(name)}: {error.strerror}", field="MODEL") from error

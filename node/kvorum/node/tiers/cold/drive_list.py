@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.node.storage.files import read_checksummed, write_checksummed
+from kvorum.system.paths import exists
 
 _LIST_MAGIC: Final = b"KVD1"
 _ID_MAGIC: Final = b"KVI1"
@@ -29,7 +30,7 @@ class DriveList:
 
     def read(self) -> list[bytes] | None:
         """Return the ids; None if there is no list."""
-        if not self._path.exists():
+        if not exists(self._path):
             return None
         body = read_checksummed(self._path, _LIST_MAGIC) or b""
         return [body[at : at + _ID_BYTES] for at in range(0, len(body), _ID_BYTES)]
@@ -46,7 +47,7 @@ class DriveList:
 
     def clear(self) -> None:
         """Record that the node runs without its drives, if it ever had any."""
-        if self._path.exists():
+        if exists(self._path):
             self.save(())
 
 

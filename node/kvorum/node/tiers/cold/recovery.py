@@ -10,6 +10,7 @@ from __future__ import annotations
 import mmap
 import os
 import re
+import stat
 import struct
 from collections import OrderedDict
 from collections.abc import Collection
@@ -137,7 +138,7 @@ def file_numbers(directory: Path, suffix: str) -> list[int]:
     return [
         int(path.stem, 16)
         for path in directory.glob(f"*{suffix}")
-        if _NUMBER.fullmatch(path.stem) and path.is_file() and not path.is_symlink()
+        if _NUMBER.fullmatch(path.stem) and stat.S_ISREG(path.lstat().st_mode)
     ]
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.storage.files import atomic_write, sync_path
 from kvorum.node.tiers.errors import disk_error
+from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ class DeleteWatermark:
 
         def changed_s(directory: Path) -> float:
             paths = directory / self._marker.name, directory / self._file.name
-            return max([path.stat().st_mtime for path in paths if path.exists()], default=0.0)
+            return max([path.stat().st_mtime for path in paths if exists(path)], default=0.0)
 
         self.move(max(directories, key=changed_s))
 
@@ -63,9 +64,9 @@ class DeleteWatermark:
             InvalidArgumentError: the watermark file cannot be read or written.
         """
         try:
-            if self._file.exists():
+            if exists(self._file):
                 self.floor_ms = int(self._file.read_text())
-            if self._marker.exists():
+            if exists(self._marker):
                 self.raise_to(now_ms)
                 self._write(self.floor_ms, is_marked=False)
                 self._marker.unlink()

@@ -230,7 +230,7 @@ def test_responses_and_completions_requests_are_analysed():
 
 
 def test_bad_lines_are_reported_by_number_and_the_rest_is_analysed(monkeypatch):
-    monkeypatch.setattr(log, "LINE_CHARS_MAX", 20_000)
+    monkeypatch.setattr(log, "LINE_CHARS_MAX", 2_000_000)
     bad = {
         b'{"messages": [': "invalid JSON at column 15",
         b"7": "the request is 7, expected an object",
@@ -240,8 +240,8 @@ def test_bad_lines_are_reported_by_number_and_the_rest_is_analysed(monkeypatch):
         b'{"messages": [{"content": "x"}]}': "messages[0].role is missing",
         b'{"messages": [{"role": "user", "content": 1}]}': "messages[0].content is 1",
         b'{"prompt": "caf\xe9"}': "not valid UTF-8",
-        b"[" * 15_000: "nested too deeply",
-        b"x" * 50_000: "longer than 20000",
+        b"[" * 1_000_000: "nested too deeply",  # from 3.14 on, the stack's size is the limit
+        b"x" * 5_000_000: "longer than 2000000",
     }
     found = run_bytes(b"\n" + b"\n".join(bad) + b"\n" + TEXT.encode())
     assert [one.line for one in found.bad_lines] == list(range(2, 2 + len(bad)))
