@@ -6,7 +6,8 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+INSTALL := -m pip install --disable-pip-version-check
+PIP    := $(BIN)/python $(INSTALL) --quiet
 # Test processes. More than there are cores, because tests of clusters spend much time waiting.
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
@@ -26,6 +27,27 @@ PROVIDE = for tool in $(2); do \
     done
 TOOLS  := $(abspath $(VENV))/tools
 DIST   ?= dist
+# torch has builds for Python 3.15 only from 2.15 on.
+TORCH_VERSION = $(shell $(BIN)/python -c 'import sys; print("2.13.0" if sys.version_info < (3, 15) else "2.15.0")')
+TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
+
+# Creates the environment $(1) with the Python of .venv. It does not need `ensurepip`.
+define CREATE_VENV
+$(BIN)/python -m venv --without-pip $(1)
+$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check pip
+endef
+
+# Installs version $(2) of torch into the environment $(1). Nothing here uses a GPU, so it takes the
+# first of: a CPU build from pip's own configuration, one from TORCH_INDEX, and the default build.
+# The last one needs its dependencies to be imported; the caller installs those of a CPU build.
+define INSTALL_TORCH
+echo "Installing PyTorch $(2) into $(1): about 200 MB for its CPU build." >&2; \
+$(1)/bin/python $(INSTALL) --no-compile --no-deps "torch==$(2)+cpu" >&2 2>/dev/null && exit; \
+$(1)/bin/python $(INSTALL) --no-compile --no-deps --retries 1 --timeout 15 --index-url "$(TORCH_INDEX)" "torch==$(2)+cpu" >&2 && exit; \
+echo "No CPU build could be installed, so downloading the default build: about 3 GB with CUDA." >&2; \
+echo "To avoid that, interrupt and set TORCH_INDEX to a mirror of PyTorch's CPU index." >&2; \
+$(1)/bin/python $(INSTALL) --no-compile "torch==$(2)" >&2
+endef
 
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -33,7 +55,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs site fix check check-workflows dist dist-manylinux proto proto-check lock bench clean
 
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
+	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 demo: $(VENV)/demo.stamp ## Serve a real model's KV from a three-zone cluster; ARGS="--json"
 	@$(BIN)/kvorum demo $(ARGS)
@@ -134,22 +156,36 @@ lock: ## Refresh requirements.lock (needs uv)
 clean: ## Remove what the targets above made
 	rm -rf $(VENV) .coverage* .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache dist
 
-$(BIN)/python:
+# A failed or interrupted `venv` leaves a Python without pip, so pip shows that it is complete.
+$(BIN)/python: | $(BIN)/pip ;
+
+# Debian and Ubuntu package `ensurepip` separately. Without it, the host's pip does as well.
+$(BIN)/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "kvorum needs Python >= 3.11; set PYTHON=")'
-	@$(PYTHON) -m venv --upgrade-deps $(VENV)
+	@$(PYTHON) -m venv --without-pip $(VENV)
+	@$(BIN)/python -m ensurepip --default-pip >/dev/null 2>&1 \
+	    || $(PYTHON) -m pip --python $(VENV) install --quiet --disable-pip-version-check pip \
+	    || { rm -f $(BIN)/python*; \
+	        echo "Cannot install pip into $(VENV). On Debian and Ubuntu, install the package python3-venv and run make again." >&2; \
+	        echo "Without root, set PYTHON= to another Python, such as one from uv, conda or pyenv." >&2; \
+	        exit 1; }
 
 # The editable install compiles the C module in place, if it can.
 $(VENV)/run.stamp: pyproject.toml requirements.lock native/build.py $(wildcard native/src/*) | $(BIN)/python
+	@echo "Installing Kvorum and its dependencies into $(VENV): about 50 MB." >&2
+	@$(PIP) 'pip>=25.1' # for --group
 	@$(PIP) --constraint requirements.lock --editable .
 	@touch $@
 
 $(VENV)/dev.stamp: requirements.lock $(VENV)/run.stamp
+	@echo "Installing the test and lint tools into $(VENV)." >&2
 	@$(PIP) --requirement requirements.lock
 	@touch $@
 
 # torch first and pinned, so that nothing else picks a build of it.
 $(VENV)/demo.stamp: $(VENV)/run.stamp
-	@$(PIP) torch==2.13.0
+	@$(call INSTALL_TORCH,$(VENV),$(TORCH_VERSION))
+	@echo "Installing transformers: about 40 MB. The first demo also downloads its model from Hugging Face: 270 MB." >&2
 	@$(PIP) --constraint requirements.lock --editable '.[demo]'
 	@touch $@
 
@@ -159,11 +195,15 @@ $(VENV)/engines.stamp: $(VENV)/dev.stamp $(VENV)/demo.stamp
 	@$(PIP) --no-deps nixl-cu12==1.5.2
 	@touch $@
 
-# Engines pin conflicting versions, so each has its own environment.
+# Engines pin conflicting versions, so each has its own environment. torch is installed apart from
+# the rest of a list, because its CPU build is not on PyPI.
+$(VENV)/engines/%.stamp: LISTS = $(filter %.txt,$^)
+$(VENV)/engines/%.stamp: LISTED_TORCH = $(shell sed -n 's/^torch==\(.*\)+cpu$$/\1/p' $(LISTS))
 $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN)/python
-	@$(PYTHON) -m venv $(VENV)/engines/$*
-	@$(VENV)/engines/$*/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps \
-	    --requirement $< --editable .
+	@$(call CREATE_VENV,$(VENV)/engines/$*)
+	@$(if $(LISTED_TORCH),$(call INSTALL_TORCH,$(VENV)/engines/$*,$(LISTED_TORCH)))
+	@sed -e '/^torch==/d' -e '/^-r /d' $(LISTS) >$(VENV)/engines/$*.txt
+	@$(VENV)/engines/$*/bin/python $(INSTALL) --quiet --no-compile --no-deps --requirement $(VENV)/engines/$*.txt --editable .
 	@touch $@
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
@@ -171,19 +211,19 @@ $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 # The site serves its own copy of Mermaid, in the major version that Zensical's theme expects.
 $(VENV)/site.stamp: pyproject.toml | $(BIN)/python
 	@command -v npm >/dev/null || { echo "the site needs npm, to install Mermaid" >&2; exit 1; }
-	@$(PYTHON) -m venv --upgrade-deps $(VENV)/site
-	@$(VENV)/site/bin/python -m pip install --quiet --disable-pip-version-check --group site
+	@$(call CREATE_VENV,$(VENV)/site)
+	@$(VENV)/site/bin/python $(INSTALL) --quiet --group site
 	@npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(VENV)/site @mermaid-js/tiny@12.4.0
 	@touch $@
 
 # Packaging needs none of the project's dependencies.
 $(VENV)/dist.stamp: pyproject.toml | $(BIN)/python
-	@$(BIN)/python -m venv --upgrade-deps $(VENV)/dist
-	@$(VENV)/dist/bin/python -m pip install --quiet --disable-pip-version-check --group dist
+	@$(call CREATE_VENV,$(VENV)/dist)
+	@$(VENV)/dist/bin/python $(INSTALL) --quiet --group dist
 	@touch $@
 
 # The code generator has a venv of its own: it pins an old protobuf on purpose.
 $(VENV)/proto.stamp: proto/generate.py | $(BIN)/python
-	@$(PYTHON) -m venv $(VENV)/proto
-	@$(VENV)/proto/bin/python -m pip install --quiet --disable-pip-version-check $$(sed -n 's/^# dependencies = \[\(.*\)\]/\1/p' proto/generate.py | tr -d '",')
+	@$(call CREATE_VENV,$(VENV)/proto)
+	@$(VENV)/proto/bin/python $(INSTALL) --quiet $$(sed -n 's/^# dependencies = \[\(.*\)\]/\1/p' proto/generate.py | tr -d '",')
 	@touch $@

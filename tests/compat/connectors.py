@@ -22,6 +22,7 @@ class StubImporter:
             "huggingface_hub",
             "litellm",
             "lmcache",
+            "safetensors",
             "sglang",
             "torch",
             "vllm",
