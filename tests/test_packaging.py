@@ -40,6 +40,11 @@ def test_workflows_call_targets_that_exist():
     assert called - targets == set()
 
 
+def test_ci_runs_the_quick_tests_before_it_installs_anything_else():
+    script = (ROOT / ".ci/run").read_text(encoding="utf-8")
+    assert re.findall(r"^make .*", script, re.MULTILINE)[0] == "make test"
+
+
 def test_each_release_in_the_changelog_opens_with_highlights():
     """The release workflow publishes them as the release's notes."""
     text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")

@@ -100,6 +100,12 @@ async def test_drive_that_was_absent_at_a_start_returns_empty(tmp_path):
     await again.tiers.close()
 
 
+def test_unreadable_drive_list_does_not_make_a_drive_current(tmp_path):
+    (tmp_path / "cold_drives").symlink_to("cold_drives")  # `stat` fails, also for root
+    with pytest.raises(OSError, match="cold_drives"):
+        DriveList(tmp_path).is_current(tmp_path / "a")
+
+
 async def test_directory_that_replaces_a_drive_is_named_in_a_warning(tmp_path, caplog):
     await (await start(tmp_path, "ab")).tiers.close()
     await (await start(tmp_path)).tiers.close()

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -168,6 +169,13 @@ def test_delete_watermark_survives_a_restart(tmp_path: Path) -> None:
     third = DeleteWatermark(tmp_path)
     third.start(9)
     assert third.floor_ms == 7
+
+
+@pytest.mark.parametrize("name", ["recall.floor", "deletes.waiting"])
+def test_unreadable_watermark_is_not_taken_for_none(tmp_path, name):
+    (tmp_path / name).symlink_to(name)  # `stat` fails, also for root
+    with pytest.raises(InvalidArgumentError, match="cannot read or write the delete watermark"):
+        DeleteWatermark(tmp_path).start(5)
 
 
 async def test_lost_deletes_raise_the_watermark(tmp_path: Path) -> None:
