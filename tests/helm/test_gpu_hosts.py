@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from deploy.helm.generate import CHART
 from kvorum.node.config import load_config
 from kvorum.node.memory_budget import chart_arena_bytes
-from tests.helm.support import NEEDS_HELM, environment, helm, pods, render
+from tests.helm.support import NEEDS_HELM, environment, pods, render
 
 pytestmark = NEEDS_HELM
 
 FILE = f"--values={CHART / 'values-gpu-hosts.yaml'}"
-IMAGE = {"image.repository": "registry.example/kvorum"}
 HOSTS = {"zones": ["a", "b", "c"]}
 RACKS = {"zoneLabel": "example.com/rack", "zones": ["r1", "r2", "r3"]}
+NOTES_AS_OBJECT = """
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: notes
+data:
+  text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
+"""
 ALL_PODS = {
     **{f"{part}.enabled": True for part in ("edge", "autoscaler", "chaos", "backup")},
     "backup.location": "s3://bucket",
@@ -72,10 +81,13 @@ def test_two_hundred_large_hosts_keep_one_copy_on_local_volumes():
     assert classes == ["local-nvme"] * 2
 
 
-def test_the_notes_warn_only_if_pods_may_share_a_host():
+def test_the_notes_warn_only_if_pods_may_share_a_host(tmp_path):
+    # Only `helm install` prints the notes, and Helm 3 needs a cluster even for its dry run.
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "templates/notes.yaml").write_text(NOTES_AS_OBJECT)
+
     def notes(values):
-        output = helm("install", "kv", CHART, "--dry-run=client", FILE, values=IMAGE | values)
-        return output.partition("\nNOTES:")[2]
+        return render(HOSTS | values, FILE, chart=chart)["ConfigMap/notes"]["data"]["text"]
 
     intended = notes({})
     assert "zones a, b, c" in intended
