@@ -131,7 +131,7 @@ def run(stack: ExitStack, ttl_s: int, proxy: str | None) -> dict[str, Any]:
     gateway = litellm(stack, proxy, port) if proxy else None
 
     def kvorum(name: str) -> dict[str, Any]:
-        command = KVORUM, name, "--json", "--endpoint", endpoints
+        command = KVORUM, name, "--json", "--endpoints", endpoints
         return json.loads(subprocess.check_output(command))  # noqa: S603
 
     def wait_until_pinned(*, wanted: bool, until: float) -> int:

@@ -12,7 +12,9 @@ from typing import Final, NoReturn
 import click
 
 from kvorum.cli.errors import ExitCode
+from kvorum.cli.groups import Group
 from kvorum.cli.output import report
+from kvorum.cli.parameters import quoting_inputs
 
 # Imported lazily, so that a node does not load torch and `version` does not load gRPC.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
@@ -80,7 +82,7 @@ _SECTIONS: Final = {
 }
 
 
-class LazyGroup(click.Group):
+class LazyGroup(Group):
     """A group that imports a command when it is called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # as click
@@ -125,7 +127,7 @@ def run(args: Sequence[str]) -> int:
     try:
         # A command returns None or its exit code. Click's own `main` is avoided because it writes
         # to stderr on Ctrl-C.
-        with group.make_context("kvorum", list(args)) as context:
+        with group.make_context("kvorum", list(args)) as context, quoting_inputs(context):
             status = group.invoke(context)
     except click.exceptions.Exit as done:
         return done.exit_code

@@ -149,7 +149,8 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
     """
 
     @click.option(
-        *(("--endpoints", "--endpoint") if optional else ("--endpoint",)),
+        "--endpoints",
+        "--endpoint",
         "endpoints",
         envvar=None if optional else "KVORUM_ENDPOINTS",
         type=ADDRESSES,
@@ -201,7 +202,7 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
             if ",".join(endpoints) != ENDPOINTS_DEFAULT or any(map(_listens, endpoints)):
                 raise
             raise UnavailableError(
-                error.message, hint="start a local cluster with `kvorum up`, or pass --endpoint"
+                error.message, hint="start a local cluster with `kvorum up`, or pass --endpoints"
             ) from error
         except UnauthenticatedError as error:
             raise UnauthenticatedError(

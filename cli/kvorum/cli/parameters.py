@@ -6,7 +6,8 @@ This module does not import the client, so that `kvorum node` does not load it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +15,7 @@ import click
 
 from kvorum.cli.errors import FileError
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import (
     parse_duration,
@@ -22,9 +23,14 @@ from kvorum.core.parsing.values import (
     parse_number,
     parse_rate,
     parse_size,
+    parse_size_per_s,
     parse_unit_price,
+    quote_input,
     split_list,
 )
+
+_INPUTS: Final = "kvorum.inputs"
+"""The key in `click.Context.meta` of each parsed parameter, with its text and its value."""
 
 
 class Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
@@ -34,14 +40,44 @@ class Parsed(click.ParamType):  # type: ignore[type-arg]  # not generic in click
         self.name = name
         self._parse = parse
 
+    def with_field(self, field: str) -> Parsed:
+        """Return this type with another `field` in its errors than the parameter's flag."""
+        return Parsed(self.name, lambda text, _: self._parse(text, field))
+
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> object:
         """Parse text; a default may be parsed already."""
-        del ctx
         if not isinstance(value, str):
             return value
-        return self._parse(value, param.opts[0] if param else self.name)
+        parsed = self._parse(value, param.opts[0] if param else self.name)
+        if param and ctx:
+            ctx.meta.setdefault(_INPUTS, []).append((param, value, parsed))
+        return parsed
+
+
+@contextmanager
+def quoting_inputs(context: click.Context) -> Iterator[None]:
+    """Make an error about the value of a `Parsed` parameter quote its text.
+
+    The error's field must be the parameter's name or its flag, with or without the dashes.
+    """
+    try:
+        yield
+    except InvalidArgumentError as error:
+        for param, text, value in context.meta.get(_INPUTS, ()):
+            flag = param.opts[0]
+            label = flag if isinstance(param, click.Option) else param.human_readable_name
+            for field in (param.name, flag, flag.removeprefix("--")):
+                quote_input(error, field, text, value, label)
+        raise
+
+
+def _parse_gib_price(text: str, field: str) -> float:
+    with suppress(ValueError):  # released with every spelling of a float, such as "1e+0"
+        if (price := float(text)) >= 0:
+            return price
+    return parse_unit_price(text, field, "GiB")
 
 
 SIZE: Final = Parsed("size", parse_size)
@@ -54,7 +90,10 @@ NUMBER: Final = Parsed("number", parse_number)
 """A float, from text such as 0.7 or 70%."""
 RATE: Final = Parsed("rate", parse_rate)
 """Bytes per second, from text such as 4GB/s or 25Gbit."""
+SIZE_PER_S: Final = Parsed("rate", parse_size_per_s)
+"""Whole bytes per second, from a rate or a size."""
 GB_PRICE: Final = Parsed("price", parse_unit_price)
+GIB_PRICE: Final = Parsed("price", _parse_gib_price)
 HOUR_PRICE: Final = Parsed("price", lambda text, field: parse_unit_price(text, field, "hour|hr|h"))
 
 
@@ -64,11 +103,8 @@ def duration(min_s: float = 0.0, max_s: float = math.inf) -> Parsed:
     def parse(text: str, field: str) -> float:
         seconds = parse_duration(text, field)
         if not min_s <= seconds <= max_s:
-            raise InvalidArgumentError(
-                f"{field} is {seconds:g} s",
-                field=field,
-                limit=f"{min_s:g} to {max_s:g} s" if max_s < math.inf else f"at least {min_s:g} s",
-            )
+            limit = f"{min_s:g} to {max_s:.10g} s" if max_s < math.inf else f"at least {min_s:g} s"
+            raise InvalidArgumentError(f"{field} is {shown(text)}", field=field, limit=limit)
         return seconds
 
     return Parsed("duration", parse)

@@ -125,7 +125,7 @@ def parse_price(text: str, field: str = "price") -> Decimal:
             field=field,
             hint="use a price per token such as 0.0000025, or per million such as 2.50/1M",
         )
-    return _checked(EXACT.scaleb(Decimal(match[1]), -exponent), _PRICE_MAX, field)
+    return _checked(EXACT.scaleb(Decimal(match[1]), -exponent), _PRICE_MAX, text, field)
 
 
 def format_amount(amount: Decimal) -> str:
@@ -139,13 +139,15 @@ def _parse_discount(text: str, field: str) -> Decimal:
         raise InvalidArgumentError(
             f"invalid discount {shown(text)}", field=field, hint="use 0.5 or 50%"
         )
-    return _checked(EXACT.scaleb(Decimal(match[1]), -2 if match[2] else 0), Decimal(1), field)
+    return _checked(EXACT.scaleb(Decimal(match[1]), -2 if match[2] else 0), Decimal(1), text, field)
 
 
-def _checked(amount: Decimal, high: Decimal, field: str) -> Decimal:
+def _checked(amount: Decimal, high: Decimal, text: str, field: str) -> Decimal:
     with contextlib.suppress(decimal.Inexact):
         if amount <= high:
             return Decimal(format_amount(EXACT.quantize(amount, Decimal(f"1e-{_PLACES_MAX}"))))
     raise InvalidArgumentError(
-        f"{field} is {amount}", field=field, limit=f"0 to {high}, with {_PLACES_MAX} decimal places"
+        f"{field} is {shown(text)}",
+        field=field,
+        limit=f"0 to {high}, with {_PLACES_MAX} decimal places",
     )

@@ -27,21 +27,23 @@ class Kind(NamedTuple):
         name: identifies the kind in the help of flags and in the Helm chart.
         type: the type of its values; `float` includes integers, and `object` is not checked.
         parse: converts text, given the setting's name for errors.
+        unit: of the converted values, for the bounds in errors.
     """
 
     name: str
     type: type
     parse: Callable[[str, str], object]
+    unit: str = ""
 
 
 BOOLEAN: Final = Kind("bool", bool, values.parse_boolean)
 INTEGER: Final = Kind("int", int, values.parse_integer)
 NUMBER: Final = Kind("float", float, values.parse_number)
-DURATION: Final = Kind("duration", float, values.parse_duration)
+DURATION: Final = Kind("duration", float, values.parse_duration, "seconds")
 PRICE: Final = Kind("price", float, values.parse_unit_price)
-RATE: Final = Kind("rate", float, values.parse_rate)
-SIZE: Final = Kind("size", float, values.parse_size)
-SIZE_PER_S: Final = Kind("size_per_s", float, values.parse_size_per_s)
+RATE: Final = Kind("rate", float, values.parse_rate, "bytes per second")
+SIZE: Final = Kind("size", float, values.parse_size, "bytes")
+SIZE_PER_S: Final = Kind("size_per_s", float, values.parse_size_per_s, "bytes per second")
 # A variable that is filled from a file ends in a newline.
 TEXT: Final = Kind("str", str, lambda text, _: text.strip("\r\n"))
 KEYWORD: Final = Kind("str", str, lambda text, _: text.strip().lower())
@@ -76,17 +78,17 @@ class Declaration(NamedTuple):
         """Describe the allowed values for an error."""
         if self.choices:
             return "one of " + ", ".join(self.choices)
-        unit = " characters" if self.kind.type is str else ""
+        unit = "characters" if self.kind.type is str else self.kind.unit
         bounds = {
             "at least": self.low,
             "above": self.above,
             "at most": self.high,
             "below": self.below,
         }
-        parts = [f"{word} {bound}{unit}" for word, bound in bounds.items() if bound is not None]
+        parts = [f"{word} {bound} {unit}" for word, bound in bounds.items() if bound is not None]
         if self.low is not None and self.high is not None:
-            parts = [f"{self.low} to {self.high}{unit}"]
-        return ", ".join([_TYPE_NAMES[self.kind.type], *parts])
+            parts = [f"{self.low} to {self.high} {unit}"]
+        return ", ".join([_TYPE_NAMES[self.kind.type], *map(str.rstrip, parts)])
 
 
 def setting(
@@ -146,7 +148,13 @@ def load(cls: type[T], given: Mapping[str, object]) -> T:
             raise InvalidArgumentError(
                 f"{name} is not set", field=name, hint="this setting is required"
             )
-    built: T = _build(cls, parsed, "")
+    try:
+        built: T = _build(cls, parsed, "")
+    except InvalidArgumentError as error:
+        for name, text in given.items():
+            if isinstance(text, str) and text != str(parsed[name]):
+                values.quote_input(error, name, text, parsed[name], name.rpartition(".")[2])
+        raise
     return built
 
 

@@ -18,10 +18,11 @@ from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 _NAME: Final = re.compile(r"[a-z0-9._-]+", re.ASCII)
 
 
-def check_range(value: int, low: int, high: int, field: str) -> None:
+def check_range(value: int, low: int, high: int, field: str, unit: str = "") -> None:
     """Raise `InvalidArgumentError` unless `low <= value <= high`."""
     if not low <= value <= high:
-        raise InvalidArgumentError(f"{field} is {value}", field=field, limit=f"{low} to {high}")
+        limit = f"{low} to {high} {unit}".rstrip()
+        raise InvalidArgumentError(f"{field} is {value}", field=field, limit=limit)
 
 
 def check_integer(value: object, low: int, high: int, field: str) -> int:

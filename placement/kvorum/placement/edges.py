@@ -73,7 +73,7 @@ def encode_share(share: float) -> bytes:
         InvalidArgumentError: the share is not a number from 0 to 1.
     """
     if isinstance(share, bool) or not isinstance(share, int | float) or not 0 <= share <= 1:
-        raise InvalidArgumentError(f"invalid share {shown(share)}", field="share", limit="0 to 1")
+        raise InvalidArgumentError(f"share is {shown(share)}", field="share", limit="0 to 1")
     return msgspec.json.encode(float(share)) if share else b""
 
 

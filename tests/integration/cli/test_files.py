@@ -273,3 +273,20 @@ def test_key_extras_separate_equal_token_lists(kvorum, tmp_path):
     assert kvorum("lookup", *plain).code == 3
     assert kvorum("lookup", *plain, "--media", "cat").code == 2
     assert kvorum("lookup", "name", "--cache-salt", "s").code == 2
+
+
+def test_errors_of_the_client_and_of_nodes_quote_values_as_typed(kvorum, cluster) -> None:
+    assert kvorum("put", "-", "--name", "a", "--namespace", "typed", stdin=b"a").code == 0
+    for line in (
+        "namespace update typed --idle-ttl 99999999999999w",
+        "namespace update typed --quota 9999PB",
+        "quota set default 9999PB",
+        "prices --gpu-kv-rate 9PB/s",
+        "prices --copy-share 150%",
+        "edges offload 150%",
+        "shards throttle 99999PB/s",
+        "shards rebalance --throttle 99999PB",
+    ):
+        args = line.split()
+        called = kvorum(*args, f"--cluster={cluster.cluster_file}")
+        assert f" is '{args[-1]}'" in called.err

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from kvorum.cli.autoscale import advise, run, simulate
-from kvorum.cli.default_group import with_subcommands
+from kvorum.cli.groups import with_subcommands
 
 command = with_subcommands(run.run, run.status, advise.command, simulate.command, run.reset)

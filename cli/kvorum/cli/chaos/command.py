@@ -24,11 +24,11 @@ from kvorum.cli.chaos.target_cluster import TargetCluster, missing
 from kvorum.cli.chaos.target_release import ReleaseTarget
 from kvorum.cli.chaos.workloads.eventual import BLOCKS_MAX
 from kvorum.cli.errors import ExitCode, FileError, UsageError
+from kvorum.cli.groups import Group
 from kvorum.cli.options import common_options, tenant_token
 from kvorum.cli.output import Table, is_terminal, print_json, print_result
-from kvorum.cli.parameters import duration
+from kvorum.cli.parameters import SIZE, duration
 from kvorum.cli.plots import plot_option
-from kvorum.core.parsing.values import parse_size
 from kvorum.core.validation import check_name
 
 DURATION_S_MIN: Final = 5.0
@@ -40,7 +40,7 @@ _BUSY: Final = 2.0
 _STYLES: Final = {"holds": "green", "DOES NOT HOLD": "bold red"}
 
 
-@click.group("chaos")
+@click.group("chaos", cls=Group)
 def command() -> None:
     """Inject faults into a cluster under load and check the outcome."""
 
@@ -82,7 +82,7 @@ def show_list(*, as_json: bool) -> None:
 )
 @click.option(
     "--disk",
-    metavar="SIZE",
+    type=SIZE.with_field("disk"),
     help="Give the test cluster's nodes a cold tier of this size, and arenas that are always full.",
 )
 @click.option(
@@ -128,7 +128,7 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     blocks: int,
     seed: int,
     shards: int,
-    disk: str | None,
+    disk: int | None,
     report: Path | None,
     plot: Path | None,
     log_dir: Path | None,
@@ -156,12 +156,11 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
         )
     if cluster is not None and disk is not None:
         raise UsageError("--disk is for a test cluster", field="--disk", hint="omit --cluster")
-    disk_bytes = 0 if disk is None else parse_size(disk, "disk")
     check_machine(chosen)
     with output_directory(log_dir) as directory:
         plan = RunPlan(duration_s, seed, directory, _print_progress, fault_s, blocks)
         if cluster is None:
-            outcome = run_on_local_cluster(chosen, plan, shards, disk_bytes)
+            outcome = run_on_local_cluster(chosen, plan, shards, disk or 0)
         elif helm is None:
             outcome = run_on_existing_cluster(chosen, plan, cluster, tenant_token(token))
         else:

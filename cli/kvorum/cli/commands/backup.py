@@ -20,7 +20,7 @@ from kvorum.cli.options import (
     run_admin,
 )
 from kvorum.cli.output import print_result
-from kvorum.cli.parameters import SIZE
+from kvorum.cli.parameters import SIZE_PER_S
 
 _THROTTLE_DEFAULT: Final = "128MiB"
 
@@ -47,7 +47,7 @@ _THROTTLE_DEFAULT: Final = "128MiB"
 @click.option(
     "--throttle",
     "bytes_per_s",
-    type=SIZE,
+    type=SIZE_PER_S,
     default=_THROTTLE_DEFAULT,
     show_default=True,
     metavar="SIZE",

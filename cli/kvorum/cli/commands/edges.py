@@ -10,6 +10,7 @@ import click
 from kvorum.cli.errors import NotFoundError, UsageError
 from kvorum.cli.files.block_format import TokenArray
 from kvorum.cli.files.options import FileAddress, file_options
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     admin_options,
@@ -18,12 +19,12 @@ from kvorum.cli.options import (
     run_admin,
 )
 from kvorum.cli.output import Table, format_count, format_size, print_result
+from kvorum.cli.parameters import NUMBER
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.edges import EdgeInfo
-from kvorum.core.parsing.values import parse_number
 
 
-@click.group("edges")
+@click.group("edges", cls=Group)
 def command() -> None:
     """List edge nodes, and offload reads to them. `kvorum edge` runs one."""
 
@@ -45,16 +46,15 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 
 
 @command.command("offload")
-@click.argument("text", metavar="SHARE")
+@click.argument("share", type=NUMBER.with_field("SHARE"))
 @connection_options
 @admin_options
 @common_options
-def offload(*, text: str, connection: Connection, as_json: bool) -> None:
+def offload(*, share: float, connection: Connection, as_json: bool) -> None:
     """Have the edges serve reads of SHARE of the slots, such as 0.5 or 50%; 0 takes them back.
 
     A running autoscaler sets the share too.
     """
-    share = parse_number(text, "SHARE")
 
     async def work(admin: AsyncAdmin) -> int:
         await admin.edges.offload(share)

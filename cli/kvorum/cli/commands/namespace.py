@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.errors import NotFoundError, UsageError
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     acting_options,
@@ -26,7 +27,7 @@ from kvorum.core.limits import REPLICAS_MAX
 _RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
 
 
-@click.group("namespace")
+@click.group("namespace", cls=Group)
 def command() -> None:
     """List, show, change, invalidate and delete the tenant's namespaces."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     admin_options,
@@ -15,7 +16,7 @@ from kvorum.cli.output import format_size, print_result
 from kvorum.cli.parameters import SIZE
 
 
-@click.group("quota")
+@click.group("quota", cls=Group)
 def command() -> None:
     """Show and set each tenant's quota per node, which covers both tiers."""
 

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from kvorum.cli.errors import ExitCode, UsageError
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     admin_options,
@@ -20,12 +21,13 @@ from kvorum.cli.options import (
     run_admin,
 )
 from kvorum.cli.output import Table, format_count, format_size, print_result
+from kvorum.cli.parameters import SIZE_PER_S, Parsed
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.shards import Moves, PlannedMove
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
-from kvorum.core.parsing.values import parse_size
+from kvorum.core.parsing.values import parse_size_per_s
 
 POLL_S: Final = 1.0
 """Interval between progress requests."""
@@ -34,9 +36,11 @@ SILENCE_S: Final = 60.0
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 _SHARD: Final = click.IntRange(0, limits.SHARDS_MAX - 1)
+_THROTTLE: Final = Parsed("rate", lambda text, _: parse_size_per_s(text or "0", "throttle"))
+"""Empty text, like 0, keeps the current limit."""
 
 
-@click.group("shards")
+@click.group("shards", cls=Group)
 def command() -> None:
     """List shards, and move slots between them while the cluster serves."""
 
@@ -53,6 +57,9 @@ def _plan_options(function: FunctionT) -> FunctionT:
         ),
         click.option(
             "--throttle",
+            "bytes_per_s",
+            type=_THROTTLE,
+            default=0,
             metavar="SIZE",
             help="Copy rate limit in bytes per second, such as 64MiB.",
         ),
@@ -137,13 +144,12 @@ def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
 
 
 @command.command("throttle")
-@click.argument("size")
+@click.argument("bytes_per_s", type=SIZE_PER_S.with_field("size"), metavar="SIZE")
 @connection_options
 @admin_options
 @common_options
-def throttle(*, size: str, connection: Connection, as_json: bool) -> None:
+def throttle(*, bytes_per_s: int, connection: Connection, as_json: bool) -> None:
     """Limit all copies together to SIZE bytes per second, such as 64MiB; 1TiB for no limit."""
-    bytes_per_s = parse_size(size, "size")
     run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
     text = f"moves may copy {format_size(bytes_per_s)} per second"
     print_result(as_json, {"bytes_per_s": bytes_per_s}, text)
@@ -164,14 +170,13 @@ def cancel(*, batches: Sequence[int], connection: Connection, as_json: bool) -> 
 def _rebalance(  # the commands' flags
     *,
     weights: Sequence[str],
-    throttle: str | None,
+    bytes_per_s: int,
     dry_run: bool,
     wait: bool,
     connection: Connection,
     as_json: bool,
     **shards: Sequence[int],
 ) -> int:
-    bytes_per_s = parse_size(throttle, "throttle") if throttle else 0
     shares = dict(map(_weight, weights))
 
     async def work(admin: AsyncAdmin) -> tuple[list[PlannedMove], Moves | None]:

@@ -27,7 +27,7 @@ from kvorum.cli.output import (
     is_terminal,
     print_json,
 )
-from kvorum.cli.parameters import duration
+from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.admin.edges import EdgeInfo
 from kvorum.core.conditions import active_conditions
@@ -524,7 +524,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
 @click.option("--check", is_flag=True, help="Exit with 1 unless the health is ok.")
 @click.option(
     "--gib-price",
-    type=click.FloatRange(0),
+    type=GIB_PRICE,
     envvar="KVORUM_GIB_PRICE",
     show_envvar=True,
     metavar="PRICE",

@@ -21,11 +21,12 @@ from kvorum.cli.local.node_process import CancelledError
 from kvorum.cli.local.supervisor import Supervisor
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
 from kvorum.cli.output import format_count, format_size, print_json
-from kvorum.cli.parameters import duration
+from kvorum.cli.parameters import SIZE, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
-from kvorum.core.parsing.values import parse_size
 from kvorum.core.validation import check_range
+from kvorum.node.config import MEMORY_MIN
+from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 
 _POLL_S: Final = 0.2
 _RESP_PORT_DEFAULT: Final = 6379
@@ -64,11 +65,15 @@ class StopSignals:
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
-    "--memory", default="512MiB", show_default=True, metavar="SIZE", help="Arena size of each node."
+    "--memory",
+    type=SIZE.with_field("memory"),
+    default="512MiB",
+    show_default=True,
+    help="Arena size of each node.",
 )
 @click.option(
     "--disk",
-    metavar="SIZE",
+    type=SIZE.with_field("disk"),
     help="Give each node a cold tier of this size, in --log-dir or a temporary directory.",
 )
 @click.option(
@@ -119,8 +124,8 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     zones: int,
     shards: int,
-    memory: str,
-    disk: str | None,
+    memory: int,
+    disk: int | None,
     port: int,
     resp_port: int | None,
     drain_s: float,
@@ -132,11 +137,12 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     as_json: bool,
 ) -> int:
     """Run a cluster on this machine, one process per node, until Ctrl-C or SIGTERM."""
+    check_range(memory, MEMORY_MIN, CAPACITY_BYTES_MAX, "memory", "bytes")
     settings = LocalSettings(
         zones=zones,
         shards=shards,
-        memory_bytes=parse_size(memory, "memory"),
-        disk_bytes=0 if disk is None else parse_size(disk, "disk"),
+        memory_bytes=memory,
+        disk_bytes=disk or 0,
         port=port,
         resp=resp_port is not None,
         resp_port=resp_port or 0,

@@ -13,10 +13,10 @@ from typing import Any, Final, cast
 
 import click
 
-from kvorum.cli.default_group import with_subcommands
 from kvorum.cli.errors import NotFoundError, UsageError
 from kvorum.cli.files.block_format import TokenArray
 from kvorum.cli.files.options import FileAddress, token_options
+from kvorum.cli.groups import with_subcommands
 from kvorum.cli.options import (
     Connection,
     admin_options,

@@ -6,11 +6,11 @@ import sys
 
 import click
 
-from kvorum.cli.default_group import with_subcommands
 from kvorum.cli.demo import model
 from kvorum.cli.demo.autoscale.command import command as autoscale
 from kvorum.cli.demo.report import plain_view, rich_view
 from kvorum.cli.errors import ExitCode
+from kvorum.cli.groups import with_subcommands
 from kvorum.cli.options import common_options
 from kvorum.cli.output import is_terminal, print_json
 from kvorum.cli.parameters import duration

@@ -195,7 +195,7 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
         has_one_copy = await keeps_one_copy(rpc, cluster_map.shard_members(0), timeout_s)
     except KvorumError as error:
         remedy = (
-            error.hint or "check that --endpoint names gRPC ports of the nodes, and the TLS flags"
+            error.hint or "check that --endpoints names gRPC ports of the nodes, and the TLS flags"
         )
         found.append(Finding("cluster map", "fail", error.message, remedy))
         return 0

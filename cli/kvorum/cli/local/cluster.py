@@ -99,7 +99,7 @@ class LocalSettings:
         check_range(self.shards, 1, PROCESSES_MAX // self.zones, "shards")
         check_range(self.spare_shards, 0, self.shards - 1, "spare_shards")
         if self.disk_bytes:
-            check_range(self.disk_bytes, _DISK_BYTES_MIN, 1 << 60, "disk")
+            check_range(self.disk_bytes, _DISK_BYTES_MIN, 1 << 60, "disk", "bytes")
         for name in ("port", "resp_port"):
             if port := getattr(self, name):
                 check_range(port, 1024, 65_536 - self.zones * self.shards, name)

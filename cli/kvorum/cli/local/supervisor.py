@@ -44,7 +44,7 @@ class Supervisor:
             *(sys.executable, "-m", "kvorum.cli.main", "autoscale", *flags),
             *("--set=actuator=local", f"--set=local_dir={self._fleet.path.absolute()}"),
             f"--cluster={cluster.cluster_file}",
-            f"--endpoint={','.join(one.address for one in cluster.members if one.shard == 0)}",
+            f"--endpoints={','.join(one.address for one in cluster.members if one.shard == 0)}",
             f"--parent-pid={os.getpid()}",
         ]
         self._process: subprocess.Popen[bytes] | None = None

@@ -16,8 +16,14 @@ from kvorum.cli.errors import UsageError
 from kvorum.cli.output import FunctionT
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, Parsed, duration
 from kvorum.core import limits
-from kvorum.core.errors import shown
-from kvorum.core.parsing.values import parse_count, parse_duration, parse_link_rate, parse_size
+from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.values import (
+    parse_count,
+    parse_duration,
+    parse_link_rate,
+    parse_size,
+    parsing_parts,
+)
 from kvorum.core.zone_prices import GB
 
 POD_BYTES_MIN: Final = 640 << 20
@@ -65,14 +71,16 @@ def _parse_tokens(text: str, field: str) -> int:
 def _parse_frequency(text: str, field: str) -> float:
     """Accept a count per second, or one such as "600/min"."""
     count, slash, unit = text.partition("/")
-    period_s = parse_duration(f"1{unit.strip()}", field) if slash else 1
-    return parse_count(count, field) / period_s
+    with parsing_parts("number", text, "10, 2k or 600/min"):
+        period_s = parse_duration(f"1{unit.strip()}", field) if slash else 1
+        return parse_count(count, field) / period_s
 
 
 def _parse_disks(text: str, field: str) -> int:
     """Accept a size, or a number of drives and their size, such as "2x3.84TB"."""
     if drives := re.fullmatch(r"\s*([0-9]{1,3})\s*[xX*](.+)", text):
-        return int(drives[1]) * parse_size(drives[2], field)
+        with parsing_parts("size", text, "2x3.84TB"):
+            return int(drives[1]) * parse_size(drives[2], field)
     return parse_size(text, field)
 
 
@@ -92,19 +100,20 @@ class _Kind(NamedTuple):
 
     parse: Any
     spell: Callable[[Any], str]
+    hint: str = ""
 
 
 _WHOLE: Final = _Kind(int, str)
 _BOOLEAN: Final = _Kind(bool, json.dumps)
-_SHARE: Final = _Kind(NUMBER, _format_share)
+_SHARE: Final = _Kind(NUMBER, _format_share, "write a share as 0.5 or 50%")
 _COUNT: Final = _Kind(Parsed("number", parse_count), "{:g}".format)
 _FREQUENCY: Final = _Kind(Parsed("number", _parse_frequency), "{:g}".format)
 _TOKENS: Final = _Kind(Parsed("tokens", _parse_tokens), str)
 _BITS: Final = _Kind(Parsed("bits", _parse_kv_bits), str)
 _SIZE: Final = _Kind(SIZE, _format_size)
 _DISKS: Final = _Kind(Parsed("size", _parse_disks), _format_size)
-_RATE: Final = _Kind(RATE, format_rate)
-_LINK_RATE: Final = _Kind(Parsed("rate", parse_link_rate), format_rate)
+_RATE: Final = _Kind(RATE, format_rate, "write a rate with its unit, as 3GB/s or 100Gbit")
+_LINK_RATE: Final = _Kind(Parsed("rate", parse_link_rate), format_rate, _RATE.hint)
 _DURATION: Final = _Kind(duration(), "{:g}s".format)
 _HOURLY: Final = _Kind(HOUR_PRICE, "{:g}".format)
 _PER_GB: Final = _Kind(GB_PRICE, "{:g}".format)
@@ -239,20 +248,19 @@ def assumption_options(function: FunctionT) -> FunctionT:
 
 
 def check_limits(flags: Mapping[str, Any]) -> None:
-    """Raise `UsageError` for an assumption that is out of range."""
+    """Raise `InvalidArgumentError` for an assumption that is out of range."""
     for name, flag in _FLAGS.items():
         if (value := flags[name]) is not None and not flag.low <= value <= flag.high:
             option = flag_of(name)
-            given, low, high = (spelled(name, one) for one in (value, flag.low, flag.high))
-            hint = "write a share as 0.5 or 50%" if flag.kind is _SHARE else ""
-            raise UsageError(
-                f"{option} is {given}", field=option, limit=f"{low} to {high}", hint=hint
+            limit = f"{spelled(name, flag.low)} to {spelled(name, flag.high)}"
+            raise InvalidArgumentError(
+                f"{option} is {shown(value)}", field=option, limit=limit, hint=flag.kind.hint
             )
     for name in ("host_memory", "host_disk", "node_disk"):
         if 0 < (flags[name] or 0) < POD_BYTES_MIN:  # most likely a number without its unit
             option = flag_of(name)
-            raise UsageError(
-                f"{option} is {spelled(name, flags[name])}",
+            raise InvalidArgumentError(
+                f"{option} is {shown(flags[name])}",
                 field=option,
                 limit=f"0, or at least {spelled(name, POD_BYTES_MIN)}",
             )

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
 from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
+from kvorum.core.validation import check_range
 from kvorum.placement.slots import check_shard
 from kvorum.v1 import membership_pb2, shard_pb2
 
@@ -127,6 +129,7 @@ class Shards:
             OutcomeUnknownError: the migration may have started.
             KvorumError: it did not start.
         """
+        check_range(bytes_per_s or 0, 0, UNLIMITED_BYTES_PER_S, "bytes_per_s")
         request = shard_pb2.RebalanceRequest(
             add=add,
             remove=remove,
@@ -176,6 +179,7 @@ class Shards:
 
     async def throttle(self, bytes_per_s: int) -> None:
         """Set the bandwidth limit for all copies together. Safe to retry."""
+        check_range(bytes_per_s, 1, UNLIMITED_BYTES_PER_S, "bytes_per_s")
         request = shard_pb2.ThrottleMovesRequest(bytes_per_s=bytes_per_s)
         await self._call.call(lambda link: link.shards.ThrottleMoves, request, shard=CONTROL_SHARD)
 

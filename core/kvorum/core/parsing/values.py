@@ -7,6 +7,7 @@ import datetime as dt
 import ipaddress
 import math
 import re
+from collections.abc import Iterator
 from fractions import Fraction
 from typing import Final
 
@@ -41,6 +42,33 @@ _BOOLEANS: Final = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromke
 )
 _ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})", re.ASCII)
 _ADDRESS_RULE: Final = "host:port or [IPv6]:port, port 1 to 65535, at most 256 characters"
+
+
+def quote_input(
+    error: InvalidArgumentError, field: str, text: str, value: object, label: str
+) -> None:
+    """If `error` rejects the `value` of `field`, reword it to quote the `text` that was parsed.
+
+    Range checks see only numbers, and some run on a node. They all report "NAME is VALUE", so
+    "memory is 1024" becomes "LABEL is '1KiB'". The error's field may have a prefix, like "policy.".
+    """
+    is_same_field = f".{error.field}".endswith(f".{field}")
+    if is_same_field and error.message.endswith((f" is {shown(value)}", f" is {value}")):
+        error.message = f"{label} is {shown(text)}"
+        error.args = (error.message,)
+
+
+@contextlib.contextmanager
+def parsing_parts(kind: str, text: str, examples: str) -> Iterator[None]:
+    """Report an error in a part of `text`, such as the "9X" of "9Xbit/s", for the whole text."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(
+            f"invalid {kind} {shown(text)}",
+            field=error.field,
+            hint=f"use a {kind} such as {examples}",
+        ) from None
 
 
 def parse_size(text: str, field: str = "size") -> int:
@@ -107,14 +135,16 @@ def parse_rate(text: str, field: str) -> float:
     Raises:
         InvalidArgumentError: the text is not a rate, or may mean either bits or bytes, like "10Gb".
     """
-    text = text.strip().removesuffix("/s")
-    if bits := re.fullmatch(r"(.*?)(?:bps|(?i:bits?|be|ige))", text):  # Ethernet: 100GbE, 10GigE
-        return parse_size(bits[1], field) / 8
-    if re.search(r"[KMGTP]i?b$", text):
+    amount = text.strip().removesuffix("/s")
+    if re.search(r"[KMGTP]i?b$", amount):
         raise InvalidArgumentError(
             f"ambiguous rate {shown(text)}", field=field, hint="write bytes as 1GB, bits as 8Gbit"
         )
-    return parse_size(text.removesuffix("ps"), field)
+    bits = re.fullmatch(r"(.*?)(?:bps|(?i:bits?|be|ige))", amount)  # Ethernet: 100GbE, 10GigE
+    with parsing_parts("rate", text, "200MiB/s or 10Gbit"):
+        if bits:
+            return parse_size(bits[1], field) / 8
+        return parse_size(amount.removesuffix("ps"), field)
 
 
 def parse_size_per_s(text: str, field: str) -> int:

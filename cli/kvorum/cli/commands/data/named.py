@@ -11,6 +11,7 @@ import click
 from kvorum.cli.errors import ConflictError, NotFoundError
 from kvorum.cli.files.block_format import FINGERPRINT
 from kvorum.cli.files.local_io import open_source, open_target
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     acting_options,
@@ -41,7 +42,7 @@ def _options(function: FunctionT) -> FunctionT:
     return connection_options(acting_options(common_options(decorate(function))))
 
 
-@click.group("named")
+@click.group("named", cls=Group)
 def command() -> None:
     """Read, write and watch named values: 0 bytes to 64 MiB each.
 

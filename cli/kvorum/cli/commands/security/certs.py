@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from kvorum.cli.errors import UsageError
+from kvorum.cli.groups import Group
 from kvorum.cli.output import Table, common_options, print_result
 from kvorum.cli.parameters import HOST, duration
 from kvorum.core.validation import check_name
@@ -46,7 +47,7 @@ def open_authority(directory: Path) -> Authority:
     return Authority(directory)
 
 
-@click.group("certs")
+@click.group("certs", cls=Group)
 def command() -> None:
     """Manage the certificates in a directory that `kvorum init` wrote."""
 

@@ -16,6 +16,7 @@ from kvorum.cli.commands.security.token import (
     rotate_principal,
     rotation_options,
 )
+from kvorum.cli.groups import Group
 from kvorum.cli.options import (
     Connection,
     admin_options,
@@ -32,7 +33,7 @@ from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 _DIGEST_SHOWN: Final = 12
 
 
-@click.group("tenant")
+@click.group("tenant", cls=Group)
 def command() -> None:
     """Add, list and remove tenants, and rotate their tokens, while the cluster serves."""
 

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.groups import Group
 from kvorum.cli.local.cluster import write_private
 from kvorum.cli.options import (
     Connection,
@@ -60,7 +61,7 @@ def rotation_options(function: FunctionT) -> FunctionT:
     return function
 
 
-@click.group("token")
+@click.group("token", cls=Group)
 def command() -> None:
     """Rotate the admin and peer tokens while the cluster serves."""
 

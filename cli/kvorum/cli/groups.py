@@ -1,11 +1,30 @@
-"""Commands that run by themselves and also have subcommands."""
+"""Commands that have subcommands."""
 
 from __future__ import annotations
+
+import difflib
 
 import click
 from click.core import ParameterSource
 
 from kvorum.cli.errors import UsageError
+from kvorum.core.errors import shown
+
+
+class Group(click.Group):
+    """Suggests a command for a misspelled one. Click 8.2 does not, nor later ones if it is lazy."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the command that `args` starts with; raises `click.UsageError` if unknown."""
+        names = self.list_commands(ctx)
+        if args[0] in names or args[0].startswith("-"):
+            return super().resolve_command(ctx, args)
+        message = f"No such command {shown(args[0])}."
+        if similar := difflib.get_close_matches(args[0].lower(), names):
+            message += f" Did you mean {' or '.join(map(repr, similar))}?"
+        raise click.UsageError(message, ctx)
 
 
 def with_subcommands(default: click.Command, *subcommands: click.Command) -> click.Group:
@@ -24,7 +43,7 @@ def with_subcommands(default: click.Command, *subcommands: click.Command) -> cli
                 )
         return None
 
-    return click.Group(
+    return Group(
         default.name,
         subcommands,
         invoke_without_command=True,
