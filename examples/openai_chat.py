@@ -33,7 +33,11 @@ KVORUM = str(Path(sys.executable).with_name("kvorum"))
 ARENA = "64MiB"  # 1,400 tokens of this model in float32
 FLOOD_PROMPTS = 20
 START_S = 600
-QUIET = {"VLLM_NO_USAGE_STATS": "1", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
+QUIET = {
+    "VLLM_NO_USAGE_STATS": "1",
+    "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True",
+    "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+}
 
 
 def ask(client: openai.OpenAI, system: str, question: str, ttl: str | None = None) -> int:

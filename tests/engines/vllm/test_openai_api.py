@@ -37,6 +37,7 @@ MODELS = {
     "m": VLLM,
     "any/*": {"model": "hosted_vllm/*"},
     "trusted": VLLM,
+    "bridged": VLLM | {"use_chat_completions_api": True},
     "injected": VLLM | {"cache_control_injection_points": [{"location": "message", "index": -2}]},
     "provider": {"model": "m", "custom_llm_provider": "hosted_vllm"},
     "compatible": {"model": "openai/m"},
@@ -59,6 +60,14 @@ ROUTES = {
     "/rerank": {"query": "a", "documents": ["b"]},
     "/../vllm/v1/completions": {"prompt": "a"},
 }
+SCHEMA = {"type": "object"}
+TRANSLATED = {
+    "/messages": ROUTES["/messages"] | {"tools": [{"name": "f", "input_schema": SCHEMA}]},
+    "/responses": {
+        "input": [turn("user", "a")],
+        "tools": [{"type": "function", "name": "f", "parameters": SCHEMA}],
+    },
+}
 
 HOOKS = """
 from litellm.proxy._types import UserAPIKeyAuth
@@ -73,8 +82,16 @@ hook = KvorumHook(cache=SemanticCache(store, Embedder(lambda _: [1.0, 0.0], "con
 
 
 async def authenticate(request, api_key):
-    return UserAPIKeyAuth(api_key=api_key, team_id=api_key.partition(".")[2] or None)
+    metadata = {"cache": {"no-store": True}} if "uncached" in api_key else {}
+    team = api_key.partition(".")[2] or None
+    return UserAPIKeyAuth(api_key=api_key, team_id=team, metadata=metadata)
 """
+
+
+def translate(proxy, path, user, **body):
+    """Send a request that LiteLLM translates to a chat completion, and return the raw response."""
+    client = proxy.copy(default_headers={"x-litellm-end-user-id": user})
+    return client.post(path, body={"model": "bridged"} | TRANSLATED[path] | body, cast_to=str)
 
 
 @pytest.mark.parametrize("flags", [[], pytest.param(["--litellm", LITELLM], marks=needs_litellm)])
@@ -239,6 +256,36 @@ class TestHook:
 
         assert [is_sent(user) for user in ("cat", "dan", "cat")] == [True, True, False]
         assert is_sent("cat", **{"Cache-Control": "no-store"})
+
+    @pytest.mark.parametrize("stream", [False, True])
+    @pytest.mark.parametrize("path", TRANSLATED)
+    def test_a_translated_answer_is_cached_once_finished(self, server, proxy, path, stream):
+        before, user = len(server.requests), f"finished {path} {stream}"
+        for reason in ("length", None if stream else "abort"):
+            with pytest.MonkeyPatch.context() as patch, contextlib.suppress(openai.APIError):
+                patch.setattr(server, "finish_reason", reason)
+                translate(proxy, path, user, stream=stream)
+        translate(proxy, path, user, stream=stream)
+        for is_streamed in (False, True):
+            replayed = translate(proxy, path, user, stream=is_streamed)
+            assert f'"answer {before + 3}"' in replayed
+            assert '{"a":1}' in replayed.replace("\\", "").replace(" ", "")
+        assert len(server.requests) == before + 3
+
+    @pytest.mark.parametrize("stream", [False, True])
+    @pytest.mark.parametrize("path", TRANSLATED)
+    def test_directives_hold_in_a_translated_request(self, server, proxy, path, stream):
+        def is_sent(key="sk-1.red", **body):
+            before, user = len(server.requests), f"directives {path} {stream}"
+            translate(proxy.copy(api_key=key), path, user, stream=stream, **body)
+            return len(server.requests) > before
+
+        assert is_sent(cache={"no-store": True})
+        assert [is_sent(), is_sent(), is_sent("sk-2.red")] == [True, False, False]
+        for name in ("no-store", "no-cache", "unknown", "_unknown"):
+            assert is_sent(cache={name: True}), name
+        assert is_sent(caching=False)
+        assert is_sent("sk-uncached.red")
 
     def test_injected_marks_and_those_on_other_apis_pin(self, server, proxy):
         for model, first in (("injected", turn("system", "rules")), ("declared", SYSTEM[0])):

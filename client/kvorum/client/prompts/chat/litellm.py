@@ -20,7 +20,9 @@ from kvorum.client.prompts.chat.cacheable import directives
 from kvorum.client.prompts.chat.litellm_calls import (
     Caller,
     Deployment,
+    cache_controls_of,
     caller_of,
+    chunks_of,
     deployment_of,
     headers_of,
     may_forward_to_vllm,
@@ -186,7 +188,7 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         server = caller.group or deployment.url
         if caller.key_owner:
             server = [server, caller.key_owner]
-        controls = directives(headers_of(kwargs), kwargs.get("cache"))
+        controls = directives(headers_of(kwargs), cache_controls_of(kwargs))
         # The router sets `caching` itself, so only the caller's own body counts.
         sent = (kwargs.get("proxy_server_request") or {}).get("body") or {}
         is_mock = any(map(kwargs.get, _NOT_FROM_MODEL))
@@ -228,22 +230,20 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         """Internal: find the list in which a stream records the chunks that the server sent."""
         key = data.get("litellm_logging_obj")
         if key is not None and (call := self._calls.get(key)):
-            self._received[call] = getattr(response, "chunks", [])
+            self._received[call] = chunks_of(response)
 
     async def async_post_call_streaming_iterator_hook(
         self, user_api_key_dict: Any, response: Any, request_data: Json
     ) -> AsyncIterator[Any]:
         """Internal: cache a stream that is read to its end."""
-        key, chunks = request_data.get("litellm_logging_obj"), list[Json]()
+        key = request_data.get("litellm_logging_obj")
         call = None if key is None else self._calls.get(key)
         try:
             async for chunk in response:
-                if call and len(chunks) < _CHUNKS_MAX and hasattr(chunk, "model_dump"):
-                    chunks.append(chunk.model_dump(mode="json", exclude_none=True))
                 yield chunk
-            # A fallback within the stream replaces the call. LiteLLM itself ends a stream with
-            # "stop" if the server gave no reason.
-            if call and self._calls.get(key) is call and _has_ended(self._received.get(call, [])):
+            # A fallback within the stream replaces the call.
+            if call and self._calls.get(key) is call:
+                chunks = await asyncio.to_thread(_dump_stream, self._received.get(call, []))
                 await call.store_async(chunks)
         finally:
             if last := self._take(request_data):
@@ -259,10 +259,14 @@ def _target(kwargs: Json) -> object:
     return kwargs.get("model"), (kwargs.get("model_info") or {}).get("id")
 
 
-def _has_ended(chunks: list[Any]) -> bool:
-    choices = [choice for chunk in chunks for choice in chunk.choices]
-    ended = {choice.index for choice in choices if choice.finish_reason}
-    return bool(ended) and all(choice.index in ended for choice in choices)
+def _dump_stream(chunks: list[Any]) -> list[Json]:
+    """Return the server's chunks as JSON data, or none if there are too many.
+
+    Those that the caller gets may be of another API, and end with "stop" even if they are cut off.
+    """
+    if len(chunks) > _CHUNKS_MAX:
+        return []
+    return [chunk.model_dump(mode="json", exclude_none=True) for chunk in chunks]
 
 
 @contextmanager

@@ -170,6 +170,33 @@ def headers_of(kwargs: Json) -> dict[str, str]:
     return {name.lower(): value for name, value in headers.items()}
 
 
+def cache_controls_of(kwargs: Json) -> object:
+    """Return the `cache` argument without the entries of LiteLLM that are no directives.
+
+    The caller's body would not do, because keys, deployments and guardrails also add directives.
+    """
+    controls = kwargs.get("cache")
+    if not isinstance(controls, Mapping):
+        return controls
+    return {name: value for name, value in controls.items() if not _is_bookkeeping(name, value)}
+
+
+def _is_bookkeeping(name: str, value: object) -> bool:
+    """Recognize LiteLLM's own entries by attributes, which a caller's JSON cannot have."""
+    if name == "_caller_message_count":
+        return isinstance(getattr(value, "count", None), int)
+    # The policy of a key, a user or a team may forbid caching.
+    return name == "_semantic_cache_policy" and getattr(value, "scope", None) == "global"
+
+
+def chunks_of(stream: object) -> list[Any]:
+    """Return the list in which a stream records the server's chunks, before any translation."""
+    source = getattr(stream, "_source_iterator", stream)
+    chat = getattr(source, "litellm_custom_stream_wrapper", stream)  # in the Responses bridge
+    chunks = getattr(chat, "chunks", None)
+    return chunks if isinstance(chunks, list) else []
+
+
 def restricted(body: Json) -> Json:
     """Return a request without the inputs that vLLM reserves for trusted callers.
 
