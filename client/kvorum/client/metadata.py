@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -114,6 +114,7 @@ class ClusterMetadata:
         replicas: number of zones that hold each block.
         local: whether the namespace has local placement.
         zone_only: whether the client looks up and stores only in its own zone.
+        cluster_incarnation: greater in a rebuilt cluster, whose epochs start again.
         hot: slots read so often that every zone caches their blocks.
         mirrors: the other shards that serve some of those.
         edges: the edge nodes by name; none on the strong tier.
@@ -137,6 +138,7 @@ class ClusterMetadata:
     strong: bool = False
     local: bool = False
     zone_only: bool = False
+    cluster_incarnation: int = 0
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)
@@ -177,6 +179,11 @@ class ClusterMetadata:
     def copies_on_read(self) -> bool:
         """Whether a hit in another zone is copied into the client's zone, and read there."""
         return self.local and not self.zone_only and self.zone in self.map.zones
+
+    def is_same_cluster(self, other: ClusterMetadata) -> bool:
+        """Return whether the epochs and revisions of two snapshots can be compared."""
+        is_same_file = self.map_digest == other.map_digest
+        return is_same_file and self.cluster_incarnation == other.cluster_incarnation
 
     def node(self, name: str) -> Member:
         """Return the member or edge node of that name."""
@@ -300,12 +307,35 @@ def _block_sizes(fingerprint: Fingerprint, codec: CodecPolicy) -> range:
 def choose_map(
     responses: Sequence[cluster_pb2.GetTopologyResponse],
 ) -> cluster_pb2.GetTopologyResponse:
-    """Return the map with the most votes, then the highest epoch.
+    """Return the map with the most votes, then the latest incarnation, then the highest epoch.
 
     Voting keeps a stray node of another cluster from redirecting the client.
     """
     votes = Counter(response.map_digest for response in responses)
-    return max(responses, key=lambda response: (votes[response.map_digest], response.epoch))
+
+    def rank(response: cluster_pb2.GetTopologyResponse) -> tuple[int, int, int]:
+        return votes[response.map_digest], response.answerer.cluster_incarnation, response.epoch
+
+    best = max(responses, key=rank)
+    for response in responses:
+        infer_incarnation(
+            response, best.map_digest, best.members, best.answerer.cluster_incarnation
+        )
+    return max(responses, key=rank)
+
+
+def infer_incarnation(
+    response: cluster_pb2.GetTopologyResponse,
+    map_digest: bytes,
+    members: Iterable[Member | cluster_pb2.Member],
+    incarnation: int,
+) -> None:
+    """Set the incarnation that a node of release 0.4.0 or earlier omits, if it is a member."""
+    answerer = response.answerer
+    if not incarnation or answerer.HasField("cluster_incarnation"):
+        return
+    if response.map_digest == map_digest and any(one.name == answerer.node for one in members):
+        answerer.cluster_incarnation = incarnation
 
 
 def parse_map(response: cluster_pb2.GetTopologyResponse) -> ClusterMap:

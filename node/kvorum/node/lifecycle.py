@@ -38,9 +38,15 @@ class Lifecycle:
             process and not an earlier one whose clock was ahead.
         on_rejection: called when `rejections` has a new entry.
         on_lag: called when `behind_since_ms` may have changed.
+        cluster_incarnation: returns that of the node's map; None on an edge.
     """
 
-    def __init__(self, identity: NodeIdentity, clock: Clock) -> None:
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        clock: Clock,
+        cluster_incarnation: Callable[[], int | None] = lambda: None,
+    ) -> None:
         self.identity = identity
         self.started_ms = clock.now_ms()
         self.draining = False
@@ -49,6 +55,7 @@ class Lifecycle:
         self._clock = clock
         self._announced_ms: dict[str, int] = {}
         self.on_lag: Callable[[], None] = lambda: None
+        self.cluster_incarnation = cluster_incarnation
         self.rejections: dict[str, int] = {}
         self.is_replaced = False
         self.on_rejection: Callable[[], None] = lambda: None
@@ -98,4 +105,5 @@ class Lifecycle:
             incarnation=self.identity.incarnation,
             staleness_ms=min(staleness_ms, 2**32 - 1),
             resolves_writes=True,
+            cluster_incarnation=self.cluster_incarnation(),
         )

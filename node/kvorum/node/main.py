@@ -77,20 +77,14 @@ async def _serve(
     *,
     edge: bool,
 ) -> None:
-    loop = asyncio.get_running_loop()
-    # Joining can take minutes, and a container's first process ignores a signal without a handler.
-    loop.add_signal_handler(signal.SIGTERM, sys.exit)
-    token = read_token() if read_token and config.peer_token_file else None
+    announce = None if ready is None else cache(ready)  # only once, also if it starts again
     if edge:
-        edge_member(config)  # rejects bad settings before it waits for a seed
-        state = await join.discover(config, cluster, token)
-        incarnation = new_incarnation(time.time_ns())
-        node = EdgeNode(config, state, _clock(), incarnation, read_peer_token=read_token)
-        await _serve_once(node, ready)
+        await _serve_edge(config, cluster, announce, read_token)
         return
+    _exit_on_sigterm()
+    token = read_token() if read_token and config.peer_token_file else None
     incarnation = new_incarnation(time.time_ns(), load_incarnation(config.state_folder))
     cluster = await join.prepare(config, cluster, token, incarnation)
-    announce = None if ready is None else cache(ready)  # only once, also if it starts again
     for restarts in range(_RESTARTS_MAX + 1):
         member = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
         save_incarnation(config.state_folder, incarnation)
@@ -104,6 +98,31 @@ async def _serve(
             return
         _LOG.warning("restarting, because an earlier run had incarnation %d", member.restart_after)
         incarnation = new_incarnation(time.time_ns(), member.restart_after)
+
+
+async def _serve_edge(
+    config: NodeConfig,
+    cluster: ClusterFile | None,
+    ready: Callable[[str, str], None] | None,
+    read_token: Callable[[], str] | None,
+) -> None:
+    edge_member(config)  # rejects bad settings before it waits for a seed
+    incarnation = 0
+    while True:
+        _exit_on_sigterm()
+        token = read_token() if read_token and config.peer_token_file else None
+        state = await join.discover(config, cluster, token)
+        incarnation = new_incarnation(time.time_ns(), incarnation)
+        node = EdgeNode(config, state, _clock(), incarnation, read_peer_token=read_token)
+        await _serve_once(node, ready)
+        if not node.should_restart:
+            return
+        _LOG.warning("restarting, because the cluster was rebuilt")
+
+
+def _exit_on_sigterm() -> None:
+    # Joining can take minutes, and a container's first process ignores a signal without a handler.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit)
 
 
 async def _serve_once(node: Node | EdgeNode, ready: Callable[[str, str], None] | None) -> None:

@@ -119,7 +119,11 @@ class Node:
         self._stopping = asyncio.Event()
         self._probes = GrpcProbes(SERVICES)
         self._admission = Admission(config, member.zone, cluster_map.zones)
-        self._lifecycle = Lifecycle(NodeIdentity(member, incarnation, cluster.digest()), clock)
+        self._lifecycle = Lifecycle(
+            NodeIdentity(member, incarnation, cluster.digest()),
+            clock,
+            lambda: self._map_store.state.incarnation,
+        )
         self._membership = Membership(
             cluster_map,
             member.name,

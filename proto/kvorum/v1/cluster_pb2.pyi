@@ -89,7 +89,7 @@ class GetTopologyResponse(_message.Message):
     cluster: _builtins.str
     """Name of the cluster."""
     epoch: _builtins.int
-    """Version of the members and slots."""
+    """Version of the members and slots, within one `answerer.cluster_incarnation`."""
     map_digest: _builtins.bytes
     """Identity of the cluster: the SHA3-256 of the file that bootstrapped it, 32 bytes."""
     @_builtins.property
@@ -193,6 +193,9 @@ class WatchTopologyResponse(_message.Message):
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
     OFFLOAD_FIELD_NUMBER: _builtins.int
     MIRRORS_FIELD_NUMBER: _builtins.int
+    CLUSTER_INCARNATION_FIELD_NUMBER: _builtins.int
+    cluster_incarnation: _builtins.int
+    """See `Answerer.cluster_incarnation`. If the caller's map has another, discard the update."""
     @_builtins.property
     def topology(self) -> Global___GetTopologyResponse:
         """The newest map; absent if the caller has it."""
@@ -218,12 +221,15 @@ class WatchTopologyResponse(_message.Message):
         hot_slots: _abc.Iterable[_builtins.int] | None = ...,
         offload: Global___Offload | None = ...,
         mirrors: _abc.Iterable[Global___SlotMirrors] | None = ...,
+        cluster_incarnation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["offload", b"offload", "topology", b"topology"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation", "offload", b"offload", "topology", b"topology"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hot_slots", b"hot_slots", "mirrors", b"mirrors", "offload", b"offload", "topology", b"topology"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation", "hot_slots", b"hot_slots", "mirrors", b"mirrors", "offload", b"offload", "topology", b"topology"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cluster_incarnation: _TypeAlias = _typing.Literal["cluster_incarnation"]  # noqa: Y015
+    _WhichOneofArgType__cluster_incarnation: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_incarnation) -> _WhichOneofReturnType__cluster_incarnation | None: ...
 
 Global___WatchTopologyResponse: _TypeAlias = WatchTopologyResponse  # noqa: Y015
 

@@ -414,6 +414,7 @@ class Answerer(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     STALENESS_MS_FIELD_NUMBER: _builtins.int
     RESOLVES_WRITES_FIELD_NUMBER: _builtins.int
+    CLUSTER_INCARNATION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """Name of the node, unique in the cluster."""
     zone: _builtins.str
@@ -427,6 +428,11 @@ class Answerer(_message.Message):
     """
     resolves_writes: _builtins.bool
     """Whether the node honours write IDs; see `CacheService.ResolveWrite`."""
+    cluster_incarnation: _builtins.int
+    """Distinguishes clusters that were bootstrapped from the same file: a rebuilt cluster has a
+    greater one. 0 before the node's first sync, and in a cluster that release 0.4.0 or earlier
+    bootstrapped. Edges and nodes of those releases omit it.
+    """
     def __init__(
         self,
         *,
@@ -435,11 +441,14 @@ class Answerer(_message.Message):
         incarnation: _builtins.int = ...,
         staleness_ms: _builtins.int = ...,
         resolves_writes: _builtins.bool = ...,
+        cluster_incarnation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "node", b"node", "resolves_writes", b"resolves_writes", "staleness_ms", b"staleness_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation", "incarnation", b"incarnation", "node", b"node", "resolves_writes", b"resolves_writes", "staleness_ms", b"staleness_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cluster_incarnation: _TypeAlias = _typing.Literal["cluster_incarnation"]  # noqa: Y015
+    _WhichOneofArgType__cluster_incarnation: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_incarnation) -> _WhichOneofReturnType__cluster_incarnation | None: ...
 
 Global___Answerer: _TypeAlias = Answerer  # noqa: Y015

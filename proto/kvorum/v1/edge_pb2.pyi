@@ -63,18 +63,24 @@ class RenewEdgeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    CLUSTER_INCARNATION_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The control revision that the edge must apply before it uses the lease."""
+    cluster_incarnation: _builtins.int
+    """See `Answerer.cluster_incarnation`. An edge that follows another must not use the lease."""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        cluster_incarnation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation", "cluster_incarnation", b"cluster_incarnation", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cluster_incarnation: _TypeAlias = _typing.Literal["cluster_incarnation"]  # noqa: Y015
+    _WhichOneofArgType__cluster_incarnation: _TypeAlias = _typing.Literal["_cluster_incarnation", b"_cluster_incarnation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_incarnation) -> _WhichOneofReturnType__cluster_incarnation | None: ...
 
 Global___RenewEdgeResponse: _TypeAlias = RenewEdgeResponse  # noqa: Y015
 

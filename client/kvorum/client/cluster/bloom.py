@@ -116,6 +116,10 @@ class BloomFilterCache:
                 del self._recent_stores[next(iter(self._recent_stores))]
                 self._bypass_until = now + self._age_s
 
+    def clear(self) -> None:
+        """Drop all filters."""
+        self._filters.clear()
+
     def _wake(self) -> None:
         self._sleeping = False
         if self._loop is not None and not self._loop.is_closed():

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import random
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.metadata import (
     ClusterMetadata,
     check_namespace,
     choose_map,
     fingerprint_message,
+    infer_incarnation,
     is_strong,
     parse_map,
     replica_count,
@@ -43,6 +46,9 @@ Attempt: TypeAlias = "Callable[[], Awaitable[T]]"
 _GRACE_S: Final = 0.1
 """Wait for other nodes after the first response, because one may have a newer map."""
 _STAGGER_S: Final = 0.1
+_CONTROL_SHARD: Final = 0
+_ROLLBACK_S: Final = 5.0
+"""Time after which an older map from the control group is no longer taken for lag."""
 _CLOSED_BY_PEER: Final = re.compile(
     r"socket closed|connection reset|broken pipe|end of tcp stream", re.IGNORECASE
 )
@@ -190,7 +196,28 @@ class MapDiscovery:
         members = one_per_zone(known.map, known.zone) if known else ()
         addresses = dict.fromkeys((*self._endpoints, *(m.address for m in members)))
         attempts = [partial(self._fetch_from, address) for address in addresses]
-        return choose_map(await successes(attempts, _GRACE_S))
+        response = choose_map(await successes(attempts, _GRACE_S))
+        if known is not None:
+            infer_incarnation(
+                response, known.map_digest, known.map.members, known.cluster_incarnation
+            )
+        return response
+
+    async def is_confirmed(self, response: cluster_pb2.GetTopologyResponse) -> bool:
+        """Return whether most members of a map's control group report that very map."""
+        members = self.validated_map(response).shard_members(_CONTROL_SHARD)
+        attempts = [partial(self._fetch_from, member.address) for member in members]
+        try:
+            reports = await successes(attempts, _GRACE_S)
+        except KvorumError:
+            return False
+        incarnation = response.answerer.cluster_incarnation
+        votes = 0
+        for report in reports:
+            infer_incarnation(report, response.map_digest, members, incarnation)
+            if _version(report) == _version(response):
+                votes += 1
+        return 2 * votes > len(members)
 
     async def _fetch_from(self, address: str) -> cluster_pb2.GetTopologyResponse:
         try:
@@ -206,6 +233,10 @@ class MapDiscovery:
                 has_tls = self._rpc.pool.tls is not None
                 error.hint = _REJECTED_HINT if has_tls else _PLAIN_TEXT_HINT
             raise
+
+
+def _version(response: cluster_pb2.GetTopologyResponse) -> tuple[bytes, int, int]:
+    return response.map_digest, response.answerer.cluster_incarnation, response.epoch
 
 
 def one_per_zone(cluster_map: ClusterMap, zone: str | None) -> Sequence[Member]:
@@ -228,6 +259,12 @@ class ClientTarget:
     token_file: Path | None = None
 
 
+class _FoundMap(NamedTuple):
+    map: ClusterMap
+    digest: bytes
+    incarnation: int
+
+
 class Bootstrap:
     """Builds `ClusterMetadata` from the cluster map and the namespace.
 
@@ -246,6 +283,40 @@ class Bootstrap:
         self._timeout_s = timeout_s
         self._warned_of_zone = False
         self._placement_problem = ""
+        self._found: _FoundMap | None = None
+        self._older_since = math.inf
+
+    @property
+    def suspects_rollback(self) -> bool:
+        """Whether the last `find` returned an older map that the control group confirmed."""
+        return self._older_since < math.inf
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether that has lasted for `_ROLLBACK_S`.
+
+        The incarnation does not show a rebuild by release 0.4.0 or earlier, nor a return to
+        snapshots of the disks.
+        """
+        return time.monotonic() >= self._older_since + _ROLLBACK_S
+
+    async def _find_map(self, known: ClusterMetadata | None) -> _FoundMap:
+        """Return the map to use, and update the suspicion of a rollback."""
+        older_since = self._older_since
+        self._older_since = math.inf
+        response = await self.discovery.fetch_topology(known)
+        cluster_map = self.discovery.validated_map(response)
+        digest, incarnation, epoch = _version(response)
+        if self._found is not None and incarnation < self._found.incarnation:
+            # Usually this node outlived its cluster, but the clocks may also have been set back.
+            if not await self.discovery.is_confirmed(response):
+                return self._found
+        elif known and (digest, incarnation) == (known.map_digest, known.cluster_incarnation):
+            is_older = epoch <= known.map.epoch and cluster_map != known.map
+            if is_older and await self.discovery.is_confirmed(response):
+                self._older_since = min(older_since, time.monotonic())
+        self._found = _FoundMap(cluster_map, digest, incarnation)
+        return self._found
 
     def _check_zone(self, cluster_map: ClusterMap) -> None:
         zone = self._target.zone
@@ -271,7 +342,7 @@ class Bootstrap:
         Raises:
             NamespaceConflictError: the namespace has another fingerprint.
         """
-        cluster_map, map_digest = await self.discovery.current(known)
+        cluster_map, map_digest, incarnation = await self._find_map(known)
         self._check_zone(cluster_map)
         namespace = await self._open_namespace(cluster_map, map_digest)
         self.should_create = False
@@ -293,13 +364,17 @@ class Bootstrap:
             strong=is_strong(namespace.policy),
             local=namespace.policy.local,
             zone_only=namespace.zone_only and self._target.zone in cluster_map.zones,
+            cluster_incarnation=incarnation,
         )
 
     async def _open_namespace(
         self, cluster_map: ClusterMap, map_digest: bytes
     ) -> namespace_pb2.Namespace:
         """Get the namespace, creating it if it is missing and `should_create` is set."""
-        members = one_per_zone(cluster_map, self._target.zone)
+        zone = self._target.zone
+        # The control shard is the fallback, because the failure of a shard causes a refresh.
+        fallback = cluster_map.nearest(cluster_map.shard_members(_CONTROL_SHARD), zone)
+        members = dict.fromkeys((*one_per_zone(cluster_map, zone), *fallback))
         context = request_context(map_digest)
         get = namespace_pb2.GetNamespaceRequest(context=context, name=self._target.namespace)
         attempts = [partial(self._get_namespace, member, get) for member in members]
@@ -327,13 +402,13 @@ class Bootstrap:
     async def _get_namespace(
         self, member: Member, request: namespace_pb2.GetNamespaceRequest
     ) -> namespace_pb2.Namespace:
-        method = self._rpc.link(member).namespaces.GetNamespace
+        method = self._rpc.pool.link(member.address).namespaces.GetNamespace
         response = await self._rpc.unary_untracked(member.name, method, request, self._timeout_s)
         return response.namespace
 
     async def _create_namespace(
         self, member: Member, request: namespace_pb2.CreateNamespaceRequest
     ) -> namespace_pb2.Namespace:
-        method = self._rpc.link(member).namespaces.CreateNamespace
+        method = self._rpc.pool.link(member.address).namespaces.CreateNamespace
         response = await self._rpc.unary_untracked(member.name, method, request, self._timeout_s)
         return response.namespace

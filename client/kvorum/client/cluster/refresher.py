@@ -1,8 +1,9 @@
 """Background tasks that keep a client's cluster metadata and node health current.
 
-`MetadataRefresher` bootstraps, then refreshes periodically and after stale-map errors. It also runs
-`TopologyWatcher` and `HealthProber`. Calls wait for it only up to their own deadline, and not at
-all once the cluster is known to be unreachable.
+`MetadataRefresher` bootstraps, then refreshes periodically, after stale-map errors, when a node
+becomes unreachable and when a response comes from a rebuilt cluster. It also runs `TopologyWatcher`
+and `HealthProber`. Calls wait for it only up to their own deadline, and not at all once the cluster
+is known to be unreachable.
 
 A namespace that was deleted stays deleted until a write or `connect` creates it again.
 """
@@ -73,8 +74,6 @@ T = TypeVar("T")
 
 _TOKEN_POLL_S: Final = 0.5
 _REFRESH_S: Final = 30.0
-_REBUILT_S: Final = 5.0
-"""Time after which an older map from all nodes means that the cluster was rebuilt."""
 _REDIRECTS_MAX: Final = 8
 """Retries after a slot has moved; the new owner may learn of the move slightly late."""
 _REDIRECT_WAIT_S: Final = 0.01
@@ -96,6 +95,7 @@ class TopologyWatcher:
     """Streams new cluster maps, hot slots and edge nodes from one node.
 
     This is an optimization: without it, errors and periodic refreshes update the map.
+    `on_lost` is called when the node is unreachable or belongs to another cluster.
     """
 
     def __init__(
@@ -104,7 +104,9 @@ class TopologyWatcher:
         on_topology: Callable[[cluster_pb2.GetTopologyResponse], Awaitable[None]],
         on_hot_slots: Callable[[Collection[int], MirrorPlan], None],
         on_offload: Callable[[cluster_pb2.Offload], Awaitable[None]],
+        on_lost: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_lost = on_lost
         self._on_offload = on_offload
         self._rpc = rpc
         self._on_topology = on_topology
@@ -123,6 +125,8 @@ class TopologyWatcher:
                     await self._watch(member, known)
                 except KvorumError as error:  # other calls track the node's health
                     _LOG.debug("watch ended: node=%s: %s", member.name, error)
+                    if isinstance(error, UnavailableError | IncarnationError | MapMismatchError):
+                        self._on_lost()
                 self._on_hot_slots((), {})
             if self._received:
                 backoff.reset()
@@ -149,6 +153,7 @@ class TopologyWatcher:
                     response = await call.read()
                 if not isinstance(response, cluster_pb2.WatchTopologyResponse):
                     raise UnavailableError(f"{member.name} ended the topology stream")
+                self._check_incarnation(response, meta.cluster_incarnation)
                 self._received = True
                 if response.HasField("topology"):
                     await self._on_topology(response.topology)
@@ -165,6 +170,12 @@ class TopologyWatcher:
             raise UnavailableError(f"the channel to {member.name} was closed") from error
         finally:
             call.cancel()
+
+    def _check_incarnation(self, response: cluster_pb2.WatchTopologyResponse, known: int) -> None:
+        found = response.cluster_incarnation
+        if response.HasField("cluster_incarnation") and found != known:
+            self._rpc.on_cluster_incarnation(found)
+            raise IncarnationError(f"cluster incarnation mismatch: expected {known}, got {found}")
 
 
 class HealthProber:
@@ -302,8 +313,9 @@ class MetadataRefresher:
             rpc, settings.probe_timeout_s, self._bulk.on_probe_failure, self._bulk.on_probe_success
         )
         self._watcher = TopologyWatcher(
-            rpc, self._on_topology, self._on_hot_slots, self._on_offload
+            rpc, self._on_topology, self._on_hot_slots, self._on_offload, self._on_unreachable
         )
+        self._watch_task: asyncio.Task[NoReturn] | None = None
         self._offload = cluster_pb2.Offload()
         self._settings = settings
         self._stats = stats
@@ -311,10 +323,14 @@ class MetadataRefresher:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._crash: Exception | None = None
         self._refresh_requested = asyncio.Event()
-        self._creation_requested = asyncio.Event()
+        self._skip_backoff = asyncio.Event()
         self._attempted = asyncio.Condition()
         self._closed = False
-        self._older_since = math.inf
+        self._find_timeout: asyncio.Timeout | None = None
+        self._may_interrupt = True
+        self._latest_incarnation = 0
+        rpc.on_cluster_incarnation = self._on_cluster_incarnation
+        rpc.health.on_unreachable = partial(self._call_soon, self._on_unreachable)
 
     def start(self) -> None:
         """Start the background task, unless it is running or the client is closed."""
@@ -329,9 +345,38 @@ class MetadataRefresher:
 
     def on_miss(self, reason: MissReason | None) -> None:
         """Request a refresh if a miss indicates a moved slot. Thread-safe."""
-        if reason is MissReason.STALE_EPOCH and self._loop is not None:
+        if reason is MissReason.STALE_EPOCH:
+            self._call_soon(self._refresh_requested.set)
+
+    def _on_cluster_incarnation(self, incarnation: int) -> None:
+        """Refresh if a response came from a rebuilt cluster. Thread-safe."""
+        known = self.meta
+        if known is None or incarnation <= known.cluster_incarnation:
+            return
+        if incarnation > self._latest_incarnation:
+            self._latest_incarnation = incarnation
+            self._call_soon(self._refresh_now)
+        elif self._find_timeout is None:  # a stray endpoint must not make refreshes repeat forever
+            self._call_soon(self._refresh_requested.set)
+
+    def _on_unreachable(self) -> None:
+        """Request a refresh, because a node that no longer exists cannot report a stale map."""
+        self._refresh_requested.set()
+        if self.error is not None and self._may_interrupt:
+            self._may_interrupt = False  # until a refresh ends, so that failures cannot starve it
+            self._refresh_now()
+
+    def _refresh_now(self) -> None:
+        """Skip the backoff, and restart a running refresh, which may be waiting for lost nodes."""
+        self._refresh_requested.set()
+        self._skip_backoff.set()
+        if self._find_timeout is not None and not self._find_timeout.expired():
+            self._find_timeout.reschedule(0)
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        if self._loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._refresh_requested.set)
+                self._loop.call_soon_threadsafe(callback)
 
     async def get(self, timeout_s: float, *, is_write: bool = False) -> ClusterMetadata:
         """Return the metadata or raise why there is none, waiting for the first attempt only.
@@ -354,7 +399,7 @@ class MetadataRefresher:
         """Have the next refresh create the namespace, and wait for it."""
         if not self._bootstrap.should_create:  # only the first request skips the backoff
             self._bootstrap.should_create = True
-            self._creation_requested.set()
+            self._skip_backoff.set()
         await self._wait(timeout_s)
 
     async def connect(self, timeout_s: float) -> ClusterMetadata:
@@ -416,8 +461,9 @@ class MetadataRefresher:
         Refreshes may be seconds apart, so only the last retry waits that long. Usually the watcher
         delivers the map sooner, or the new owner is just lagging.
         """
-        if self.meta is not None and self.meta.map.epoch > meta.map.epoch:
-            return self.meta
+        latest = self.meta
+        if latest and (latest.map.epoch > meta.map.epoch or not latest.is_same_cluster(meta)):
+            return latest
         wait_s = max(deadline - time.monotonic(), 0.0)
         if meta.strong and retry < _REDIRECTS_MAX - 1:
             wait_s = min(wait_s, _REDIRECT_WAIT_S * 2**retry)
@@ -492,46 +538,72 @@ class MetadataRefresher:
             self._settings.backoff_min_s, self._settings.backoff_max_s, random.uniform
         )
         backoff.next_s()  # the shortest delay is for after a success
-        is_watching = was_requested = False
+        was_requested = False
         while True:
-            self._refresh_requested.clear()
-            self._creation_requested.clear()
             known = self.meta
             try:
-                self._stats.topology_refreshes += 1
-                found = await self._bootstrap.find(known)
-                await self._install(found, is_rebuilt=self._is_rebuilt(found))
+                found = await self._find()
+                if self._is_rebuilt(found):
+                    self._forget_cluster(found)
+                await self._install(found)
                 self.error = None
                 # A lagging node keeps causing refreshes that change nothing, so back off.
                 if not was_requested or self.meta != known:
                     backoff.reset()
-                if not is_watching:
-                    group.create_task(self._watcher.run(lambda: self.meta))
-                    is_watching = True
+                if self._watch_task is None:
+                    self._watch_task = group.create_task(self._watcher.run(lambda: self.meta))
             except KvorumError as error:
                 self._record_error(error)
+            self._may_interrupt = True
             async with self._attempted:
                 self._attempted.notify_all()
             # The backoff limits the refresh rate, however many errors arrive.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff.next_s()):
-                    await self._creation_requested.wait()
+                    await self._skip_backoff.wait()
             was_requested = await self._wait_for_refresh()
 
+    async def _find(self) -> ClusterMetadata:
+        """Fetch the metadata, and start over whenever `_refresh_now` interrupts that."""
+        while True:
+            self._refresh_requested.clear()
+            self._skip_backoff.clear()
+            self._stats.topology_refreshes += 1
+            try:
+                async with asyncio.timeout(None) as self._find_timeout:
+                    return await self._bootstrap.find(self.last_meta)
+            except TimeoutError:
+                continue
+            finally:
+                self._find_timeout = None
+
     def _is_rebuilt(self, found: ClusterMetadata) -> bool:
-        """Return whether refreshes have contradicted the known map for `_REBUILT_S`."""
-        known, now = self.meta, time.monotonic()
-        is_older = (
-            known is not None and found.map.epoch <= known.map.epoch and found.map != known.map
-        )
-        self._older_since = min(self._older_since, now) if is_older else math.inf
-        return now >= self._older_since + _REBUILT_S
+        """Return whether a refresh's result replaces the known map, whatever their epochs."""
+        known = self.last_meta
+        if known is None:
+            return False
+        return not found.is_same_cluster(known) or self._bootstrap.is_rolled_back
+
+    def _forget_cluster(self, found: ClusterMetadata) -> None:
+        """Replace all state of the previous cluster, whose node names the new one reuses."""
+        message = "cluster changed: incarnation=%d epoch=%d"
+        _LOG.info(message, found.cluster_incarnation, found.map.epoch)
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            self._watch_task = None
+        self._offload = cluster_pb2.Offload()
+        if self.last_meta is not None:
+            self._rpc.lost_nodes = frozenset(self.last_meta.nodes) - frozenset(found.nodes)
+        self._rpc.health.keep_only(())
+        self.filters.clear()
+        self._bulk.renew_sessions()
+        self.meta = found
 
     async def _wait_for_refresh(self) -> bool:
         """Wait until a refresh is due; return whether it was requested."""
         if self.error is not None:
             return False
-        if self._older_since < math.inf:
+        if self._bootstrap.suspects_rollback:
             return True
         try:
             async with asyncio.timeout(_REFRESH_S):
@@ -572,21 +644,23 @@ class MetadataRefresher:
         offload = EdgeMap(share, tuple(edges.values())) if edges and share > 0 else None
         return replace(meta, edges=edges, offload=offload) if edges or meta.edges else meta
 
-    async def _install(self, meta: ClusterMetadata, *, is_rebuilt: bool = False) -> None:
+    async def _install(self, meta: ClusterMetadata) -> None:
         """Install metadata, but keep a newer map: nodes learn of new maps at different times."""
-        await self._update_connections(self._with_edges(meta).nodes)
         known = self.meta
-        if known is not None and known.map_digest == meta.map_digest and not is_rebuilt:
+        if known is not None:
             newest = max(known.map, meta.map, key=lambda one: one.epoch)
             meta = replace(meta, map=newest, hot=known.hot, mirrors=known.mirrors)
             if meta.root == known.root:
                 meta = replace(meta, key_cache=known.key_cache)
         self.meta = self.last_meta = self._with_edges(meta)
         self._bulk.update_members(self.meta)
+        await self._update_connections(self.meta.nodes)
 
     async def _update_connections(self, nodes: Collection[Member]) -> None:
+        if self._rpc.lost_nodes:  # a scale-out reuses their names and addresses
+            self._rpc.lost_nodes -= frozenset(nodes)
         addresses = [member.address for member in nodes]
-        await self._rpc.pool.keep_only((*addresses, *self._target.endpoints))
         self._rpc.health.keep_only(member.name for member in nodes)
         for address in addresses:
             self._rpc.pool.link(address).warm()
+        await self._rpc.pool.keep_only((*addresses, *self._target.endpoints))

@@ -181,7 +181,7 @@ class NamedValueOps:
                 )
                 with prefer_server_status(stream):
                     response = await stream
-            self._rpc.write_ids.learn(response.answerer)
+            self._rpc.record_answerer(response.answerer)
             return NamedWrite(response.applied, response.version)
 
         return await self._write(meta, call.name, send, deadline, is_put=True)
@@ -386,16 +386,16 @@ class NamedValueOps:
         latest: Callable[[], ClusterMetadata | None],
         queue: asyncio.Queue[NamedChange | KvorumError],
     ) -> None:
-        """Watch every shard, and start over when the shards or their addresses change."""
+        """Watch every shard, and start over when the members change or the cluster is rebuilt."""
         is_restart = False
         while True:
-            members = meta.map.members
+            watched = meta
             async with asyncio.TaskGroup() as group:
                 tasks = [
                     group.create_task(self._watch_shard(meta, prefix, one, queue, gap=is_restart))
                     for one in _shards(meta, meta.map.shards)
                 ]
-                while meta.map.members == members:
+                while meta.is_same_cluster(watched) and meta.map.members == watched.map.members:
                     await asyncio.sleep(_RETRY_S)
                     meta = latest() or meta
                 for task in tasks:
@@ -421,6 +421,8 @@ class NamedValueOps:
                 after_revision=revision,
             )
             member = replicas[at % len(replicas)]
+            if member in self._rpc.lost_nodes:
+                return  # `_watch_shards` starts over
             metadata = self._rpc.metadata
             call = self._stub(member).WatchNamed(request, metadata=metadata)
             try:
@@ -492,6 +494,8 @@ class NamedValueOps:
                     writes or not isinstance(last, _READ_FAILOVER_ERRORS)
                 ):
                     raise last
+            if isinstance(last, UnavailableError | DeadlineError):
+                self._rpc.health.on_unreachable()  # the shard may no longer exist
             # Every replica failed: back off, so as not to add to an overload.
             wait_s = max(backoff.next_s(), last.retry_after_s or 0.0)
             await asyncio.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))

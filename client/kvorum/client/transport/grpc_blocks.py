@@ -246,7 +246,7 @@ async def _put(
     try:
         response = await _send(rpc, member, opening, payload, state)
         rpc.health.record_response(member.name, response.answerer)
-        rpc.write_ids.learn(response.answerer)
+        rpc.record_answerer(response.answerer)
         return put_results(response, len(opening.head.open.items), member.name)
     except grpc.aio.AioRpcError as error:
         raise rpc.record_failure(member.name, from_rpc_error(error, member.name)) from error

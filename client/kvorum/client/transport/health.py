@@ -106,13 +106,19 @@ class NodeHealth:
 
 
 class HealthTracker:
-    """Health of all nodes. `on_suspect` is called, in any thread, when a probe may be due."""
+    """Health of all nodes. The callbacks may run in any thread.
+
+    Attributes:
+        on_suspect: called when a probe may be due.
+        on_unreachable: called when a healthy node fails, a ping is ignored or a breaker opens.
+    """
 
     def __init__(self, settings: ClientSettings, stats: ClientStats) -> None:
         self._settings = settings
         self._stats = stats
         self._nodes: dict[str, NodeHealth] = {}
         self.on_suspect: Callable[[], None] = _noop
+        self.on_unreachable: Callable[[], None] = _noop
 
     def of(self, name: str) -> NodeHealth:
         """Return the health of a node."""
@@ -170,6 +176,8 @@ class HealthTracker:
         node = self.of(name)
         self._stats.errors[type(error).__name__] += 1
         if isinstance(error, UnavailableError | IncarnationError):
+            if node.breaker.healthy:
+                self.on_unreachable()
             allowed = node.breaker.allows
             node.breaker.record_failure(now)
             self._count_opening(node, allowed)
@@ -195,6 +203,7 @@ class HealthTracker:
         """Record a ping that got no response."""
         self.of(name).silent = True
         self.record_stall(name)
+        self.on_unreachable()
 
     def is_suspect(self, name: str) -> bool:
         """Return whether other replicas should be preferred until a probe decides."""
@@ -214,6 +223,7 @@ class HealthTracker:
         if was_allowed and not node.breaker.allows:
             self._stats.breaker_opens += 1
             _LOG.warning("breaker opened: node=%s", node.name)
+            self.on_unreachable()
 
     def probes_due(self, now: float) -> list[str]:
         """Return the nodes to probe now."""
@@ -229,4 +239,4 @@ class HealthTracker:
 
 
 def _noop() -> None:
-    """Do nothing: no prober is running."""
+    """Do nothing: no refresher is running."""

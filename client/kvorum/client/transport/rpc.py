@@ -20,7 +20,13 @@ from kvorum.client.transport.batch import BatchChannel
 from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
-from kvorum.core.errors import ChecksumError, IncarnationError, KvorumError, UnavailableError
+from kvorum.core.errors import (
+    ChecksumError,
+    IncarnationError,
+    KvorumError,
+    NotOwnerError,
+    UnavailableError,
+)
 from kvorum.placement import Member
 from kvorum.system.channels import open_channel
 from kvorum.v1 import (
@@ -214,7 +220,13 @@ RequestT = TypeVar("RequestT", bound=Message)
 
 
 class RpcClient:
-    """Makes gRPC calls. `on_error` sees every failure, so that stale metadata gets refreshed."""
+    """Makes gRPC calls, and reports what may show that the metadata is stale.
+
+    Attributes:
+        on_error: called with every failure.
+        on_cluster_incarnation: called with the one that a response states, in any thread.
+        lost_nodes: those that only the cluster before a rebuild had.
+    """
 
     def __init__(
         self,
@@ -227,6 +239,8 @@ class RpcClient:
         self.health = health
         self.metadata = tuple(metadata)
         self.on_error = on_error
+        self.on_cluster_incarnation: Callable[[int], None] = lambda _: None
+        self.lost_nodes: frozenset[Member] = frozenset()
         self.write_ids = WriteIds()
 
     def reload_token(self, path: Path) -> bool:
@@ -238,7 +252,13 @@ class RpcClient:
         return self.metadata != previous
 
     def link(self, member: Member) -> NodeStubs:
-        """Return the stubs of a node."""
+        """Return the stubs of a node.
+
+        Raises:
+            NotOwnerError: the node is lost, so a call in progress must continue with the new map.
+        """
+        if self.lost_nodes and member in self.lost_nodes:
+            raise NotOwnerError(f"{member.name} is not part of the rebuilt cluster")
         return self.pool.link(member.address)
 
     async def unary(
@@ -305,8 +325,13 @@ class RpcClient:
         if response is None:  # gRPC yields None for an unparsable message
             raise ChecksumError(f"unparsable response from {node}", field="response")
         if (answerer := getattr(response, "answerer", None)) is not None:
-            self.write_ids.learn(answerer)
+            self.record_answerer(answerer)
         return response
+
+    def record_answerer(self, answerer: common_pb2.Answerer) -> None:
+        """Record what a response states about its node and its cluster."""
+        self.write_ids.learn(answerer)
+        self.on_cluster_incarnation(answerer.cluster_incarnation)
 
     def record_failure(self, node: str, error: KvorumError) -> KvorumError:
         """Record a failed call and return the error."""

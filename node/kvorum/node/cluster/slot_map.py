@@ -77,7 +77,9 @@ class ClusterMapStore:
         self.member = replace(known, address=address)
         self.map = self._with_own_address(self.state.map)
 
-    async def adopt(self, epoch: int, slots: SlotMap, members: Sequence[Member]) -> None:
+    async def adopt(
+        self, epoch: int, slots: SlotMap, members: Sequence[Member], incarnation: int = 0
+    ) -> None:
         """Switch to a map from the control group, unless it is stale.
 
         Raises:
@@ -87,8 +89,15 @@ class ClusterMapStore:
         if epoch <= self.map.epoch:
             self._check_bootstrap(epoch, slots)
             self.is_confirmed = self.is_confirmed or (is_listed and epoch == self.map.epoch)
+            # A node that outlived its cluster must not report the old map as the new cluster's.
+            is_same = is_listed and epoch == self.map.epoch and slots == self.map.slots
+            if is_same and incarnation and not self.state.incarnation:
+                state = replace(self.state, incarnation=incarnation)
+                await self._persist(state)
+                self.state = state
             return
-        state = replace(self.state, map=ClusterMap(self.map.cluster, epoch, tuple(members), slots))
+        received = ClusterMap(self.map.cluster, epoch, tuple(members), slots)
+        state = replace(self.state, map=received, incarnation=incarnation)
         if not is_listed:
             if self.is_confirmed:
                 await self._persist(replace(state, retired=True))

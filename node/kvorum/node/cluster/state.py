@@ -39,6 +39,7 @@ class _Encoded(msgspec.Struct):
     credentials: tuple[Credential, ...]
     revision: int
     retired: bool
+    incarnation: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,7 @@ class ClusterState:
         credentials: those that have changed since bootstrap.
         revision: the control revision of `credentials`; 0 until the first sync.
         retired: whether this node has been removed from the cluster.
+        incarnation: that of the cluster whose control group issued `map`; 0 if it is unknown.
     """
 
     bootstrap: ClusterFile
@@ -58,6 +60,7 @@ class ClusterState:
     credentials: tuple[Credential, ...] = ()
     revision: int = 0
     retired: bool = False
+    incarnation: int = 0
 
     def encode(self) -> bytes:
         """Encode the state. The result contains the cluster's secrets."""
@@ -70,6 +73,7 @@ class ClusterState:
                 self.credentials,
                 self.revision,
                 self.retired,
+                self.incarnation,
             )
         )
 
@@ -82,7 +86,9 @@ class ClusterState:
             raise InvalidArgumentError(f"invalid cluster state: {error}") from error
         file, slots = ClusterFile.parse(found.bootstrap), SlotMap.from_runs(found.slots)
         cluster_map = ClusterMap(file.map.cluster, found.epoch, found.members, slots)
-        return cls(file, cluster_map, found.credentials, found.revision, found.retired)
+        return cls(
+            file, cluster_map, found.credentials, found.revision, found.retired, found.incarnation
+        )
 
     def save(self, directory: Path) -> None:
         """Durably write the state to a file that only its owner can read."""

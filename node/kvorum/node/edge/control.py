@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Change
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.slot_map import ServedSlots
@@ -54,6 +54,7 @@ class ControlLink:
         view: the edge's copy of the control state.
         problem: why the lease was not renewed; empty if it was.
         on_tokens_changed: called after the authenticator has changed.
+        on_rebuilt: called when the control group belongs to another incarnation of the cluster.
     """
 
     def __init__(self, node: EdgeContext, mirror: EdgeMirror, channels: PeerChannels) -> None:
@@ -61,6 +62,8 @@ class ControlLink:
         self.view.watch_policy(EDGES_POLICY, self._on_edges)
         self.problem = "the edge is starting"
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
+        self.on_rebuilt: Callable[[], None] = lambda: None
+        self._cluster_incarnation: int | None = None
         identity = node.lifecycle.identity
         own = identity.member
         self._edge = Edge(own.name, own.zone, own.address, identity.incarnation)
@@ -99,8 +102,12 @@ class ControlLink:
         except KvorumError as error:
             _LOG.warning("failed to deregister: %s", error)
 
-    async def adopt(self, epoch: int, slots: SlotMap, members: Sequence[Member]) -> None:
+    async def adopt(
+        self, epoch: int, slots: SlotMap, members: Sequence[Member], incarnation: int
+    ) -> None:
         """See `StateStore`."""
+        if self._cluster_incarnation is None:
+            self._cluster_incarnation = incarnation
         await self._mirror.adopt(ClusterMap(self._mirror.map.cluster, epoch, (*members,), slots))
 
     async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
@@ -125,6 +132,10 @@ class ControlLink:
             context=self._context, edge=edge_message(self._edge), leave=leave
         )
         response = await peer.call(peer.edges.RenewEdge, request, _CALL_S)
+        known, found = self._cluster_incarnation, response.cluster_incarnation
+        if not leave and response.HasField("cluster_incarnation") and known not in (None, found):
+            self.on_rebuilt()
+            raise IncarnationError(f"cluster incarnation mismatch: expected {known}, got {found}")
         return response.revision
 
     async def _updates(self, revision: int) -> AsyncIterator[ControlUpdate]:

@@ -65,6 +65,10 @@ class EdgeNode:
 
     The shared components see a map of this node alone, so they accept reads of every slot.
 
+    Attributes:
+        should_restart: whether it stopped because the cluster was rebuilt. Its map, namespaces,
+            tokens and blocks are then all obsolete.
+
     Raises:
         InvalidArgumentError: a setting is invalid, or the name or address is a member's.
     """
@@ -105,6 +109,8 @@ class EdgeNode:
         self._mirror = EdgeMirror(own, state.map, identity.map_digest, driver, channels)
         driver.on_effect = self._mirror.offer
         self._control = ControlLink(self._node, self._mirror, channels)
+        self._control.on_rebuilt = self._stop_for_restart
+        self.should_restart = False
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
@@ -149,7 +155,13 @@ class EdgeNode:
 
     def shut_down(self) -> None:
         """Deregister and stop."""
+        self.should_restart = False
         self._stopping.set()
+
+    def _stop_for_restart(self) -> None:
+        if not self._stopping.is_set():
+            self.should_restart = True
+            self._stopping.set()
 
     def reload(self) -> None:
         """Read the certificate files now."""
@@ -171,7 +183,7 @@ class EdgeNode:
         self._routes["/metrics"] = Route(status.metrics, Access.METRICS)
         server = self._server(child, status)
         watching = asyncio.ensure_future(child.watch())
-        watching.add_done_callback(lambda _: self.shut_down())
+        watching.add_done_callback(lambda _: self._stopping.set())
         try:
             await server.start()
             self._arena.prefault()
@@ -223,7 +235,10 @@ class EdgeNode:
         )
         services = {
             "CacheService": {"Get": get, "Lookup": _unary(reads.Lookup, cache_pb2.LookupRequest)},
-            "BulkService": {"Hello": _unary(bulk.Hello, bulk_pb2.BulkServiceHelloRequest)},
+            "BulkService": {
+                "Hello": _unary(bulk.Hello, bulk_pb2.BulkServiceHelloRequest),
+                "Tally": _unary(bulk.Tally, bulk_pb2.TallyRequest),
+            },
             "LoadService": {"GetLoad": _unary(status.GetLoad, load_pb2.GetLoadRequest)},
             "ClusterService": {
                 "GetTopology": _unary(status.GetTopology, cluster_pb2.GetTopologyRequest),

@@ -31,6 +31,7 @@ from kvorum.consensus.machines.control.namespaces import (
 )
 from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
 from kvorum.node.groups.fencing import POLICY_PREFIX
@@ -120,8 +121,10 @@ Source = Callable[[int], AsyncIterator[ControlUpdate]]
 class StateStore(Protocol):
     """Receives the map and the credentials; see `ClusterMapStore`."""
 
-    async def adopt(self, epoch: int, slots: SlotMap, members: Sequence[Member]) -> None:
-        """Apply an epoch's slots and members."""
+    async def adopt(
+        self, epoch: int, slots: SlotMap, members: Sequence[Member], incarnation: int
+    ) -> None:
+        """Apply an epoch's slots and members, which belong to that incarnation of the cluster."""
 
     async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
         """Apply the credentials that have changed since bootstrap."""
@@ -154,6 +157,7 @@ class ControlView:
         self._driver = driver
         self._store = store
         self._credentials: dict[bytes, Credential] = {}
+        self._incarnation = 0
         self._on_move = on_move
         self.moves: dict[int, MoveEntry] = {}
         self._applied = AppliedIndex(0)
@@ -216,7 +220,7 @@ class ControlView:
             self.nodes.clear()
             self.leaders.clear()
             self._credentials.clear()
-            changes.sort(key=lambda change: change.kind != NODE)  # the map needs its members
+            changes.sort(key=lambda change: not _is_needed_by_map(change))
         for change in changes:
             await self._apply_change(change)
         if update.whole:
@@ -248,7 +252,7 @@ class ControlView:
                 await self._apply_policy(change)
             elif change.kind == SLOTS:
                 members = [entry.member for _, entry in sorted(self.nodes.items())]
-                await self._store.adopt(*decode_slots(change.value), members)
+                await self._store.adopt(*decode_slots(change.value), members, self._incarnation)
             elif change.kind == MOVE:
                 entry = MoveEntry.decode(change.value) if change.value else None
                 await self._apply_move(int.from_bytes(change.name, "big"), entry)
@@ -257,6 +261,8 @@ class ControlView:
 
     async def _apply_policy(self, change: Change) -> None:
         value = ValueEntry.decode(change.value).value if change.value else b""
+        if change.name == CLUSTER_POLICY.encode():
+            self._incarnation = decode_incarnation(value)
         if change.name.startswith(POLICY_PREFIX.encode()):
             await self._set_policy(change.name.decode(), value)
         self._credentials.pop(change.name, None)
@@ -325,6 +331,10 @@ class ControlView:
             if (NAMESPACE, entry.key) not in seen:
                 ended = entry._replace(deleted=1, revision=entry.revision + 1)
                 await self._apply_namespace(ended)
+
+
+def _is_needed_by_map(change: Change) -> bool:
+    return change.kind == NODE or (change.kind, change.name) == (POLICY, CLUSTER_POLICY.encode())
 
 
 def record_of(entry: NamespaceEntry) -> NamespaceRecord:

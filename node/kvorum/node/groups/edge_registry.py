@@ -11,6 +11,7 @@ from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
+from kvorum.node.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import ControlView
@@ -38,6 +39,12 @@ class EdgeRegistry:
         self._control = control
         self._renewed_s: dict[str, float] = {}
         self._lock = asyncio.Lock()
+
+    def cluster_incarnation(self) -> int:
+        """Return the incarnation to which the revisions of `renew` belong."""
+        machine = require_control(self._groups.control).machine
+        entry = machine.values.policies.get(CLUSTER_POLICY.encode())
+        return decode_incarnation(entry.value if entry else b"")
 
     async def renew(self, edge: Edge, deadline_s: float, *, leave: bool = False) -> int:
         """Register or remove an edge; return a control revision from after the call began.

@@ -22,6 +22,7 @@ from kvorum.consensus.machines.control.commands import (
     join_node,
     mark_node,
     set_leader,
+    set_policy,
 )
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NEXT, NodeState
@@ -41,6 +42,7 @@ from kvorum.consensus.machines.shard.machine import (
     NAMED_TABLE,
 )
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.cluster.incarnation import CLUSTER_POLICY, encode_incarnation
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.groups.control_client import ControlClient
@@ -160,6 +162,10 @@ class Housekeeper:
         assert control is not None  # noqa: S101  # the caller is its leader
         cluster_map = self._map_store.map
         if control.machine.slots is None:
+            # Set before the first map and never later, when it would look like a rebuild.
+            incarnation = self._map_store.state.incarnation or self._own.incarnation
+            body = set_policy(CLUSTER_POLICY, encode_incarnation(incarnation), if_revision=0)
+            await control.submit(Kind.SET_POLICY, body, _CALL_S)
             body = Bootstrap(
                 cluster_map.cluster, cluster_map.epoch, cluster_map.slots, cluster_map.members
             ).encode()

@@ -105,6 +105,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
                     hot_slots=hot.published.hot_slots,
                     mirrors=hot.published.mirrors,
                     offload=self._offload.message,
+                    cluster_incarnation=self._node.lifecycle.cluster_incarnation(),
                 )
                 epoch = max(epoch, store.map.epoch)
                 changed = self._offload.changed(), hot.changed()

@@ -48,7 +48,9 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         edge = Edge(sent.name, sent.zone, sent.address, sent.incarnation)
         edge.as_member().check_exposure(tls=self._tls)
         revision = await self._registry.renew(edge, remaining_s(), leave=request.leave)
-        return edge_pb2.RenewEdgeResponse(revision=revision)
+        return edge_pb2.RenewEdgeResponse(
+            revision=revision, cluster_incarnation=self._registry.cluster_incarnation()
+        )
 
     async def ReadInvalidations(
         self, request: edge_pb2.ReadInvalidationsRequest, context: Context

@@ -11,7 +11,7 @@ import pytest
 
 from kvorum.client import AsyncClient, ClientSettings, MissReason
 from kvorum.client.cluster.discovery import Bootstrap
-from kvorum.client.cluster.refresher import needs_refresh
+from kvorum.client.cluster.refresher import TopologyWatcher, needs_refresh
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
@@ -118,6 +118,7 @@ async def test_key_cache_survives_topology_and_hot_slot_updates(
 
 async def test_stale_epoch_miss_triggers_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     """Method: the miss is reported from another thread, as in the synchronous client."""
+    monkeypatch.setattr(TopologyWatcher, "run", lambda *_: asyncio.Event().wait())
     found = FakeFind()
     monkeypatch.setattr(Bootstrap, "find", found)
     async with AsyncClient("127.0.0.1:9", namespace="n", fingerprint=build()) as client:

@@ -78,7 +78,9 @@ async def watched(
     async def on_topology(answer: cluster_pb2.GetTopologyResponse) -> None:
         epochs.put_nowait(answer.epoch)
 
-    meta: Any = SimpleNamespace(map=build_map("abc", 1), map_digest=bytes(32), zone="b")
+    meta: Any = SimpleNamespace(
+        map=build_map("abc", 1), map_digest=bytes(32), zone="b", cluster_incarnation=0
+    )
     rpc: Any = nodes
     watcher = TopologyWatcher(
         rpc, on_topology, lambda slots, _: on_hot_slots(slots), lambda _: asyncio.sleep(0)

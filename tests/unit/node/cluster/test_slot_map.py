@@ -48,6 +48,20 @@ def at(store):
     return store.map.epoch, store.map.slots
 
 
+async def test_cluster_incarnation_is_stored_with_the_first_map(tmp_path):
+    await opened(tmp_path).adopt(1, FIRST, MEMBERS, 7)
+    assert opened(tmp_path).state.incarnation == 7
+
+
+@pytest.mark.parametrize("old", [0, 7])
+async def test_survivor_does_not_attribute_its_map_to_the_rebuilt_cluster(tmp_path, old):
+    await opened(tmp_path).adopt(3, ALL_1, MEMBERS, old)
+    survivor = opened(tmp_path)
+    for epoch in (1, 3):
+        await survivor.adopt(epoch, FIRST, MEMBERS, 9)
+        assert survivor.state.incarnation == old
+
+
 async def test_only_newer_maps_are_adopted_also_after_a_restart(tmp_path):
     store = opened(tmp_path)
     await store.adopt(1, FIRST, MEMBERS)

@@ -79,7 +79,7 @@ class Follower:
     async def adopt_credentials(self, _revision, _changed) -> None:
         pass
 
-    async def adopt(self, epoch: int, slots: SlotMap, _members) -> None:
+    async def adopt(self, epoch: int, slots: SlotMap, _members, _incarnation) -> None:
         if self.fail_next:
             self.fail_next = False
             raise UnavailableError("the data process does not hear")

@@ -161,7 +161,9 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
     machine = ControlMachine()
     machine.namespaces.forgotten = int(is_purged)
     groups = SimpleNamespace(control=SimpleNamespace(machine=machine, submit=submit))
-    map_store = SimpleNamespace(map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)))
+    map_store = SimpleNamespace(
+        map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)), state=SimpleNamespace(incarnation=0)
+    )
     housekeeper = Housekeeper(
         cast("Any", groups), cast("Any", None), cast("Any", map_store),
         (NamespaceSpec("default", "ns", OPAQUE, 1),),
