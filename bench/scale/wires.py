@@ -174,6 +174,9 @@ class Pool:
         async def lookup(request: Any, *, timeout: float, **_: Any) -> Any:
             return await with_deadline(timeout, wires.lookup(node, zone, request))
 
+        async def tally(*_: Any, **__: Any) -> None:
+            """Drop it: the simulation counts hits at its clients."""
+
         def plain(method: Callable[[Any, Any], Any]) -> Callable[..., Any]:
             async def call(request: Any, *, timeout: float, **_: Any) -> Any:
                 return await with_deadline(timeout, wires.plain(node, zone, method, request))
@@ -191,6 +194,7 @@ class Pool:
 
         return SimpleNamespace(
             cache=SimpleNamespace(Lookup=lookup),
+            filters=SimpleNamespace(Tally=tally),
             cluster=SimpleNamespace(
                 GetTopology=plain(node.cluster.GetTopology),
                 WatchTopology=watch,

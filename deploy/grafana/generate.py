@@ -278,7 +278,7 @@ def scaling() -> dict[str, Sequence[Panel]]:
         return f"max({series(f'autoscaler_{name}')} and on (cluster, member) ({runs}))"
 
     shards = f"count(max by (cluster, shard) ({series('shard_slots')}) > 0)"
-    hits = rate("edge_hit_blocks_total", "member")
+    hits = rate("edge_hit_blocks_total", "edge")
     return {
         "Autoscaler": [
             graph(
@@ -299,7 +299,7 @@ def scaling() -> dict[str, Sequence[Panel]]:
             graph(
                 "Hit ratio of edges",
                 "percentunit",
-                {"{{member}}": f"{hits} / ({hits} + {rate('edge_missed_blocks_total', 'member')})"},
+                {"{{edge}}": f"{hits} / ({hits} + {rate('edge_missed_blocks_total', 'edge')})"},
             ),
             graph(
                 "Traffic of edges",
@@ -396,8 +396,8 @@ def cache() -> dashboard.Dashboard:
                 "percentunit",
                 {"clients": cached(), "nodes": found()},
                 target,
-                "The target is 70 %. The clients' figure is exact and needs ClientMetrics. The "
-                "nodes count full blocks, and a miss once for each replica that was tried.",
+                "The target is 70 %. The clients' figure needs ClientMetrics. That of the nodes "
+                "leaves out the tokens after a prompt's last full block.",
             ),
             graph(
                 "Token hit ratio per namespace, at the nodes",

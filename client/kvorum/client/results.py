@@ -139,6 +139,7 @@ class FetchOutcome:
         tried: nodes to try last when the fetch continues.
         nodes: the node that sent each block, if several were used.
         corrupt_sources: by position, the nodes whose copy failed to decode.
+        is_located: whether it was copied from shared memory without a request.
     """
 
     blocks: int
@@ -150,6 +151,7 @@ class FetchOutcome:
     tried: frozenset[str] = frozenset()
     nodes: Mapping[int, str] = field(default_factory=dict)
     corrupt_sources: dict[int, set[str]] = field(default_factory=dict)
+    is_located: bool = False
 
     def sender(self, position: int) -> str:
         """Return the node that sent a received block."""

@@ -263,3 +263,96 @@ class FilterResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FilterResponse: _TypeAlias = FilterResponse  # noqa: Y015
+
+@_typing.final
+class TallyRequest(_message.Message):
+    """The results of lookups and fetches since the caller's last tally. Every count is below 2^48."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class MissedBlocksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    HIT_BLOCKS_FIELD_NUMBER: _builtins.int
+    EDGE_BLOCKS_FIELD_NUMBER: _builtins.int
+    RESTORED_BYTES_FIELD_NUMBER: _builtins.int
+    LOCATED_BLOCKS_FIELD_NUMBER: _builtins.int
+    LOCATED_BYTES_FIELD_NUMBER: _builtins.int
+    MISSED_BLOCKS_FIELD_NUMBER: _builtins.int
+    hit_blocks: _builtins.int
+    """Blocks of the prefixes that lookups returned."""
+    edge_blocks: _builtins.int
+    """Those of them that an edge node had."""
+    restored_bytes: _builtins.int
+    """Decoded bytes that fetches and views delivered."""
+    located_blocks: _builtins.int
+    """Blocks that were read from shared memory without a request."""
+    located_bytes: _builtins.int
+    """Their bytes."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def namespace(self) -> _common_pb2.NamespaceRef:
+        """The namespace."""
+
+    @_builtins.property
+    def missed_blocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The other blocks of the prompts, by the number of their `MissReason`."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        namespace: _common_pb2.NamespaceRef | None = ...,
+        hit_blocks: _builtins.int = ...,
+        edge_blocks: _builtins.int = ...,
+        restored_bytes: _builtins.int = ...,
+        located_blocks: _builtins.int = ...,
+        located_bytes: _builtins.int = ...,
+        missed_blocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "edge_blocks", b"edge_blocks", "hit_blocks", b"hit_blocks", "located_blocks", b"located_blocks", "located_bytes", b"located_bytes", "missed_blocks", b"missed_blocks", "namespace", b"namespace", "restored_bytes", b"restored_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TallyRequest: _TypeAlias = TallyRequest  # noqa: Y015
+
+@_typing.final
+class TallyResponse(_message.Message):
+    """Confirms a tally."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TallyResponse: _TypeAlias = TallyResponse  # noqa: Y015

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BulkServiceStub(object):
-    """Bulk-plane sessions and Bloom filters.
+    """Bulk-plane sessions, Bloom filters and tallies.
     """
 
     def __init__(self, channel):
@@ -45,10 +45,15 @@ class BulkServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_bulk__pb2.FilterRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_bulk__pb2.FilterResponse.FromString,
                 _registered_method=True)
+        self.Tally = channel.unary_unary(
+                '/kvorum.v1.BulkService/Tally',
+                request_serializer=kvorum_dot_v1_dot_bulk__pb2.TallyRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_bulk__pb2.TallyResponse.FromString,
+                _registered_method=True)
 
 
 class BulkServiceServicer(object):
-    """Bulk-plane sessions and Bloom filters.
+    """Bulk-plane sessions, Bloom filters and tallies.
     """
 
     def Hello(self, request, context):
@@ -61,6 +66,13 @@ class BulkServiceServicer(object):
     def Filter(self, request, context):
         """Returns a Bloom filter of the node's blocks, with which a client can skip lookups that would
         miss.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Tally(self, request, context):
+        """Adds the results of the caller's `tallied` requests to the node's counters. Not idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -79,6 +91,11 @@ def add_BulkServiceServicer_to_server(servicer, server):
                     request_deserializer=kvorum_dot_v1_dot_bulk__pb2.FilterRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_bulk__pb2.FilterResponse.SerializeToString,
             ),
+            'Tally': grpc.unary_unary_rpc_method_handler(
+                    servicer.Tally,
+                    request_deserializer=kvorum_dot_v1_dot_bulk__pb2.TallyRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_bulk__pb2.TallyResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'kvorum.v1.BulkService', rpc_method_handlers)
@@ -88,7 +105,7 @@ def add_BulkServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BulkService(object):
-    """Bulk-plane sessions and Bloom filters.
+    """Bulk-plane sessions, Bloom filters and tallies.
     """
 
     @staticmethod
@@ -135,6 +152,33 @@ class BulkService(object):
             '/kvorum.v1.BulkService/Filter',
             kvorum_dot_v1_dot_bulk__pb2.FilterRequest.SerializeToString,
             kvorum_dot_v1_dot_bulk__pb2.FilterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Tally(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.BulkService/Tally',
+            kvorum_dot_v1_dot_bulk__pb2.TallyRequest.SerializeToString,
+            kvorum_dot_v1_dot_bulk__pb2.TallyResponse.FromString,
             options,
             channel_credentials,
             insecure,

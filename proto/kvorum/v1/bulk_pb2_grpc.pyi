@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BulkServiceStub:
-    """Bulk-plane sessions and Bloom filters."""
+    """Bulk-plane sessions, Bloom filters and tallies."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -39,10 +39,12 @@ class BulkServiceStub:
     """Returns a Bloom filter of the node's blocks, with which a client can skip lookups that would
     miss.
     """
+    Tally: _grpc.UnaryUnaryMultiCallable[_bulk_pb2.TallyRequest, _bulk_pb2.TallyResponse]
+    """Adds the results of the caller's `tallied` requests to the node's counters. Not idempotent."""
 
 @_typing.type_check_only
 class BulkServiceAsyncStub(BulkServiceStub):
-    """Bulk-plane sessions and Bloom filters."""
+    """Bulk-plane sessions, Bloom filters and tallies."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Hello: _aio.UnaryUnaryMultiCallable[_bulk_pb2.BulkServiceHelloRequest, _bulk_pb2.BulkServiceHelloResponse]  # type: ignore[assignment]
@@ -51,9 +53,11 @@ class BulkServiceAsyncStub(BulkServiceStub):
     """Returns a Bloom filter of the node's blocks, with which a client can skip lookups that would
     miss.
     """
+    Tally: _aio.UnaryUnaryMultiCallable[_bulk_pb2.TallyRequest, _bulk_pb2.TallyResponse]  # type: ignore[assignment]
+    """Adds the results of the caller's `tallied` requests to the node's counters. Not idempotent."""
 
 class BulkServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Bulk-plane sessions and Bloom filters."""
+    """Bulk-plane sessions, Bloom filters and tallies."""
 
     @_abc_1.abstractmethod
     def Hello(
@@ -72,5 +76,13 @@ class BulkServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns a Bloom filter of the node's blocks, with which a client can skip lookups that would
         miss.
         """
+
+    @_abc_1.abstractmethod
+    def Tally(
+        self,
+        request: _bulk_pb2.TallyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_bulk_pb2.TallyResponse, _abc.Awaitable[_bulk_pb2.TallyResponse]]:
+        """Adds the results of the caller's `tallied` requests to the node's counters. Not idempotent."""
 
 def add_BulkServiceServicer_to_server(servicer: BulkServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -146,6 +146,8 @@ class LookupRequest(_message.Message):
     EXTRAS_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     SUCCESSOR_KEYS_FIELD_NUMBER: _builtins.int
+    TALLIED_FIELD_NUMBER: _builtins.int
+    REPEATED_FIELD_NUMBER: _builtins.int
     lease_ms: _builtins.int
     """How long to lease the blocks that are present, in milliseconds; at most 60,000; 0 for none."""
     describe: _builtins.bool
@@ -154,6 +156,10 @@ class LookupRequest(_message.Message):
     """The read consistency; strong tier only."""
     mode: Global___LookupMode.ValueType
     """Side effects of the lookup; the strong tier has none."""
+    tallied: _builtins.bool
+    """The caller sends the result to `BulkService.Tally`, so the node counts no hit or miss."""
+    repeated: _builtins.bool
+    """Another replica was sent these blocks for the same prompt, and has sampled their misses."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -195,10 +201,12 @@ class LookupRequest(_message.Message):
         extras: Global___KeyExtras | None = ...,
         mode: Global___LookupMode.ValueType = ...,
         successor_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        tallied: _builtins.bool = ...,
+        repeated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "extras", b"extras", "keys", b"keys", "lease_ms", b"lease_ms", "mode", b"mode", "namespace", b"namespace", "successor_keys", b"successor_keys", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "describe", b"describe", "extras", b"extras", "keys", b"keys", "lease_ms", b"lease_ms", "mode", b"mode", "namespace", b"namespace", "repeated", b"repeated", "successor_keys", b"successor_keys", "tallied", b"tallied", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -394,8 +402,11 @@ class GetRequest(_message.Message):
     ITEMS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    TALLIED_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.ReadConsistency.ValueType
     """The read consistency; strong tier only."""
+    tallied: _builtins.bool
+    """The caller sends the result to `BulkService.Tally`, so the node counts no restored bytes."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -420,10 +431,11 @@ class GetRequest(_message.Message):
         items: _abc.Iterable[Global___GetItem] | None = ...,
         lease: _common_pb2.Lease | None = ...,
         consistency: _common_pb2.ReadConsistency.ValueType = ...,
+        tallied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "lease", b"lease", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "items", b"items", "lease", b"lease", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "items", b"items", "lease", b"lease", "namespace", b"namespace", "tallied", b"tallied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,9 +162,9 @@ class LoadCounters(_message.Message):
     received_bytes: _builtins.int
     """Bytes received from clients."""
     grpc_bytes: _builtins.int
-    """The part of both that used gRPC."""
+    """The part of both that used gRPC or RESP."""
     grpc_requests: _builtins.int
-    """Data requests that used gRPC."""
+    """Data requests that used gRPC or RESP."""
     refused: _builtins.int
     """Requests and connections that a concurrency or memory limit refused."""
     errors: _builtins.int

@@ -47,6 +47,13 @@ def cross_zone_bytes(counters: Mapping[str, int]) -> int:
 
 
 def restored_bytes(counters: Mapping[str, int]) -> int:
-    """Return the bytes that clients read from a node, on the bulk plane and over gRPC."""
-    names = ("bulk_bytes_out", "bulk_shared_bytes_out", "grpc_sent_bytes")
+    """Return the payload that clients received from a node."""
+    if "delivered_bytes" not in counters:  # releases up to 0.4.0
+        return sent_bytes(counters)
+    return counters["delivered_bytes"] + counters.get("bulk_delivered_bytes", 0)
+
+
+def sent_bytes(counters: Mapping[str, int]) -> int:
+    """Return all bytes that went to clients through the bulk plane, shared memory and gRPC."""
+    names = ("bulk_bytes_out", "bulk_shared_bytes_out", "located_bytes", "grpc_sent_bytes")
     return sum(counters.get(name, 0) for name in names) - counters.get("bulk_call_bytes_out", 0)

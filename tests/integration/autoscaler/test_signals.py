@@ -147,7 +147,7 @@ async def test_reads_at_an_edge_node_count_once(cluster, admin):
         async with asyncio.timeout(60):
             while ((await source.read(time.time())).signals["edge_share"] or 0) < 0.25:
                 reads += sum(same_kv(load(client, one.tokens), one) for one in prompts)
-        after = await admin.load.collect(TIMEOUT_S)
+    after = await admin.load.collect(TIMEOUT_S)
     await admin.edges.offload(0)
     await asyncio.to_thread(cluster.remove_edge, edge)
     assert after.edges[edge].counters.fill_bytes > 0

@@ -48,6 +48,7 @@ def test_node_hits_and_misses_add_up_to_its_lookups(
     client.connect()
     before = wire.status()
     lookups, asked, found = run_workload(client, seed)
+    client.status()  # sends its tally first
     after = wire.status()
 
     hits = after.lookup_hits - before.lookup_hits

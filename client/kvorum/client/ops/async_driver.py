@@ -31,9 +31,11 @@ from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
 from kvorum.client.ops.lookup import LookupRunner, TimeoutWarning
 from kvorum.client.ops.planner.budgets import default_budget_s
+from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.recording import BlockRecorder
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
+from kvorum.client.ops.tallies import TallySender
 from kvorum.client.policy import Consistency
 from kvorum.client.results import (
     BlockStat,
@@ -57,7 +59,7 @@ from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError, NamespaceNotFoundError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.keys import OpaqueKeys
+from kvorum.core.keys import Chain, OpaqueKeys
 from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
@@ -99,6 +101,10 @@ class AsyncDriver:
         self._lookups = LookupRunner(self.transports, self.planner)
         self.defer_follow_up = self._lookups.defer
         self._refresher.background.append(self._lookups.run_follow_ups)
+        self.tallies = TallySender(
+            self.transports, target.fingerprint, lambda: self._refresher.last_meta
+        )
+        self._refresher.background.append(self.tallies.run)
         self._store = StoreRunner(self.transports, self.planner, self.hangs)
         self._timeout_warning = TimeoutWarning()
         self._warn_at = 0.0
@@ -150,6 +156,7 @@ class AsyncDriver:
         if type(call.tokens) is OpaqueKeys and hit.blocks:  # their `block_tokens` is nominal
             hit = replace(hit, tokens=call.tokens.size * len(hit.blocks) // call.blocks)
         self.stats.count_lookup(hit, call.tokens.size, call.blocks)
+        self.tallies.record_lookup(call, hit)
         if self.metrics is not None:
             ok = hit.reason not in _FAILURES
             self.metrics.record_call("lookup", call.created_s, call.tokens.size, ok=ok)
@@ -182,14 +189,20 @@ class AsyncDriver:
             meta, chain, budget_s and budget_s - waited_s, time.monotonic()
         )
         query = LookupQuery.of(meta, chain, call.lease_s, call.consistency)
-        hit = await self._lookups.run(query, chain, budget, call.plan, tried)
+        call.plan = call.plan or self._plan(query, chain, tried)
+        hit = await self._lookups.run(call.plan, chain, budget, tried)
         attempt = 0
         while needs_refresh(meta, hit.reason) and (
             new := await self._refresh_for_retry(meta, budget.deadline, attempt)
         ):
             meta, attempt = new, attempt + 1
-            hit = await self._lookups.run(query._replace(meta=meta), chain, budget)
+            call.plan = self._plan(query._replace(meta=meta), chain, ())
+            hit = await self._lookups.run(call.plan, chain, budget)
         return hit
+
+    def _plan(self, query: LookupQuery, chain: Chain, tried: Collection[str]) -> LookupPlan:
+        caches = self.planner.caches(query.meta, time.monotonic(), tried)
+        return LookupPlan(self.planner, query, chain, tried, caches)
 
     async def fetch(self, call: FetchCall) -> Fetched:
         """Run or continue a fetch; never raises."""
@@ -203,6 +216,7 @@ class AsyncDriver:
     def record_fetch(self, call: FetchCall, outcome: FetchOutcome) -> Fetched:
         """Update statistics, usage and history for a finished fetch and return its result."""
         self.stats.count_fetch(len(call.hit.blocks), outcome)
+        self.tallies.record_fetch(call, outcome)
         self.record_usage(call.hit, outcome.blocks, call.layers)
         if self.metrics is not None and call.hit:
             ok = outcome.reason not in _FAILURES
@@ -479,6 +493,7 @@ class AsyncDriver:
 
     async def status(self) -> list[NodeStatus]:
         """Return the status of every node; works without the namespace."""
+        await self.tallies.flush()
         cluster_map, digest = await self._refresher.current_map()
         return await node_statuses(self.rpc, cluster_map, digest, self._settings.call_deadline_s)
 
@@ -488,6 +503,7 @@ class AsyncDriver:
         await self._refresher.close()
         try:
             await self._lookups.send_follow_ups()
+            await self.tallies.flush()
         finally:
             self.bulk.close()
         try:

@@ -101,7 +101,7 @@ class LookupCall(_Call):
         blocks: number of full blocks in the prompt.
         budget_s: time to wait for the cluster; None for the adaptive budget.
         budget: the time left; starts after the prompt is hashed.
-        plan: the responses that the caller's thread received, if any.
+        plan: the responses so far, if any.
         budget_is_default: whether the caller gave no budget, so the strong tier may extend it.
     """
 

@@ -145,6 +145,7 @@ class GetContext(NamedTuple):
                 )
                 for block in blocks
             ],
+            tallied=True,
             lease=None
             if lease is None
             else common_pb2.Lease(

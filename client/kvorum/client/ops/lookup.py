@@ -77,26 +77,20 @@ class LookupRunner:
         self._is_idle = False
 
     async def run(
-        self,
-        query: LookupQuery,
-        chain: Chain,
-        budget: LookupBudget,
-        partial: LookupPlan | None = None,
-        tried: Collection[str] = (),
+        self, plan: LookupPlan, chain: Chain, budget: LookupBudget, tried: Collection[str] = ()
     ) -> Hit:
         """Return the longest prefix confirmed within the budget; never raises.
 
-        `partial` and `tried` are the progress and the failed nodes of the caller's thread.
+        The caller's thread may have begun the `plan`; `tried` are the nodes that failed there.
         """
-        caches = self._planner.caches(query.meta, time.monotonic(), tried)
-        plan = partial or LookupPlan(self._planner, query, chain, tried, caches)
+        resumed = bool(plan.sent_at)
         plan.exclude_down_nodes()
-        if query.meta.offload is not None:
+        if plan.query.meta.offload is not None:
             plan.edge_wait_s = budget.edge_wait_s(time.monotonic())
-        if partial is None and not tried:
+        if not resumed and not tried:
             self._planner.lookup_budgets.earn()
         if budget.left_s(time.monotonic()) > 0:
-            await self._query(plan, budget, resumed=partial is not None)
+            await self._query(plan, budget, resumed=resumed)
         plan.finish(budget, tried, time.monotonic())
         if not plan.sent_at:
             await asyncio.sleep(0)  # a caller that retries at once must not starve the probes

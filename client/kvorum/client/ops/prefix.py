@@ -6,7 +6,7 @@ querying or waiting for. States stay packed until `locate_blocks` turns a run of
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.client.errors import parse_miss_reason
@@ -181,6 +181,28 @@ class PrefixMerge:
                 reasons.add(parse_miss_reason(states[offset]) or MissReason.FINGERPRINT)
         return next(filter(reasons.__contains__, REASON_PRIORITY), MissReason.NODE_DOWN)
 
+    def misses(self, reason: MissReason) -> Iterator[tuple[str, bytes]]:
+        """Yield a replica of each incomplete span, and the reason of each block not in the hit.
+
+        `reason` ended the prefix. It stands in for blocks that no replica reported as missing.
+        """
+        default = bytes([reason])
+        for at in self._incomplete():
+            begin, end, replicas, cache = self._spans[at]
+            first, reported = max(len(self.blocks), begin), self._states[at]
+            nodes = [node for node in replicas if node != cache] or list(replicas)
+            responders = [node for node in nodes if node in reported]
+            reasons = b""
+            for node in responders:
+                if not reasons.startswith(default):
+                    reasons = reported[node][(first - begin) * STATE_BYTES :: STATE_BYTES]
+            reasons = reasons.replace(b"\0", default).ljust(end - first, default)
+            yield (responders or nodes)[0], reasons
+
+    def _incomplete(self) -> Iterable[int]:
+        """Return the positions of the spans with a block that is not in the hit."""
+        return () if self.complete else range(self._at, len(self._spans))
+
     def _advance(self) -> None:
         while not self.complete and self._states[self._at] and self._extend():
             if len(self.blocks) < self._spans[self._at].end:
@@ -250,6 +272,9 @@ class IndependentMerge(PrefixMerge):
     def responders(self) -> Collection[str]:
         """Return the nodes that have responded, each for all its spans."""
         return self._responders
+
+    def _incomplete(self) -> Iterable[int]:
+        return self._missing
 
     def _wanted(self) -> Sequence[str]:
         return list({node: None for at in self._missing for node in self._spans[at].replicas})

@@ -53,6 +53,8 @@ def view_shared(driver: AsyncDriver, call: ViewCall) -> KvView | None:
         arrays = [by_position[at] for at in range(len(blocks))]
     driver.stats.count_view()
     driver.record_usage(call.hit, len(blocks), call.layers)
+    for member, positions in holders:
+        driver.tallies.record_read(member.name, sum([arrays[at].nbytes for at in positions]))
     return KvView(call.hit.tokens, None, _as_tensors(arrays, meta.fingerprint, call.layers), leases)
 
 
@@ -76,6 +78,7 @@ def _view_from_lookup(driver: AsyncDriver, meta: ClusterMetadata, call: ViewCall
         return None
     driver.stats.count_view()
     driver.record_usage(hit, len(hit.blocks), None)
+    driver.tallies.record_read(holder.name, len(arrays) * arrays[0].nbytes, len(arrays))
     until = min(hit.lease_until, now + call.lease_s)
     lease = SharedLeases(located.shared, located.leases, until, _noop)
     return KvView(hit.tokens, None, _as_tensors(arrays, meta.fingerprint, call.layers), [lease])

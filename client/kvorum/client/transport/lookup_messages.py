@@ -31,6 +31,7 @@ class LookupQuery(NamedTuple):
         quiet: whether the client needs no response.
         is_partial: whether segments are omitted or other nodes are queried too. Shared-memory
             locations would then be unused, and the node would count them as reads.
+        is_repeated: whether other replicas were sent all these segments before.
     """
 
     meta: ClusterMetadata
@@ -41,6 +42,7 @@ class LookupQuery(NamedTuple):
     successors: tuple[bytes, ...] = ()
     quiet: bool = False
     is_partial: bool = False
+    is_repeated: bool = False
 
     @classmethod
     def of(
@@ -56,11 +58,11 @@ class LookupQuery(NamedTuple):
         if len(keys) > size and not chain.independent:
             mode = _USE if meta.strong else _PEEK
             keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
-        return _NEW(cls, (meta, keys, lease_ms, consistency, mode, (), False, False))
+        return _NEW(cls, (meta, keys, lease_ms, consistency, mode, (), False, False, False))
 
     def for_spans(self, spans: Iterable[Span]) -> Self:
         """Return the request for some segments only."""
-        meta, all_keys, lease_ms, consistency, mode, _, quiet, is_partial = self
+        meta, all_keys, lease_ms, consistency, mode, _, quiet, is_partial, is_repeated = self
         keys: list[bytes] = []
         successors: list[bytes] = []
         for begin, end, _, _ in spans:
@@ -77,6 +79,7 @@ class LookupQuery(NamedTuple):
             tuple(successors),
             quiet,
             is_partial,
+            is_repeated,
         )
         return _NEW(type(self), values)
 
@@ -101,6 +104,8 @@ class LookupQuery(NamedTuple):
             consistency=self.consistency.number,
             mode=cache_pb2.LookupMode.ValueType(self.mode),
             successor_keys=self.successors,
+            tallied=True,
+            repeated=self.is_repeated,
         )
 
 

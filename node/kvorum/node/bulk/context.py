@@ -167,9 +167,11 @@ class NamespaceHandle:
         fingerprint_digest: the client's 64-byte fingerprint digest.
         part_bytes: mean size of the last parts read, used to size the next batch.
         segment_blocks: blocks per segment; 0 until the first lookup.
+        is_tallied: whether the client sends its results in TALLY.
     """
 
     namespace: NamespaceId
     fingerprint_digest: bytes
     part_bytes: int = 1 << 20
     segment_blocks: int = 0
+    is_tallied: bool = False

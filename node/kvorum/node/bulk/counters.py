@@ -22,7 +22,9 @@ class Counters:
         bytes_out: bytes sent on those.
         cpu_us: estimated CPU time of serving connections on the event loop, without busy polling.
         shared_bytes_in: payload stored through shared memory.
-        shared_bytes_out: payload viewed in shared memory, or located there by a lookup.
+        shared_bytes_out: payload viewed in shared memory, or located there for a client that
+            sends no tallies.
+        delivered_bytes: payload sent to, viewed by or located for such clients.
         call_bytes_in: bytes of the CALL frames received.
         call_bytes_out: bytes of those sent, and of the responses to PULL.
         items_read: parts returned by GET or VIEW.
@@ -47,6 +49,7 @@ class Counters:
     cpu_us: int = 0
     shared_bytes_in: int = 0
     shared_bytes_out: int = 0
+    delivered_bytes: int = 0
     call_bytes_in: int = 0
     call_bytes_out: int = 0
     items_read: int = 0

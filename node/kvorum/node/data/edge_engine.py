@@ -51,6 +51,8 @@ class EdgeEngine(Engine):
         """See `Engine.handle`."""
         if now_ms >= self.lease_until_ms and isinstance(event, Lookup | BeginReadBatch):
             raise UnavailableError("the edge has no lease", field="node", hint="read from the core")
+        if isinstance(event, Lookup):
+            event.is_tallied = False  # clients tally lookups at the core; an edge counts its own
         reply, effects = super().handle(event, now_ms)
         if isinstance(reply, LookupReply) and reply.present < len(reply.states) // STATE_BYTES:
             self._missed_lookups += 1

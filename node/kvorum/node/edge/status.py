@@ -67,7 +67,7 @@ EDGE_METRICS: Final = (
     Metric[cluster_pb2.GetNodeStatusResponse](
         "kvorum_edge_restored_bytes_total",
         "counter",
-        "Bytes that clients read.",
+        "Payload that clients received, after decoding.",
         (),
         lambda status: restored_bytes(status.counters),
     ),

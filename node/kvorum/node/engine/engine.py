@@ -38,6 +38,7 @@ from kvorum.node.engine.events.cluster import (
     ListMostUsed,
     SetMirroredSlots,
 )
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
@@ -281,6 +282,7 @@ class Engine:
             events.EndRead: self._reads.end,
             events.Corrupt: self._reads.corrupt,
             events.Touch: lookups.touch,
+            AddTally: lookups.add_tally,
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,
             events.AbortReplica: self._replicas.abort,

@@ -20,7 +20,6 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.reuse import ReuseSample, bucket_of
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.status import Counters
 
 _ENTRIES_PER_ARENA: Final = 512
 ENTRIES_MAX: Final = 4_096
@@ -48,8 +47,7 @@ class _Entry:
 class ReuseSampler:
     """Counts looked-up tokens and samples their reuse distances."""
 
-    def __init__(self, capacity_bytes: int, counters: Counters) -> None:
-        self._counters = counters
+    def __init__(self, capacity_bytes: int) -> None:
         self._unit_bytes = max(capacity_bytes // _ENTRIES_PER_ARENA, 1)
         self._depth_bytes_max = capacity_bytes * ARENAS_MAX
         self._owned = b"\x01" * limits.SLOTS
@@ -107,17 +105,23 @@ class ReuseSampler:
         if (entry := self._entries.pop(key, None)) is not None:
             self._remove(bisect_left(self._stamps, entry.stamp))
 
-    def look_up(self, namespace: Namespace, keys: Sequence[bytes], hits: int, misses: int) -> None:
-        """Record a lookup. Without `hits` and `misses` it only refreshes the blocks."""
+    def count(self, hit_tokens: int, missed_tokens: int) -> None:
+        """Record the result of lookups. A miss is compulsory unless `look_up` sampled its reuse."""
+        self._tokens += hit_tokens + missed_tokens
+        self._compulsory += missed_tokens
+
+    def refresh(self, keys: Sequence[bytes]) -> None:
+        """Record a use of blocks that is no lookup."""
+        for entry in filter(None, map(self._entries.get, keys)):
+            self._remove(bisect_left(self._stamps, entry.stamp))
+            self._push(entry, is_use=True)
+
+    def look_up(self, namespace: Namespace, keys: Sequence[bytes], *, is_repeated: bool) -> None:
+        """Sample the reuse distances of a lookup; if it `is_repeated`, only of present blocks."""
         tokens = namespace.record.fingerprint.block_tokens
-        self._counters.hit_tokens += hits * tokens
-        self._tokens += (hits + misses) * tokens
-        if misses:
-            self._counters.missed_tokens += misses * tokens
-            self._compulsory += misses * tokens
         for entry in filter(None, map(self._entries.get, keys)):
             at = bisect_left(self._stamps, entry.stamp)
-            if (hits or misses) and self._represented[at]:
+            if self._represented[at] and (not is_repeated or entry.key in namespace.rows):
                 weight = tokens * self._represented[at] / entry.size_bytes
                 distance_bytes = sum(self._represented[at + 1 :]) * self._scale + entry.size_bytes
                 self._reused[bucket_of(distance_bytes)] += weight

@@ -94,7 +94,7 @@ class State:
         self.rows = BlockTable()
         self.slot_reads = SlotReadCounter()
         self.parts = PartTable(Allocator(settings.capacity_bytes))
-        self.reuse = ReuseSampler(settings.capacity_bytes, self.counters)
+        self.reuse = ReuseSampler(settings.capacity_bytes)
         self.context = context = EngineContext(
             self.rows,
             self.parts,

@@ -14,10 +14,12 @@ class Counters:
     """Counts since startup. The field names appear in status output and must not change.
 
     Attributes:
-        lookup_hits: owned blocks that lookups found.
-        lookup_misses: owned blocks that lookups did not find.
-        hit_tokens: tokens of `lookup_hits`.
+        lookup_hits: blocks that lookups found, from tallies and from requests without one.
+        lookup_misses: blocks that they did not find.
+        hit_tokens: tokens of `lookup_hits`, except those that an edge node counts.
         missed_tokens: tokens of `lookup_misses`.
+        delivered_bytes: the restored bytes of tallies.
+        located_bytes: those that were read from shared memory without a request.
         read_hits: parts read, counted when the read ends.
         read_misses: parts requested but not returned.
         misses: lookup and read misses by reason.
@@ -60,6 +62,8 @@ class Counters:
     lookup_misses: int = 0
     hit_tokens: int = 0
     missed_tokens: int = 0
+    delivered_bytes: int = 0
+    located_bytes: int = 0
     read_hits: int = 0
     read_misses: int = 0
     misses: Counter[Miss] = field(default_factory=Counter)

@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
@@ -234,6 +235,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetTimings,
     GetOneSided,
     ListMostUsed,
+    AddTally,
     TakeSnapshot,
     PullReplicas,
     WritePayloads,

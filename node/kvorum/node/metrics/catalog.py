@@ -120,9 +120,12 @@ def _per_group(
 
 
 def _durations(now: Snapshot) -> Series:
+    planes = {"bulk": now.timings.requests, "grpc": now.calls.durations}
+    if now.calls.resp.commands:
+        planes["resp"] = {"batch": now.calls.resp.durations}
     return {
         (plane, operation): histogram
-        for plane, timed in (("bulk", now.timings.requests), ("grpc", now.calls.durations))
+        for plane, timed in planes.items()
         for operation, histogram in timed.items()
     }
 
@@ -330,8 +333,8 @@ _REQUESTS: Final = (
     Metric[Snapshot](
         "kvorum_request_duration_seconds",
         "histogram",
-        "Time from the arrival of a data request until its last response is queued, on the bulk "
-        "or grpc plane. The count is the number of requests.",
+        "Time from the arrival of a data request until its last response is queued, on the bulk, "
+        "grpc or resp plane. The count is the number of requests.",
         ("plane", "operation"),
         _durations,
     ),
@@ -464,8 +467,7 @@ _CACHE: Final = (
     ),
     _per_namespace(
         "missed_tokens_total",
-        "Tokens of the blocks that lookups did not find. A client may try several replicas, and "
-        "each counts the miss.",
+        "Tokens of the blocks that lookups did not find.",
         "lookup_misses",
         tokens=True,
     ),
@@ -541,7 +543,7 @@ _COST: Final = (
     ),
     _metric(
         "restored_bytes_total",
-        "Bytes that clients read.",
+        "Payload that clients received, after decoding.",
         "",
         lambda now: restored_bytes(now.status.counters),
     ),

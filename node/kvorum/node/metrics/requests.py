@@ -56,12 +56,14 @@ class CallStats:
         sent_bytes: responses to data requests.
         received_bytes: data requests.
         zone_bytes: the messages of all calls from other zones, by the name of their counter.
-        strong_hits: blocks that strong-tier lookups found.
-        strong_hit_blocks: their total, including deleted namespaces.
-        strong_misses: blocks that they did not find.
-        strong_miss_reasons: the same blocks by reason.
-        strong_hit_tokens: tokens that strong-tier lookups found.
-        strong_missed_tokens: tokens that they did not find.
+        delivered_bytes: payload of gets without a tally, and values that RESP clients read.
+        hits: blocks that RESP reads, and strong-tier lookups without a tally, found.
+        misses: blocks that they did not find.
+        hit_blocks: the total of `hits`, including deleted namespaces.
+        missed_blocks: that of `misses`.
+        hit_tokens: tokens of `hit_blocks`.
+        missed_tokens: tokens of `missed_blocks`.
+        miss_reasons: the strong tier's part of `missed_blocks`, by reason.
         resp: the counts of the RESP port.
     """
 
@@ -71,28 +73,34 @@ class CallStats:
     batched_calls: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
-    strong_hits: Counter[NamespaceId] = field(default_factory=Counter)
-    strong_hit_blocks: int = 0
-    strong_misses: Counter[NamespaceId] = field(default_factory=Counter)
-    strong_miss_reasons: Counter[Miss] = field(default_factory=Counter)
     zone_bytes: Counter[str] = field(default_factory=Counter)
-    strong_hit_tokens: int = 0
-    strong_missed_tokens: int = 0
+    delivered_bytes: int = 0
+    hits: Counter[NamespaceId] = field(default_factory=Counter)
+    misses: Counter[NamespaceId] = field(default_factory=Counter)
+    hit_blocks: int = 0
+    missed_blocks: int = 0
+    hit_tokens: int = 0
+    missed_tokens: int = 0
+    miss_reasons: Counter[Miss] = field(default_factory=Counter)
     resp: RespStats = field(default_factory=RespStats)
 
-    def count_strong_block(self, namespace: NamespaceId, miss: int, tokens: int) -> None:
-        """Count one block of a strong-tier lookup; `miss` is 0 if it was found."""
-        if miss:
-            self.strong_misses[namespace] += 1
-            self.strong_miss_reasons[Miss(miss)] += 1
-            self.strong_missed_tokens += tokens
+    def count_block(self, namespace: NamespaceId, tokens: int, *, is_hit: bool) -> None:
+        """Count one block that was looked up without the engine."""
+        if is_hit:
+            self.hits[namespace] += 1
+            self.hit_blocks += 1
+            self.hit_tokens += tokens
         else:
-            self.strong_hits[namespace] += 1
-            self.strong_hit_blocks += 1
-            self.strong_hit_tokens += tokens
+            self.misses[namespace] += 1
+            self.missed_blocks += 1
+            self.missed_tokens += tokens
+
+    def requests(self) -> Histogram:
+        """Return the durations of all data requests over gRPC and RESP."""
+        return Histogram.merged((*self.durations.values(), self.resp.durations))
 
     def keep_namespaces(self, live: Container[NamespaceId]) -> None:
         """Drop the counts of deleted namespaces."""
-        for counts in (self.strong_hits, self.strong_misses):
+        for counts in (self.hits, self.misses):
             for name in [name for name in counts if name not in live]:
                 del counts[name]

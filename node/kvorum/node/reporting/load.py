@@ -12,7 +12,7 @@ from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.rpc.interceptor import Admission
 from kvorum.v1 import load_pb2
-from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
+from kvorum.v1.zone_traffic import cross_zone_bytes, sent_bytes
 
 
 class LoadMeter:
@@ -30,7 +30,7 @@ class LoadMeter:
         driver, admission, calls = self._driver, self._admission, self._admission.stats
         status, reuse = await driver.status(), await driver.apply(GetReuse())
         timings = await driver.apply(GetTimings())
-        grpc = Histogram.merged(calls.durations.values())
+        requests, resp = calls.requests(), calls.resp
 
         def total(*names: str) -> int:
             return sum(status.counters.get(name, 0) for name in names)
@@ -40,19 +40,20 @@ class LoadMeter:
         received = total("bulk_bytes_in", "bulk_shared_bytes_in") - total("bulk_call_bytes_in")
         bulk_errors = (name for name in status.counters if name.startswith("bulk_errors_"))
         limits = (admission.calls, admission.gets, admission.puts)
+        resp_bytes = resp.sent_bytes + resp.received_bytes
         counters = load_pb2.LoadCounters(
             bulk_cpu_s=total("bulk_cpu_us") / 1e6,
             control_cpu_s=time.process_time() - self._startup_cpu_s,
-            sent_bytes=restored_bytes(traffic),
+            sent_bytes=sent_bytes(traffic) + resp.sent_bytes,
             cross_zone_bytes=cross_zone_bytes(traffic),
-            received_bytes=received + calls.received_bytes,
-            grpc_bytes=calls.sent_bytes + calls.received_bytes,
-            grpc_requests=sum(grpc.counts),
+            received_bytes=received + calls.received_bytes + resp.received_bytes,
+            grpc_bytes=calls.sent_bytes + calls.received_bytes + resp_bytes,
+            grpc_requests=sum(requests.counts),
             refused=total("bulk_overloaded", "bulk_refused") + sum(one.refused for one in limits),
-            errors=total(*bulk_errors) + calls.errors.total(),
-            hit_tokens=total("hit_tokens") + calls.strong_hit_tokens,
-            missed_tokens=total("missed_tokens") + calls.strong_missed_tokens,
-            missed_blocks=sum(status.misses.values()) + calls.strong_miss_reasons.total(),
+            errors=total(*bulk_errors) + calls.errors.total() + resp.errors.total(),
+            hit_tokens=total("hit_tokens") + calls.hit_tokens,
+            missed_tokens=total("missed_tokens") + calls.missed_tokens,
+            missed_blocks=sum(status.misses.values()) + calls.miss_reasons.total(),
             evicted_misses=status.misses.get(Miss.EVICTED, 0),
             evicted_bytes=total("evicted_bytes"),
             recoded_bytes=total("warm_recoded_bytes"),
@@ -63,7 +64,7 @@ class LoadMeter:
             shard=self._lifecycle.identity.member.shard,
             uptime_s=time.monotonic() - self._started_s,
             counters=counters,
-            durations=Histogram.merged((grpc, *timings.requests.values())).counts,
+            durations=Histogram.merged((requests, *timings.requests.values())).counts,
             arena_bytes=status.arena_bytes,
             in_progress=int(admission.calls.active) - 1 + status.open_reads + status.open_writes,
             reuse=load_pb2.ReuseSample(**asdict(reuse)),

@@ -88,8 +88,8 @@ class Monitor:
             KvorumError: the data process did not respond.
         """
         timings = await self._driver.apply(GetTimings())
-        timed = (*timings.requests.values(), *self._calls.durations.values())
-        requests = sum(sum(one.counts) for one in (*timed, self._calls.resp.durations))
+        timed = (*timings.requests.values(), self._calls.requests())
+        requests = sum(sum(one.counts) for one in timed)
         return requests, timings.is_disk_behind
 
     async def _probe(self) -> NoReturn:
@@ -140,9 +140,9 @@ class Monitor:
         status, timings = await self._driver.status(), await self._driver.apply(GetTimings())
         calls = self._calls
         return _Totals(
-            status.lookup_hits + calls.strong_hit_blocks,
-            status.lookup_misses + calls.strong_miss_reasons.total(),
-            Histogram.merged((*timings.requests.values(), *calls.durations.values())),
+            status.lookup_hits + calls.hit_blocks,
+            status.lookup_misses + calls.missed_blocks,
+            Histogram.merged((*timings.requests.values(), calls.requests())),
         )
 
     async def _record_namespaces(self) -> NoReturn:
@@ -171,14 +171,14 @@ class Monitor:
                 status.round_trip_s[member] = latency_s
         for use in status.namespaces:
             name = NamespaceId(tenant, use.name) if tenant else NamespaceId(*use.name.split("/", 1))
-            use.lookup_hits += self._calls.strong_hits[name]
-            use.lookup_misses += self._calls.strong_misses[name]
+            use.lookup_hits += self._calls.hits[name]
+            use.lookup_misses += self._calls.misses[name]
             if (entry := self._groups.view.namespaces.get(name)) is not None:
                 use.generation = entry.generation
                 use.predates_restart = entry.number <= self._seen_before_start
-        status.lookup_hits += self._calls.strong_hit_blocks
-        for miss, blocks in self._calls.strong_miss_reasons.items():
-            status.lookup_misses += blocks
+        status.lookup_hits += self._calls.hit_blocks
+        status.lookup_misses += self._calls.missed_blocks
+        for miss, blocks in self._calls.miss_reasons.items():
             status.misses[miss.name] += blocks
 
     def activity(self) -> cluster_pb2.NodeActivity:

@@ -29,7 +29,7 @@ from kvorum.node.resp.commands import (
     compile_glob,
     constant,
 )
-from kvorum.node.resp.keyspace import DATABASES_MAX, Keyspace, namespace_of
+from kvorum.node.resp.keyspace import DATABASES_MAX, FINGERPRINT, Keyspace, namespace_of
 from kvorum.node.resp.operations import (
     BATCH_OPERATIONS_MAX,
     WRITES,
@@ -270,12 +270,18 @@ class Session:
         for operation, replies in steps:
             result = Result() if operation is None else next(found)
             if operation is not None and operation.reads_value:
-                self._stats.reads["hit" if result.ok else "miss"] += 1
+                self._count_read(result)
                 if result.size and result.value is None:
                     await self._send_large(operation, result, replies)
                     continue
             for reply in replies(result):
                 await self._reply(reply)
+
+    def _count_read(self, result: Result) -> None:
+        self._stats.reads["hit" if result.ok else "miss"] += 1
+        calls = self._node.admission.stats
+        calls.count_block(self._namespace, FINGERPRINT.block_tokens, is_hit=result.ok)
+        calls.delivered_bytes += result.size
 
     async def _send_large(
         self, operation: Operation, result: Result, replies: Callable[[Result], list[Reply]]

@@ -123,6 +123,10 @@ class ReadContext(Protocol):
     def lifecycle(self) -> Lifecycle:
         """The node's identity and state."""
 
+    @property
+    def admission(self) -> Admission:
+        """The concurrency limits and call counts."""
+
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:

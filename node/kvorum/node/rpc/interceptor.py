@@ -161,6 +161,7 @@ class Admission:
         """Return the data process's counters, with the bytes of gRPC calls added."""
         total = Counter(counters)
         total.update(self.stats.zone_bytes, grpc_sent_bytes=self.stats.sent_bytes)
+        total["delivered_bytes"] += self.stats.delivered_bytes
         return dict(total)
 
 

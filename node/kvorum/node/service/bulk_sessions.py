@@ -1,4 +1,4 @@
-"""`BulkService`: issues sessions for the bulk plane and serves Bloom filters.
+"""`BulkService`: issues sessions for the bulk plane, serves Bloom filters and takes tallies.
 
 A session is a secret of 32 random bytes that replaces the caller's credentials on the bulk plane.
 The data process receives only its digest.
@@ -12,7 +12,9 @@ from typing import Final, NamedTuple
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
+from kvorum.core.tally import Tally
 from kvorum.node.engine.events import GetFilter, NamespaceId
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.rpc.context import ReadContext
@@ -99,6 +101,23 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         """Return the Bloom filter of present blocks."""
         namespace = self._node.authorizer.namespace(request.context, request.namespace, context)
         return await filter_response(self._node, namespace, request.version)
+
+    async def Tally(
+        self, request: bulk_pb2.TallyRequest, context: Context
+    ) -> bulk_pb2.TallyResponse:
+        """Count the results of a client's lookups and fetches."""
+        namespace = self._node.authorizer.namespace(request.context, request.namespace, context)
+        tally = Tally(
+            request.hit_blocks,
+            request.edge_blocks,
+            request.restored_bytes,
+            request.located_blocks,
+            request.located_bytes,
+            dict(request.missed_blocks),
+        )
+        tally.validate()
+        await self._node.driver.apply(AddTally(namespace, tally))
+        return bulk_pb2.TallyResponse()
 
     async def limit_sessions(self) -> None:
         """End each session no later than the bearer token that renewed it."""

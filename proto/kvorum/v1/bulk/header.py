@@ -47,6 +47,7 @@ class Opcode(enum.IntEnum):
     CALL = 14
     PULL = 15
     PULL_FILE = 16
+    TALLY = 17
 
 
 class Flag(enum.IntFlag):
@@ -71,6 +72,9 @@ class Flag(enum.IntFlag):
             transfer.
         STRONG_PUTS: in the AUTH response: the node accepts PUT for a strong namespace.
         BATCH_TRAILERS: in the AUTH response: TRAILER is allowed for a window of any items.
+        TALLIES: in AUTH: the caller sends its results in TALLY, so its requests count as no hit,
+            miss or restored byte. In the response: the node supports this.
+        REPEATED: in LOOKUP: another replica was sent these blocks for the same prompt.
         UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
     """
 
@@ -87,6 +91,8 @@ class Flag(enum.IntFlag):
     STRIPES = 2048
     STRONG_PUTS = 4096
     BATCH_TRAILERS = 8192
+    TALLIES = 16384
+    REPEATED = TALLIES
     UNLEASE = 32768
 
 
@@ -104,6 +110,8 @@ CALLS: Final = int(Flag.CALLS)
 STRIPES: Final = int(Flag.STRIPES)
 STRONG_PUTS: Final = int(Flag.STRONG_PUTS)
 BATCH_TRAILERS: Final = int(Flag.BATCH_TRAILERS)
+TALLIES: Final = int(Flag.TALLIES)
+REPEATED: Final = int(Flag.REPEATED)
 UNLEASE: Final = int(Flag.UNLEASE)
 
 

@@ -15,6 +15,7 @@ import numpy as np
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.lookup import LookupRunner
 from kvorum.client.ops.planner.budgets import LookupBudget
+from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
@@ -70,7 +71,8 @@ def test_hot_slot_lookup_includes_all_fallback_nodes_when_the_replica_is_down() 
 async def test_lookup_yields_to_the_event_loop_when_all_nodes_are_down() -> None:
     seen = meta(None, 2)
     transports = Transports(cast("Any", None), cast("Any", None))
-    lookup = LookupRunner(transports, planner_without(seen.map.members))
+    planner = planner_without(seen.map.members)
+    lookup = LookupRunner(transports, planner)
     runs = 0
 
     async def other() -> None:
@@ -81,9 +83,8 @@ async def test_lookup_yields_to_the_event_loop_when_all_nodes_are_down() -> None
 
     beside = asyncio.create_task(other())
     for _ in range(20):
-        hit = await lookup.run(
-            LookupQuery.of(seen, KEYS, 0.0), KEYS, LookupBudget(time.monotonic() + 5.0)
-        )
+        plan = LookupPlan(planner, LookupQuery.of(seen, KEYS, 0.0), KEYS)
+        hit = await lookup.run(plan, KEYS, LookupBudget(time.monotonic() + 5.0))
         assert (hit.tokens, hit.reason) == (0, MissReason.NODE_DOWN)
     beside.cancel()
     with contextlib.suppress(asyncio.CancelledError):

@@ -101,7 +101,14 @@ class BlockingFetches:
         count, transport = len(call.hit.blocks), Transport.SHM.value
         received, tried = frozenset(range(count)), frozenset((member.name,))
         return FetchOutcome(
-            count, None, {member.zone: size}, [], received, {transport: size}, tried
+            count,
+            None,
+            {member.zone: size},
+            [],
+            received,
+            {transport: size},
+            tried,
+            is_located=True,
         )
 
     def _finish_fetch(

@@ -67,6 +67,7 @@ class LookupPlan:
         self._health = planner.health
         self._first_round: dict[str, list[int]] = {}  # span positions, until they are requested
         self._requested: dict[str, list[int]] = {}  # those of each node's last request
+        self._sent_to_replica: set[int] = set()  # those of all requests, except to caches
         self._leasing: set[str] = set()  # the nodes whose last request was in the first round
         self._failed: set[str] = set()
         self._leases: dict[str, tuple[float, NodeLease]] = {}
@@ -90,8 +91,11 @@ class LookupPlan:
             positions = self.merge.open_spans(node)
             if query.mode is _PEEK:
                 query = query._replace(lease_ms=0)
-        if not self.sent_at.keys() <= {node}:
-            query = query._replace(is_partial=True)
+        if not self.sent_at.keys() <= {node} or self._sent_to_replica:
+            is_repeated = self._sent_to_replica.issuperset(positions)
+            query = query._replace(is_partial=True, is_repeated=is_repeated)
+        if node not in self._caches:
+            self._sent_to_replica.update(positions)
         self._requested[node] = positions
         return self.members[node], query.for_spans(map(self.spans.__getitem__, positions))
 

@@ -44,7 +44,7 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, parse_frame
+from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, TALLIES, parse_frame
 from kvorum.v1.bulk.stream import RawFrame
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
@@ -100,6 +100,7 @@ class Connection:
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
         self.allows_stripes = self.supports_strong_puts = self.supports_batch_trailers = False
+        self.supports_tallies = False
         self.store_bytes = 0
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
@@ -493,7 +494,9 @@ class Connection:
             return None  # the caller raises the send error instead
 
     def _authenticate(self, token: bytes, timeouts: Timeouts, mapped: SharedMemory | None) -> None:
-        request = self.send(Opcode.AUTH, pack_auth(token, self._map_digest), timeouts)
+        request = self.send(
+            Opcode.AUTH, pack_auth(token, self._map_digest), timeouts, flags=TALLIES
+        )
         header, body, descriptors = self.receive_with_descriptors(timeouts)
         try:
             self.incarnation = header.incarnation
@@ -505,6 +508,7 @@ class Connection:
             self.supports_calls = bool(header.flags & CALLS)
             self.allows_stripes = bool(header.flags & STRIPES)
             self.supports_strong_puts = bool(header.flags & STRONG_PUTS)
+            self.supports_tallies = bool(header.flags & TALLIES)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

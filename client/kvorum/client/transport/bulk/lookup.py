@@ -19,6 +19,7 @@ from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.placement import Member
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, QUIET, Header, Opcode
+from kvorum.v1.bulk.header import REPEATED
 from kvorum.v1.bulk.lookups import MODE_FLAGS, pack_lookup, split_found
 
 UNUSED_LOCATIONS_MAX: Final = 256
@@ -157,12 +158,14 @@ def receive_lookup(
 
 def _encode(conn: Connection, query: LookupQuery) -> tuple[int, bytes, int]:
     """Return a request's flags and body, and the number of blocks that its response describes."""
-    _, keys, lease_ms, _, mode, successors, quiet, is_partial = query
+    _, keys, lease_ms, _, mode, successors, quiet, is_partial, is_repeated = query
     if not conn.supports_modes:
         mode = _USE
     flags = MODE_FLAGS[mode]
     if mode > _PEEK:
         return flags | QUIET if quiet else flags, pack_lookup(keys + successors, lease_ms), 0
+    if is_repeated:
+        flags |= REPEATED
     if (shared := conn.shared) is not None and not is_partial:
         shared.lookups_since_read += 1
         if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX:

@@ -224,6 +224,8 @@ def get(
             payload_bytes=batch.size,
         )
         context.counters.items_read += len(parts)
+        if not ns.is_tallied:
+            context.counters.delivered_bytes += batch.size
         start = end
         yield OutgoingFrame(head, map(_RUN, parts), batch.grant_id, batch.granted, end == total)
 

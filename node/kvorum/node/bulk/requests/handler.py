@@ -34,10 +34,12 @@ from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
 from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS
+from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, TALLIES
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
+from kvorum.v1.bulk.tallies import parse_tally
 
 Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
 """A response, a job that produces one, or None for no response. Only a job receives payload."""
@@ -67,6 +69,7 @@ class RequestHandler:
     ) -> None:
         self.session: Session | None = None
         self._closed = False
+        self._is_tallied = False
         self._context = context
         self._forwarder = forwarder
         self._calls = calls
@@ -90,6 +93,7 @@ class RequestHandler:
             bulk.Opcode.CANCEL: lambda _, __: None,  # the connection ends the request
             bulk.Opcode.PULL: self._pull,
             bulk.Opcode.PULL_FILE: self._pull,
+            bulk.Opcode.TALLY: self._tally,
         }
         if calls is not None:
             serve[bulk.Opcode.CALL] = partial(self._call, calls)
@@ -159,6 +163,7 @@ class RequestHandler:
         if self.session is None:
             context.tenants.enter(session.tenant)
         self.session = session
+        self._is_tallied = bool(header.flags & TALLIES)
         board = context.board if self._shares else None
         welcome = bulk.AuthResult(
             session_ms=max(session.expires_ms - context.driver.clock.now_ms(), 0),
@@ -172,9 +177,9 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        flags = (
-            bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | (0 if self._calls is None else bulk.CALLS)
-        )
+        flags = bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | TALLIES
+        if self._calls is not None:
+            flags |= bulk.CALLS
         if self._forwarder is not None:
             flags |= STRONG_PUTS
         if context.counters.connections <= settings.connections_max // 2:
@@ -204,12 +209,18 @@ class RequestHandler:
             )
         handle = len(self.handles) + 1
         namespace = NamespaceId(self.session.tenant, opening.name)
-        self.handles[handle] = NamespaceHandle(namespace, opening.fingerprint_digest)
+        self.handles[handle] = NamespaceHandle(
+            namespace, opening.fingerprint_digest, is_tallied=self._is_tallied
+        )
         return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
     def _lookup(self, header: bulk.Header, body: bytes) -> Response:
         ns = self.handles.get(header.handle) or self._ns(header)
         return lookup(self._context, ns, header, body, can_locate=self.views is not None)
+
+    def _tally(self, header: bulk.Header, body: bytes) -> Response:
+        self._context.driver.apply(AddTally(self._ns(header).namespace, parse_tally(header, body)))
+        return None
 
     def _get(self, header: bulk.Header, body: bytes) -> Response:
         return get(

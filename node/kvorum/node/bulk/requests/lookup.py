@@ -11,10 +11,10 @@ from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.shm import pack_locations
-from kvorum.node.engine.events import Lookup
+from kvorum.node.engine.events import Lookup, PartSpan
 from kvorum.placement.block_routing import block_shards
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, MODE, QUIET, REPLY, Header, Opcode, pack_plain
-from kvorum.v1.bulk.header import UNLEASE
+from kvorum.v1.bulk.header import REPEATED, UNLEASE
 from kvorum.v1.bulk.lookups import FOUND, MODE_FLAGS, parse_lookup
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
@@ -61,6 +61,8 @@ def lookup(
             mode,
             keys[count:],
             role.shard,
+            ns.is_tallied,
+            flags & REPEATED != 0,
         )
         found = driver.apply(event)
     except KvorumError:
@@ -79,7 +81,7 @@ def lookup(
     if found.spans and (locations := pack_locations(context.board, found.spans)):
         response += locations
         describe |= LOCATE
-        context.counters.shared_bytes_out += sum([span[1] for span in found.spans])
+        _count_located(context, ns, found.spans)
     staleness_ms = role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0
     return pack_plain(
         _LOOKUP,
@@ -93,6 +95,16 @@ def lookup(
         0,
         response,
     )
+
+
+def _count_located(
+    context: ServerContext, ns: NamespaceHandle, spans: tuple[PartSpan, ...]
+) -> None:
+    """Count located blocks as read, if the client has no tallies with which to report a read."""
+    if not ns.is_tallied:
+        size = sum([span.size for span in spans])
+        context.counters.shared_bytes_out += size
+        context.counters.delivered_bytes += size
 
 
 @lru_cache(maxsize=64)

@@ -124,5 +124,7 @@ def view(
             count=len(batch.parts),
         )
         context.counters.items_read += len(batch.parts)
+        if not ns.is_tallied:
+            context.counters.delivered_bytes += batch.size
         start = end
         yield OutgoingFrame(head, is_last=end == total)

@@ -205,6 +205,9 @@ class Lookup(Event[LookupReply]):
     are leased for `lease_ms`. `keys` may omit whole segments. `mode` changes the side effects, and
     those after `PEEK` report no state. `RETAIN` and `ANNOUNCE` take `successors`, the first key
     after each segment. `shard` is copied into the states.
+
+    With `is_tallied`, hits and misses are left to `AddTally`. With `is_repeated`, another replica
+    samples the reuse distances of the missing blocks.
     """
 
     namespace: NamespaceId
@@ -217,6 +220,8 @@ class Lookup(Event[LookupReply]):
     mode: LookupMode = LookupMode.USE
     successors: tuple[bytes, ...] = ()
     shard: int = 0
+    is_tallied: bool = False
+    is_repeated: bool = False
 
 
 @dataclass(slots=True)

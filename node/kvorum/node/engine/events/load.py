@@ -1,11 +1,20 @@
-"""Events with which the autoscaler measures and tunes the engine."""
+"""Events that measure the load and tune the engine."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from kvorum.core.reuse import ReuseSample
+from kvorum.core.tally import Tally
 from kvorum.node.engine.events.base import Event, NamespaceId
+
+
+@dataclass(frozen=True, slots=True)
+class AddTally(Event[None]):
+    """Add a client's validated results to the counters, even if the namespace is gone."""
+
+    namespace: NamespaceId
+    tally: Tally
 
 
 @dataclass(frozen=True, slots=True)

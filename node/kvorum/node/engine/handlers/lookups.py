@@ -18,6 +18,7 @@ from kvorum.core.columns import gather
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.tally import Tally, saturating_add
 from kvorum.native import accelerated
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.events import (
@@ -31,10 +32,11 @@ from kvorum.node.engine.events import (
     Touch,
 )
 from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
-from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, BlockTable
 from kvorum.node.engine.state import State
 
@@ -77,7 +79,7 @@ def pack_present(
 
 
 class LookupHandler:
-    """Handles `Lookup` and `Touch`.
+    """Handles `Lookup`, `Touch` and `AddTally`.
 
     A reply needs only the blocks' states. Counters, accesses and leases follow it, in the
     `AccessBuffer`: nothing can evict a block before that is flushed.
@@ -172,8 +174,16 @@ class LookupHandler:
             else:
                 misses.append(self._history.reason(namespace, key))
         self._use(found, is_end=True)
-        self._reuse.look_up(namespace, event.keys, 0, 0)
+        self._reuse.refresh(event.keys)
         return tuple(misses), self._lease(namespace, found, event.lease_ms)
+
+    def add_tally(self, event: AddTally) -> None:
+        """Count the results that a client sent."""
+        counters, tally = self._counters, event.tally
+        counters.delivered_bytes = saturating_add(counters.delivered_bytes, tally.restored_bytes)
+        counters.located_bytes = saturating_add(counters.located_bytes, tally.located_bytes)
+        counters.read_hits = saturating_add(counters.read_hits, tally.located_blocks)
+        self._count_lookups(self._namespaces.find(event.namespace), tally)
 
     def _report_segments(
         self, namespace: Namespace, event: Lookup, rows: list[int | None]
@@ -240,7 +250,7 @@ class LookupHandler:
         if namespace.has_ttl:
             self._drop_expired(namespace, keys)
         self._retention.links.connect(path)
-        self._reuse.look_up(namespace, keys, 0, 0)
+        self._reuse.refresh(keys)
         rows = _present_rows(namespace, keys)
         if rows:
             self._retention.use_many(np.array(rows), is_end=False)
@@ -320,18 +330,30 @@ class LookupHandler:
         is_end: bool = True,
     ) -> None:
         """Count a lookup and its accesses; `missed` has the reason of each miss in owned slots."""
-        hits = len(found)
-        self._reuse.look_up(namespace, event.keys, hits, len(missed))
+        self._reuse.look_up(namespace, event.keys, is_repeated=event.is_repeated)
         if event.mode != _PEEK:
             self._use(found, is_end=is_end)
-        self._counters.lookup_hits += hits
-        namespace.lookup_hits += hits
-        if not missed:
+        if not event.is_tallied:
+            misses = {reason: missed.count(reason) for reason in set(missed)}
+            self._count_lookups(namespace, Tally(len(found), missed_blocks=misses))
+
+    def _count_lookups(self, namespace: Namespace | None, tally: Tally) -> None:
+        counters, hits, misses = self._counters, tally.hit_blocks, sum(tally.missed_blocks.values())
+        counters.lookup_hits = saturating_add(counters.lookup_hits, hits)
+        counters.lookup_misses = saturating_add(counters.lookup_misses, misses)
+        for number, blocks in tally.missed_blocks.items():
+            reason = _MISSES[number]
+            counters.misses[reason] = saturating_add(counters.misses[reason], blocks)
+        if namespace is None:
             return
-        self._counters.lookup_misses += len(missed)
-        namespace.lookup_misses += len(missed)
-        for reason in set(missed):
-            self._counters.misses[_MISSES[reason]] += missed.count(reason)
+        namespace.lookup_hits = saturating_add(namespace.lookup_hits, hits)
+        namespace.lookup_misses = saturating_add(namespace.lookup_misses, misses)
+        size = namespace.record.fingerprint.block_tokens
+        hit_tokens, missed_tokens = (hits - tally.edge_blocks) * size, misses * size
+        counters.hit_tokens = saturating_add(counters.hit_tokens, hit_tokens)
+        counters.missed_tokens = saturating_add(counters.missed_tokens, missed_tokens)
+        if namespace.record.policy.tier == EVENTUAL:
+            self._reuse.count(hit_tokens, missed_tokens)
 
     def _use(self, rows: list[int], *, is_end: bool) -> None:
         if len(rows) >= _VECTORIZE_MIN:

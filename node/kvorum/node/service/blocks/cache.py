@@ -36,7 +36,7 @@ from kvorum.node.rpc import proto_conversion
 from kvorum.node.rpc.context import ReadContext, ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import block_stat, miss_value, put_result
-from kvorum.node.service.blocks.get_stream import GetStream
+from kvorum.node.service.blocks.get_stream import GetStream, Send
 from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
 from kvorum.placement.block_routing import block_shards
@@ -107,6 +107,8 @@ class CacheReads:
                 describe=False,
                 mode=mode,
                 successors=successors,
+                is_tallied=request.tallied,
+                is_repeated=request.repeated,
             )
         )
         response = cache_pb2.LookupResponse(
@@ -140,12 +142,23 @@ class CacheReads:
             self._driver,
             namespace,
             request.namespace.fingerprint_digest,
-            context.write,
+            self._sender(request, context),
             lease_broken=lease_broken,
             is_compacted=COMPACTED_POLICY in self._policies,
         )
         mirrored = (self._served_slots.serves_mirror(item.block.slot) for item in request.items)
         await stream.run(request.items, list(map(or_, owned, mirrored)))
+
+    def _sender(self, request: cache_pb2.GetRequest, context: Context) -> Send:
+        """Return what sends a response frame, and counts its payload unless the caller does."""
+        if request.tallied:
+            return context.write
+
+        async def send(frame: Frame[cache_pb2.GetResponse]) -> None:
+            self._node.admission.stats.delivered_bytes += frame.payload_bytes
+            await context.write(frame)
+
+        return send
 
     def _namespace(
         self,
@@ -224,7 +237,7 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         if (record := self._strong_record(namespace)) is None:
             await super()._get(request, namespace, owned, context)
         else:
-            await self._strong.get(request, record, owned, context)
+            await self._strong.get(request, record, owned, context, self._sender(request, context))
 
     async def Put(  # type: ignore[override]  # frames, not messages
         self, _: AsyncIterator[Frame[cache_pb2.PutRequest]], context: Context

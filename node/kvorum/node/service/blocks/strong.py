@@ -23,6 +23,7 @@ from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.metrics.requests import CallStats
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.rpc.proto_conversion import miss_value
+from kvorum.node.service.blocks.get_stream import Send
 from kvorum.node.service.blocks.put_stream import check_frame
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.manifest_ops import fingerprint_digest
@@ -105,8 +106,10 @@ class StrongBlocks:
             miss = miss_value(Miss.FINGERPRINT)
             states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
         for state, shard in zip(states, shards, strict=True):
-            if shard == own:
-                stats.count_strong_block(record.id, state.miss, tokens)
+            if shard == own and not request.tallied:
+                stats.count_block(record.id, tokens, is_hit=not state.miss)
+                if state.miss:
+                    stats.miss_reasons[Miss(state.miss)] += 1
         return cache_pb2.LookupResponse(
             answerer=self.answerer(staleness_ms),
             present_blocks=manifest_ops.present_prefix(states),
@@ -119,6 +122,7 @@ class StrongBlocks:
         record: NamespaceRecord,
         owned: Sequence[bool],
         context: Context,
+        send: Send,
     ) -> None:
         """Send parts of blocks."""
         entry, tier = self.entry(record), self._host.tier
@@ -127,7 +131,7 @@ class StrongBlocks:
         slots = {item.block.slot for item, ours in zip(request.items, owned, strict=True) if ours}
         staleness_ms = await tier.prepare_read(request.consistency, left_s, slots)
         is_other = request.namespace.fingerprint_digest != fingerprint_digest(entry.fingerprint)
-        get = tier.get(entry, context.write, end, staleness_ms)
+        get = tier.get(entry, send, end, staleness_ms)
         if is_other:
             await get.miss(len(request.items), Miss.FINGERPRINT)
         else:

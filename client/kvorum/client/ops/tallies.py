@@ -1,0 +1,229 @@
+"""Counts the result of each lookup and fetch once, and sends the sums to the nodes.
+
+The cluster's hit ratio and restored bytes come from these; see `kvorum.core.tally`. Callers only
+add to counters. A tally is sent at most once, because a repeated one would count twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
+from typing import Final, NoReturn
+
+from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.ops.calls import FetchCall, LookupCall
+from kvorum.client.results import FetchOutcome, Hit
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.exchange import run_on_connection
+from kvorum.client.transport.bulk.pool import ConnectionPool
+from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.layout import BlockLayout
+from kvorum.core.miss_reason import MissReason
+from kvorum.core.tally import Tally
+from kvorum.placement import Member
+from kvorum.v1 import bulk_pb2
+from kvorum.v1.bulk import Opcode
+from kvorum.v1.bulk.tallies import pack_tally
+
+_LOG: Final = logging.getLogger(__name__)
+
+DELAY_S: Final = 0.2
+"""How long results are collected before they are sent."""
+_TALLIES_PER_S_MAX: Final = 50
+"""Lengthens that delay for a client that uses many nodes."""
+_SEND_S: Final = 1.0
+_ANY_NODE: Final = ""
+
+
+class TallySender:
+    """The unsent results of one client. The `record` methods are thread-safe and do no I/O.
+
+    `_lock` guards `_tallies` and `_is_idle`.
+    """
+
+    def __init__(
+        self,
+        transports: Transports,
+        fingerprint: Fingerprint,
+        meta: Callable[[], ClusterMetadata | None],
+    ) -> None:
+        self._rpc, self._bulk = transports
+        self._meta = meta
+        self._frame_bytes = self._layers = 0
+        if fingerprint.layout != "opaque":
+            layout = BlockLayout.of(fingerprint)
+            self._frame_bytes, self._layers = layout.frame_bytes, layout.layers
+        self._lock = threading.Lock()
+        self._tallies = defaultdict[str, Tally](Tally)
+        self._is_idle = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._recorded = asyncio.Event()
+        self._sending: set[asyncio.Task[None]] = set()
+
+    def record_lookup(self, call: LookupCall, hit: Hit) -> None:
+        """Count each block of a prompt, as a hit or a miss of one cache node."""
+        meta, blocks, plan = self._meta(), hit.blocks, call.plan
+        if meta is None or not call.blocks:
+            return
+        if not blocks:
+            runs = []
+        elif plan is None:  # one response had all blocks
+            runs = [(blocks[0], len(blocks))]
+        elif plan.merge.runs:
+            runs = [(blocks[begin], end - begin) for _, begin, end, _ in plan.merge.runs]
+        else:  # independent blocks
+            runs = [(block, 1) for block in blocks]
+        with self._lock:
+            for block, count in runs:
+                node = block.nodes[0]
+                if node in meta.edges:
+                    node = meta.replicas_of(block.slot)[0].name
+                    self._tallies[node].edge_blocks += count
+                self._tallies[node].hit_blocks += count
+            if len(blocks) < call.blocks:
+                self._add_misses(call, hit)
+            if self._is_idle:
+                self._wake()
+
+    def _add_misses(self, call: LookupCall, hit: Hit) -> None:
+        reason, left = hit.reason or MissReason.NEVER_STORED, call.blocks - len(hit.blocks)
+        for node, reasons in () if call.plan is None else call.plan.merge.misses(reason):
+            left -= len(reasons)
+            for number in set(reasons):
+                self._tallies[node].add_misses(number, reasons.count(number))
+        if left:  # no node was queried for these, as when Bloom filters rule a prompt out
+            self._tallies[_ANY_NODE].add_misses(reason, left)
+
+    def record_fetch(self, call: FetchCall, outcome: FetchOutcome) -> None:
+        """Count the decoded bytes that a fetch delivered, each for the node that sent it."""
+        if not outcome.blocks:
+            return
+        begin, end = call.layers or (0, self._layers)
+        part_bytes = self._frame_bytes * (end - begin)  # 0 for opaque blocks
+        if outcome.is_located:
+            size = sum(outcome.bytes_by_zone.values())
+            self.record_read(outcome.sender(0), size, outcome.blocks)
+        elif part_bytes and not outcome.nodes:
+            self.record_read(outcome.sender(0), part_bytes * outcome.blocks)
+        else:
+            sizes = defaultdict[str, int](int)
+            blocks, senders, default = call.hit.blocks, outcome.nodes, outcome.sender(0)
+            for at in outcome.received if call.independent else range(outcome.blocks):
+                block = blocks[at]
+                node = senders.get(at, default) or block.nodes[0]
+                sizes[node] += part_bytes or block.size_bytes // block.parts
+            for node, size in sizes.items():
+                self.record_read(node, size)
+
+    def record_read(self, node: str, size_bytes: int, located_blocks: int = 0) -> None:
+        """Count delivered bytes; with `located_blocks`, the node got no request for them."""
+        with self._lock:
+            tally = self._tallies[node]
+            tally.restored_bytes += size_bytes
+            if located_blocks:
+                tally.located_blocks += located_blocks
+                tally.located_bytes += size_bytes
+            if self._is_idle:
+                self._wake()
+
+    def _wake(self) -> None:
+        self._is_idle = False
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._recorded.set)
+
+    async def run(self) -> NoReturn:
+        """Send tallies until cancelled, after which `flush` must follow. Sleeps without any."""
+        self._loop = asyncio.get_running_loop()
+        while True:
+            with self._lock:
+                self._recorded.clear()
+                self._is_idle = is_idle = not self._tallies
+            if is_idle:
+                await self._recorded.wait()
+            await asyncio.sleep(DELAY_S)
+            await asyncio.sleep(max(len(self._tallies) / _TALLIES_PER_S_MAX - DELAY_S, 0))
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Send everything recorded so far, and wait for the tallies in flight; never raises."""
+        with self._lock:
+            tallies, self._tallies = self._tallies, defaultdict(Tally)
+        if (meta := self._meta()) is not None:
+            for node, tally in tallies.items():
+                # Not in a task group: cancelling `run` must not lose them.
+                task = asyncio.create_task(self._send(meta, node, tally), name="kvorum-tally")
+                self._sending.add(task)
+                task.add_done_callback(self._sending.discard)
+        if self._sending:
+            await asyncio.wait(self._sending)
+
+    def _receiver(self, meta: ClusterMetadata, node: str) -> Member | None:
+        """Return the node, or if it is failing or gone, another that keeps the total right."""
+        candidates = [meta.edges[node]] if node in meta.edges else []
+        if meta.map.has_member(node):
+            member = meta.map.member(node)
+            candidates += (member, *meta.map.shard_members(member.shard))
+        candidates += meta.replicas_of(random.randrange(limits.SLOTS))  # noqa: S311  # spreads load
+        candidates += meta.map.members
+        health = self._rpc.health
+        usable = (one for one in candidates if health.allows(one.name))
+        first = next(usable, None)
+        if first is None or not health.is_suspect(first.name):
+            return first
+        return next((one for one in usable if not health.is_suspect(one.name)), first)
+
+    async def _send(self, meta: ClusterMetadata, node: str, tally: Tally) -> None:
+        member = self._receiver(meta, node)
+        if member is None:
+            return
+        deadline = time.monotonic() + _SEND_S
+        if pool := self._bulk.pool(member) or self._bulk.strong_pool(member):
+            send = partial(self._send_frame, meta, member, pool, tally, deadline)
+            with contextlib.suppress(KvorumError):  # the frame was not sent whole
+                if await self._bulk.executor.run_lookup(member.name, send):
+                    return
+        request = bulk_pb2.TallyRequest(
+            context=request_context(meta.map_digest),
+            namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
+            **asdict(tally),
+        )
+        try:
+            method, left_s = self._rpc.link(member).filters.Tally, deadline - time.monotonic()
+            await self._rpc.unary_untracked(member.name, method, request, left_s)
+        except KvorumError as error:
+            _LOG.debug("tally failed: node=%s: %s", member.name, error)
+
+    def _send_frame(
+        self,
+        meta: ClusterMetadata,
+        member: Member,
+        pool: ConnectionPool,
+        tally: Tally,
+        deadline: float,
+    ) -> bool:
+        """Send a tally on the bulk plane; False to fall back to gRPC."""
+        timeouts = Timeouts(deadline, _SEND_S)
+
+        def send(conn: Connection) -> bool:
+            if conn.supports_tallies:  # an older node has counted the requests instead
+                handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+                count = len(tally.missed_blocks)
+                conn.send(Opcode.TALLY, pack_tally(tally), timeouts, handle=handle, count=count)
+            return True
+
+        conn = pool.acquire(deadline, _SEND_S)
+        return conn is not None and bool(run_on_connection(self._bulk, member, conn, send))
