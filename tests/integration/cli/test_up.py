@@ -168,10 +168,13 @@ def test_bad_flags_are_refused(here: Kvorum, flags: list[str], code: str, field:
 
 
 @pytest.mark.slow
-def test_setting_rejected_by_a_node_is_a_usage_error() -> None:
-    refused = call("up", "--json", "--port", "0", "--memory", "4KiB")
+def test_setting_rejected_by_a_node_is_a_usage_error(
+    here: Kvorum, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVORUM_NODE_PINNED_MAX", "1GiB")
+    refused = here("up", "--json", *SMALL)
     assert refused.code == 2, refused
-    assert "field: memory; limit: " in refused.value["error"]["message"]
+    assert "is '1GiB'; field: pinned_max; limit: " in refused.value["error"]["message"]
 
 
 @pytest.mark.parametrize(
