@@ -153,9 +153,10 @@ def first_change_after(failures):
             pass
 
     link = SimpleNamespace(named=SimpleNamespace(WatchNamed=Call))
-    rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=())
+    rpc = SimpleNamespace(link=lambda _: link, write_ids=WriteIds(), metadata=(), lost_nodes=())
     cluster_map = ClusterMap("c", 1, MEMBERS, SlotMap.even(1))
     meta = SimpleNamespace(map=cluster_map, map_digest=bytes(32), namespace="n", zone="a")
+    meta.is_same_cluster = lambda _: True
 
     async def first_change():
         async with (
