@@ -15,9 +15,11 @@ from typing import Any, Final
 
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
+from kvorum.core.tally import Tally
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
 from kvorum.v1.bulk.pulls import FileRange, PullArgs, PullItem, pack_file_pull, pack_pull
+from kvorum.v1.bulk.tallies import pack_tally
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201
@@ -67,7 +69,7 @@ def frame(
 
 def vectors() -> list[dict[str, Any]]:
     """Return all vectors."""
-    return [*_session(), *_reads(), *_writes(), *_others(), *_calls(), *_pulls()]
+    return [*_session(), *_reads(), *_writes(), *_others(), *_calls(), *_pulls(), *_tallies()]
 
 
 def _session() -> list[dict[str, Any]]:
@@ -293,6 +295,14 @@ def _pulls() -> list[dict[str, Any]]:
         frame("pull answered with a miss", pull, b"\2", {}, flags=last, count=1),
         frame("pull file", bulk.Opcode.PULL_FILE, pack_file_pull(ranges), ranges, count=1),
         frame("pull file answered", bulk.Opcode.PULL_FILE, b"", {}, b"data", flags=last),
+    ]
+
+
+def _tallies() -> list[dict[str, Any]]:
+    tally, opcode = Tally(8, 2, 4_096, 1, 512, {1: 3}), bulk.Opcode.TALLY
+    return [
+        frame("tally", opcode, pack_tally(tally), tally.counts(), count=1),
+        frame("tally answered", opcode, b"", {}, flags=bulk.REPLY | bulk.LAST),
     ]
 
 

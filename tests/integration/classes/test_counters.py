@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from dataclasses import replace
+
 from kvorum.cli import LocalCluster
 from kvorum.client import Client, MissReason, NamespacePolicy
+from kvorum.v1.zone_traffic import restored_bytes
 from tests.integration.classes.conftest import Connect
-from tests.integration.support.prompts import TIMEOUT_S, Prompt, store
+from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, store
 from tests.integration.support.values import OPAQUE, draw_bytes, generator, with_field
 from tests.integration.support.wire import Block, Wire
 
@@ -78,6 +82,28 @@ def test_client_counters_add_up_on_three_zones(
     assert stats.lookup_blocks == stats.found_blocks + sum(stats.missing_blocks.values())
     assert stats.fetch_blocks == stats.fetched_blocks + sum(stats.unfetched_blocks.values())
     assert set(stats.missing_blocks) <= {reason.name for reason in MissReason}
+
+
+def test_a_miss_at_two_replicas_and_a_shared_memory_read_count_once(
+    cluster: LocalCluster, connect: Connect, name: str, seed: int
+) -> None:
+    """Method: a prompt misses, and is then found three times, fetched once and viewed once."""
+    client = connect(cluster.endpoints, name, settings=replace(NO_HEDGING, hedge_max_s=5.0))
+    client.connect()
+    prompt = Prompt.draw(BLOCKS, seed)
+
+    def totals() -> Counter[str]:
+        return sum((Counter(node.counters) for node in client.status()), Counter())
+
+    before = totals()
+    client.lookup(prompt.tokens, budget_s=TIMEOUT_S)
+    store(client, prompt)
+    hits = [client.lookup(prompt.tokens, budget_s=TIMEOUT_S, lease_s=60) for _ in range(3)]
+    client.fetch(hits[0])
+    with client.view(hits[1]):
+        grown = totals() - before
+    assert (grown["lookup_hits"], grown["lookup_misses"]) == (3 * BLOCKS, BLOCKS)
+    assert restored_bytes(grown) == grown["located_bytes"] == 2 * prompt.kv.nbytes
 
 
 def test_misses_are_counted_by_reason(wire: Wire, name: str, seed: int) -> None:

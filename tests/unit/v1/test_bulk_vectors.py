@@ -13,6 +13,7 @@ import pytest
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import parse_call
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
+from kvorum.v1.bulk.tallies import parse_tally
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VECTORS: list[dict[str, Any]] = json.loads((FOLDER / "wire.json").read_text(encoding="utf-8"))
@@ -45,6 +46,7 @@ PARSERS: dict[str, Callable[[bulk.Header, bytes], Any]] = {
     "call": lambda _, body: parse_call(body),
     "pull": parse_pull,
     "pull file": parse_file_pull,
+    "tally": lambda header, body: parse_tally(header, body).counts(),
     "error": lambda _, body: bulk.parse_error(body),
     "fatal": lambda _, body: bulk.parse_error(body),
 }

@@ -42,7 +42,7 @@ SIGNALS: Final = (
     Signal(
         "token_hit_ratio",
         "ratio",
-        "Found tokens over looked-up tokens. Each replica that a client tries counts the lookup.",
+        "Found tokens over looked-up tokens.",
     ),
     Signal(
         "shard_balance",

@@ -115,7 +115,7 @@ def report(
         "groups": _groups(ordered),
         "namespaces": _namespaces(nodes, gib_price),
         "total": _sums(nodes),
-        "cost": _cost(nodes, gib_price),
+        "cost": _cost([*nodes, *(edge.status for edge in edges)], gib_price),
     }
 
 

@@ -503,7 +503,7 @@ class AsyncDriver:
         await self._refresher.close()
         try:
             await self._lookups.send_follow_ups()
-            await self.tallies.flush()
+            await self.tallies.close()
         finally:
             self.bulk.close()
         try:

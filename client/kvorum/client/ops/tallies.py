@@ -35,7 +35,7 @@ from kvorum.core.miss_reason import MissReason
 from kvorum.core.tally import Tally
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
-from kvorum.v1.bulk import Opcode
+from kvorum.v1.bulk import QUIET, Opcode
 from kvorum.v1.bulk.tallies import pack_tally
 
 _LOG: Final = logging.getLogger(__name__)
@@ -44,7 +44,9 @@ DELAY_S: Final = 0.2
 """How long results are collected before they are sent."""
 _TALLIES_PER_S_MAX: Final = 50
 """Lengthens that delay for a client that uses many nodes."""
-_SEND_S: Final = 1.0
+_SEND_S: Final = 10.0
+_FLUSH_S: Final = 2.0
+"""How long a slow node can delay `flush`."""
 _ANY_NODE: Final = ""
 
 
@@ -146,7 +148,7 @@ class TallySender:
                 self._loop.call_soon_threadsafe(self._recorded.set)
 
     async def run(self) -> NoReturn:
-        """Send tallies until cancelled, after which `flush` must follow. Sleeps without any."""
+        """Send tallies until cancelled, after which `close` must follow. Sleeps without any."""
         self._loop = asyncio.get_running_loop()
         while True:
             with self._lock:
@@ -156,20 +158,33 @@ class TallySender:
                 await self._recorded.wait()
             await asyncio.sleep(DELAY_S)
             await asyncio.sleep(max(len(self._tallies) / _TALLIES_PER_S_MAX - DELAY_S, 0))
-            await self.flush()
+            await self.flush(quiet=True)
 
-    async def flush(self) -> None:
-        """Send everything recorded so far, and wait for the tallies in flight; never raises."""
+    async def flush(self, *, quiet: bool = False) -> None:
+        """Send everything recorded so far, and wait for the tallies in flight; never raises.
+
+        A `quiet` frame is not confirmed, so it keeps no connection from the caller's next request.
+        """
         with self._lock:
             tallies, self._tallies = self._tallies, defaultdict(Tally)
         if (meta := self._meta()) is not None:
             for node, tally in tallies.items():
+                send = self._send(meta, node, tally, quiet=quiet)
                 # Not in a task group: cancelling `run` must not lose them.
-                task = asyncio.create_task(self._send(meta, node, tally), name="kvorum-tally")
+                task = asyncio.create_task(send, name="kvorum-tally")
                 self._sending.add(task)
                 task.add_done_callback(self._sending.discard)
         if self._sending:
-            await asyncio.wait(self._sending)
+            await asyncio.wait(self._sending, timeout=_FLUSH_S)
+
+    async def close(self) -> None:
+        """Send the last tallies, and abandon those that are not confirmed in time."""
+        try:
+            await self.flush()
+        finally:
+            for task in self._sending:
+                task.cancel()
+            await asyncio.gather(*self._sending, return_exceptions=True)
 
     def _receiver(self, meta: ClusterMetadata, node: str) -> Member | None:
         """Return the node, or if it is failing or gone, another that keeps the total right."""
@@ -186,14 +201,14 @@ class TallySender:
             return first
         return next((one for one in usable if not health.is_suspect(one.name)), first)
 
-    async def _send(self, meta: ClusterMetadata, node: str, tally: Tally) -> None:
+    async def _send(self, meta: ClusterMetadata, node: str, tally: Tally, *, quiet: bool) -> None:
         member = self._receiver(meta, node)
         if member is None:
             return
         deadline = time.monotonic() + _SEND_S
         if pool := self._bulk.pool(member) or self._bulk.strong_pool(member):
-            send = partial(self._send_frame, meta, member, pool, tally, deadline)
-            with contextlib.suppress(KvorumError):  # the frame was not sent whole
+            send = partial(self._send_frame, meta, member, pool, tally, deadline, quiet=quiet)
+            with contextlib.suppress(KvorumError):  # the node has not counted it
                 if await self._bulk.executor.run_lookup(member.name, send):
                     return
         request = bulk_pb2.TallyRequest(
@@ -214,16 +229,31 @@ class TallySender:
         pool: ConnectionPool,
         tally: Tally,
         deadline: float,
+        *,
+        quiet: bool,
     ) -> bool:
         """Send a tally on the bulk plane; False to fall back to gRPC."""
         timeouts = Timeouts(deadline, _SEND_S)
 
         def send(conn: Connection) -> bool:
-            if conn.supports_tallies:  # an older node has counted the requests instead
-                handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-                count = len(tally.missed_blocks)
-                conn.send(Opcode.TALLY, pack_tally(tally), timeouts, handle=handle, count=count)
+            if not conn.supports_tallies:
+                return True  # an older node has counted the requests instead
+            handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
+            body, count = pack_tally(tally), len(tally.missed_blocks)
+            flags = QUIET if quiet else 0
+            number = conn.send(
+                Opcode.TALLY, body, timeouts, handle=handle, count=count, flags=flags
+            )
+            if quiet:
+                return True
+            try:
+                conn.receive(number, Opcode.TALLY, timeouts)
+            except KvorumError as error:
+                if error is conn.node_error:
+                    raise
+                conn.close()
+                _LOG.debug("tally unconfirmed: node=%s: %s", member.name, error)
             return True
 
-        conn = pool.acquire(deadline, _SEND_S)
+        conn = pool.acquire(deadline, self._bulk.stall_s)
         return conn is not None and bool(run_on_connection(self._bulk, member, conn, send))

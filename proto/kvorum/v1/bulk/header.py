@@ -66,7 +66,8 @@ class Flag(enum.IntFlag):
             node supports this for one whole block.
         MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the
             node supports modes and QUIET.
-        QUIET: in LOOKUP with a mode: send no response. In CALL: defer the acknowledgement.
+        QUIET: in LOOKUP with a mode, and in TALLY: send no response. In CALL: defer the
+            acknowledgement.
         CALLS: in the AUTH response: the node supports CALL.
         STRIPES: in the AUTH response: the node has room for connections that only speed up a
             transfer.

@@ -15,8 +15,18 @@ import pytest
 
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
+from kvorum.core.tally import Tally
 from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import Delete, GetReuse, NamespaceId, SetSampledSlots, Tick
+from kvorum.node.engine.events import (
+    Delete,
+    GetReuse,
+    Lookup,
+    Miss,
+    NamespaceId,
+    SetSampledSlots,
+    Tick,
+)
+from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.reuse_sampler import ENTRIES_MAX, HALF_LIFE_MS
 from kvorum.v1 import load_pb2
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot
@@ -76,6 +86,19 @@ def test_the_working_set_of_a_loop_is_found_whether_or_not_it_fits(blocks):
     engine = engine_of(200)
     serve(engine, [*range(blocks)] * 3)
     assert working_set_blocks(engine) == pytest.approx(blocks, rel=0.1)
+
+
+def test_a_miss_at_two_replicas_enters_the_curve_once():
+    """Method: a loop that does not fit runs three times, so only the first third is compulsory."""
+    first, second, name = engine_of(50), engine_of(50), NamespaceId("t", "n")
+    for one in map(word, [*range(100)] * 3):
+        for engine in (first, second):
+            event = Lookup(name, fingerprint().digest(), (key_of(one),), (True,), 0)
+            event.is_tallied, event.is_repeated = True, engine is second
+            assert not engine.handle(event, 1)[0].present
+            put(engine, "n", one, now_ms=1)
+    first.handle(AddTally(name, Tally(missed_blocks={Miss.EVICTED: 300})), 1)
+    assert histogram(first, second).curve(zones=2).miss_ratio[-1] == pytest.approx(1 / 3)
 
 
 def test_a_scan_has_no_working_set_and_takes_bounded_memory():

@@ -220,7 +220,9 @@ class RequestHandler:
 
     def _tally(self, header: bulk.Header, body: bytes) -> Response:
         self._context.driver.apply(AddTally(self._ns(header).namespace, parse_tally(header, body)))
-        return None
+        if header.flags & bulk.QUIET:
+            return None
+        return reply(self._context.role, header.opcode, header.request_id)
 
     def _get(self, header: bulk.Header, body: bytes) -> Response:
         return get(
