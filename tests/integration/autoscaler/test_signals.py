@@ -190,6 +190,7 @@ async def test_a_migration_and_a_lost_zone_leave_the_demand_unchanged(cluster, a
             for prompt in prompts * 3:
                 if not load(client, prompt.tokens):
                     store(client, prompt)
+            client.status()  # sends its tally first
 
         await source.read(time.time())
         work()
