@@ -28,7 +28,7 @@ import numpy as np
 
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues
-from tests.compat import stored_0_2, stored_0_3, surface
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, surface
 from tests.compat import stored_state as state
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
 
@@ -187,8 +187,9 @@ def _write_state(target, release, root):
     (cli.directory / "requests.jsonl").write_text("\n".join(map(json.dumps, requests)))
     (cli.directory / "trace.csv").write_text("".join(f"{60 * n},{n % 7}\n" for n in range(30)))
     (cli.directory / "config.json").write_text(json.dumps(_MODEL_CONFIG))
-    for name in state.VARIANTS[:-1]:
+    for name in ("embedded", "etcd", "remote", "log"):  # "log" writes the backup of "restored"
         _write_variant(clusters[name])
+    stored_0_4.write(clusters["drives"])
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
         for name in clusters:
             archive.add(root / name, name, filter=_anonymous)

@@ -21,7 +21,7 @@ from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, Fingerprint, NamespacePolicy
 from tests.integration.support.release import RELEASES
 
-VARIANTS = ("embedded", "etcd", "remote", "log", "restored")
+VARIANTS = ("embedded", "etcd", "remote", "log", "restored", "drives")
 """How the state is stored. "embedded" has snapshots, "log" has none, and "restored" is a backup."""
 # Member addresses are part of the stored state, so they are fixed. The ports are below the
 # ephemeral range, and each release and variant has its own loopback address.
@@ -83,14 +83,16 @@ class Cluster:
         (self.directory / "cluster.toml").write_text(text)
 
     @contextlib.contextmanager
-    def running(self, etcd=None, prelude=""):
+    def running(self, etcd=None, prelude="", drives=("cold",)):
         """Run the nodes, and drain them at the end."""
         self.http_port, self.resp_port = free_ports(2)
         with contextlib.ExitStack() as stack:
             nodes = []
             for name in PORTS:
                 flags = f"node --cluster cluster.toml --name {name} --drain-s 2"
-                flags += f" --state-dir {name}/state --cold-dir {name}/cold --cold-max 64MiB"
+                cold_dir = ",".join(f"{name}/{drive}" for drive in drives)
+                flags += f" --state-dir {name}/state --cold-dir {cold_dir}"
+                flags += f" --cold-max {64 * len(drives)}MiB"
                 if self.variant == "remote":
                     flags += f" --memory 16MiB --cold-store {(self.directory / 'remote').as_uri()}"
                 else:

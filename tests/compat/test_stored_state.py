@@ -9,7 +9,7 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_0_2, stored_0_3
+from tests.compat import stored_0_2, stored_0_3, stored_0_4
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.support.release import RELEASES
@@ -17,7 +17,13 @@ from tests.integration.support.settling import eventually
 
 HERE = Path(__file__).parent
 SINCE_0_2 = list(RELEASES)[1:]
-FORMATS = {"0.1.0": (), "0.2.0": (stored_0_2,), "0.3.0": (stored_0_2, stored_0_3)}
+SINCE_0_4 = list(RELEASES)[3:]
+FORMATS = {
+    "0.1.0": (),
+    "0.2.0": (stored_0_2,),
+    "0.3.0": (stored_0_2, stored_0_3),
+    "0.4.0": (stored_0_2, stored_0_3),
+}
 """The modules whose writers ran with each release."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
@@ -82,6 +88,16 @@ def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, rele
             for check in formats.CHECKS:
                 with subtests.test(check.__name__):
                     check(cluster)
+
+
+@pytest.mark.parametrize("release", SINCE_0_4)
+def test_several_drives_blocks_in_use_and_incarnation(tmp_path, subtests, release):
+    cluster = extract(tmp_path, release, "drives")
+    drives = (*stored_0_4.CURRENT_DRIVES, stored_0_4.STALE_DRIVE)
+    with cluster.running(drives=drives), cluster.connected("eventual", "raw") as client:
+        for check in stored_0_4.CHECKS:
+            with subtests.test(check.__name__):
+                check(client)
 
 
 @pytest.mark.parametrize("release", SINCE_0_2)
