@@ -45,7 +45,7 @@ def check_incarnation(client):
 def check_blocks_in_use_are_loaded(client):
     """Must run before any read, which would also load them."""
     eventually(
-        lambda: sum(node.counters["warmed_blocks"] for node in client.status()),
+        lambda: sum(node.counters["cold_warmed_blocks"] for node in client.status()),
         "the blocks in use",
         holds=lambda blocks: blocks >= 2 * len(KEPT),
     )
