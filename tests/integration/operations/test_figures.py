@@ -348,14 +348,18 @@ def test_invalid_tallies_are_refused(site, name):
                 )
 
 
-def test_redis_clients_count(site):
+@pytest.mark.parametrize("checks_first", [False, True])
+def test_redis_clients_count(site, checks_first):
     interval, tls = Interval(site), ssl.create_default_context(cafile=site.ca)
     tls.load_cert_chain(site.pem)
     with RespWire(site.cluster.resp_endpoints[0], tls) as redis:
         for key in range(8):
             redis.call("SET", f"key{key}", bytes(BLOCK_BYTES))
         for key in range(10):
-            redis.call("GET", f"key{key}")
+            if checks_first:
+                redis.call("EXISTS", f"key{key}")
+            if key < 8 or not checks_first:
+                redis.call("GET", f"key{key}")
     interval.check(8, 2, 8 * BLOCK_BYTES, limits.BLOCK_TOKENS_DEFAULT)
     signals = interval.signals()
     assert signals["token_hit_ratio"] == pytest.approx(0.8)

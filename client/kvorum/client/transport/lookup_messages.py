@@ -30,7 +30,7 @@ class LookupQuery(NamedTuple):
         successors: the first key after each segment, for `RETAIN` and `ANNOUNCE`.
         quiet: whether the client needs no response.
         is_partial: whether segments are omitted or other nodes are queried too. Shared-memory
-            locations would then be unused, and the node would count them as reads.
+            locations would then be unused, and an older node would count them as reads.
         is_repeated: whether other replicas were sent all these segments before.
     """
 

@@ -270,15 +270,18 @@ class Session:
         for operation, replies in steps:
             result = Result() if operation is None else next(found)
             if operation is not None and operation.reads_value:
-                self._count_read(result)
+                self._stats.reads["hit" if result.ok else "miss"] += 1
+                self._count_lookup(result)
                 if result.size and result.value is None:
                     await self._send_large(operation, result, replies)
                     continue
+            elif operation is not None and operation.action is Action.STAT and not result.ok:
+                # Clients such as LMCache check a key first, and send a GET only if it exists.
+                self._count_lookup(result)
             for reply in replies(result):
                 await self._reply(reply)
 
-    def _count_read(self, result: Result) -> None:
-        self._stats.reads["hit" if result.ok else "miss"] += 1
+    def _count_lookup(self, result: Result) -> None:
         calls = self._node.admission.stats
         calls.count_block(self._namespace, FINGERPRINT.block_tokens, is_hit=result.ok)
         calls.delivered_bytes += result.size
