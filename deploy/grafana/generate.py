@@ -213,10 +213,12 @@ def infrastructure() -> dashboard.Dashboard:
                 {"{{member}}": rate("request_duration_seconds_count", "member")},
             ),
             graph(
-                "Refused requests", "reqps", {"{{limit}}": rate("refused_requests_total", "limit")}
+                "Refused requests and blocks",
+                "ops",
+                {"{{limit}}": rate("refused_requests_total", "limit")},
             ),
             graph(
-                "Requests in progress",
+                "Calls and block transfers in progress",
                 "none",
                 {"{{member}}": total("requests_in_progress", "member")},
             ),
@@ -427,7 +429,11 @@ def cache() -> dashboard.Dashboard:
         ],
         "Capacity": [
             graph("Arena fill", "percentunit", {"{{member}}": fill("member")}),
-            graph("Size per namespace", "bytes", {space: total("namespace_used_bytes", spaces)}),
+            graph(
+                "Size per namespace, without the cold tier",
+                "bytes",
+                {space: total("namespace_used_bytes", spaces)},
+            ),
             graph("Disk tiers", "bytes", {"{{tier}}": total("disk_used_bytes", "tier")}),
         ],
         "Disk": disk(),

@@ -178,7 +178,7 @@ class LoadCounters(_message.Message):
     evicted_misses: _builtins.int
     """Those of them that had been evicted."""
     evicted_bytes: _builtins.int
-    """Arena bytes of evicted blocks."""
+    """Bytes of evicted blocks."""
     peer_bytes: _builtins.int
     """Payload sent to other nodes by replication, repair and migration, before compression."""
     cross_zone_bytes: _builtins.int

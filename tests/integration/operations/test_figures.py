@@ -8,6 +8,7 @@ import asyncio
 import json
 import re
 import secrets
+import shutil
 import ssl
 from collections import Counter
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
+from kvorum.core.errors import QuotaError
 from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.offload.transports import GROUP
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, cache_pb2, cache_pb2_grpc
@@ -336,6 +338,39 @@ def test_a_grpc_caller_without_tallies_is_counted_by_the_node(site, name, tier):
             if items := [cache_pb2.GetItem(block=b.block) for b in found.blocks if not b.miss]:
                 list(cache.Get(cache_pb2.GetRequest(items=items, **scope)))
     interval.check(3, 2, 3 * BLOCK_BYTES)
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
+def test_a_refused_store_is_one_error_and_a_new_namespace_is_none(site, name, transport):
+    """The client retries a refused store, so the errors are compared with its requests."""
+
+    def errors():
+        found = Counter()
+        for node in site.status()["nodes"]:
+            text = http_get(f"{node['http_url']}/metrics").decode()
+            for code, value in re.findall(r'request_errors_total\{.*code="(\w+)".* (.+)', text):
+                found[code] += float(value)
+            for value in re.findall(r"kvorum_request_duration_seconds_count\{.* (.+)", text):
+                found["requests"] += float(value)
+        return found
+
+    before, prompt = errors(), draw(SEGMENT_BLOCKS)
+    site.admin(lambda admin: admin.set_quota("default", 1))
+    try:
+        with site.client(name, {"replicas": 1}, {"transport": transport}) as client:
+            assert client.store(prompt.tokens, prompt.kv).stored == 0
+    finally:
+        site.admin(lambda admin: admin.set_quota("default", 0))
+    grown = errors() - before
+    assert grown[QuotaError.code.name.lower()] == grown["requests"] > 0
+    assert grown["namespace_not_found"] == 0
+
+
+def test_reserved_blocks_of_a_file_system_are_not_shown_as_used(site):
+    text = http_get(f"{site.status()['nodes'][0]['http_url']}/metrics").decode()
+    size = float(re.search(r"kvorum_filesystem_size_bytes\{.* (.+)", text)[1])
+    usage = shutil.disk_usage(site.cluster.directory)
+    assert size == pytest.approx(usage.used + usage.free, rel=0.02)
 
 
 def test_invalid_tallies_are_refused(site, name):

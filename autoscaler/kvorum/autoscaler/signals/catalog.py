@@ -35,7 +35,7 @@ SIGNALS: Final = (
     Signal(
         "refused_share",
         "ratio",
-        "Share of the requests that a concurrency or memory limit refused.",
+        "Share of the requests refused for overload; not for a quota or a full arena.",
         "load: raises `cpu_load` and `bandwidth_load`",
     ),
     Signal("qps_surge", "ratio", "Requests per second over their moving average; 1 is steady."),
@@ -51,9 +51,13 @@ SIGNALS: Final = (
     ),
     Signal("edge_share", "ratio", "Share of the bytes sent to clients that edge nodes sent."),
     Signal("latency_p99", "seconds", "99th percentile of the duration of data requests."),
-    Signal("queue_depth", "requests", "Calls, reads and writes in progress on the busiest node."),
+    Signal(
+        "queue_depth",
+        "operations",
+        "Calls, and reads and writes of blocks, in progress on the busiest node.",
+    ),
     Signal("error_rate", "1/s", "Error responses, refusals included."),
-    Signal("eviction_rate", "bytes/s", "Arena bytes of evicted blocks."),
+    Signal("eviction_rate", "bytes/s", "Blocks that left the cache, from the arena or the disk."),
     Signal("evicted_miss_share", "ratio", "Share of the missed blocks that had been evicted."),
     Signal(
         "replication_lag",

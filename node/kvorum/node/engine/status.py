@@ -38,7 +38,7 @@ class Counters:
         replica_refused: replicated blocks rejected with an error.
         restamped: blocks and tombstones whose future timestamp was corrected.
         evicted_blocks: blocks dropped to free memory.
-        evicted_bytes: their arena bytes.
+        evicted_bytes: their bytes in the arena, or else in the cold tier.
         compacted_bytes: arena bytes moved to make contiguous room for a larger part.
         pruned_blocks: evictions caused by the eviction of a prefix.
         chilled_blocks: blocks evicted from the arena that remain in the cold tier.
@@ -101,13 +101,13 @@ class Counters:
     refused_quota: int = 0
     refused_overloaded: int = 0
 
-    def drop(self, reason: Miss, arena_bytes: int, *, is_named: bool) -> None:
+    def drop(self, reason: Miss, size_bytes: int, *, is_named: bool) -> None:
         """Count a dropped block; `is_named` is false if its namespace was deleted."""
         if not is_named:
             self.unnamed_blocks += 1
         elif reason is Miss.EVICTED:
             self.evicted_blocks += 1
-            self.evicted_bytes += arena_bytes
+            self.evicted_bytes += size_bytes
         elif reason is Miss.EXPIRED:
             self.expired_blocks += 1
         elif reason is Miss.CHECKSUM:

@@ -216,7 +216,8 @@ _RESOURCES: Final = (
     _counter("index_bytes", "Memory of block metadata.", "index_bytes"),
     _metric(
         "filesystem_size_bytes",
-        "Size of the file system of state_dir, or of cold_dir, cold_dir_1 and so on.",
+        "Size of the file system of state_dir, or of cold_dir, cold_dir_1 and so on, without "
+        "the blocks that are reserved for root.",
         "directory",
         lambda now: {(name,): size for name, (size, _) in now.disk_bytes.items()},
     ),
@@ -338,7 +339,12 @@ _REQUESTS: Final = (
         ("plane", "operation"),
         _durations,
     ),
-    _metric("request_errors_total", "Error responses to any caller.", "code", _errors),
+    _metric(
+        "request_errors_total",
+        "Error responses to any caller. A store with refused blocks counts once.",
+        "code",
+        _errors,
+    ),
     _counters(
         "refused_requests_total",
         "Requests, connections or stored parts that a limit refused.",
@@ -397,7 +403,7 @@ _CACHE: Final = (
     ),
     _counter("read_parts_total", "Parts read from the eventual tier.", "read_hits"),
     _counter("evicted_blocks_total", "Blocks dropped to free memory.", "evicted_blocks"),
-    _counter("evicted_bytes_total", "Their arena bytes.", "evicted_bytes"),
+    _counter("evicted_bytes_total", "Their bytes in the arena, or else on disk.", "evicted_bytes"),
     _counters(
         "removed_blocks_total",
         "Blocks dropped for other reasons than eviction.",
@@ -461,7 +467,9 @@ _CACHE: Final = (
     _counter("mirrored_slots", "Hot slots of other shards that the node serves.", "mirrored_slots"),
     _counter("mirrored_bytes_total", "Bytes that it has copied for them.", "mirrored_bytes"),
     _per_namespace("blocks", "Blocks of the namespace.", "blocks"),
-    _per_namespace("used_bytes", "Their bytes.", "used_bytes"),
+    _per_namespace(
+        "used_bytes", "Their bytes, without those that are only in the cold tier.", "used_bytes"
+    ),
     _per_namespace(
         "hit_tokens_total", "Tokens of the blocks that lookups found.", "lookup_hits", tokens=True
     ),

@@ -146,5 +146,6 @@ class MetricsEndpoint:
         for setting, path in self._directories.items():
             with contextlib.suppress(OSError):  # also for an empty path
                 usage = shutil.disk_usage(path)
-                found[setting] = usage.total, usage.free
+                # As in `df`, blocks that are reserved for root are neither used nor free.
+                found[setting] = usage.used + usage.free, usage.free
         return found

@@ -215,7 +215,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         """
         serve = behavior_of(handler)
         limits, operation = self._limits(method, share), _operation(method)
-        fail = partial(self._fail, abort)
+        fail = partial(self._fail, method, abort)
         protects = abort is _abort and not _FOR_CLIENTS.search(method)
         protect = self._admission.protect if protects else lambda _: None
 
@@ -286,8 +286,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if operation:
             self._admission.stats.durations[operation].observe(time.perf_counter() - started_s)
 
-    async def _fail(self, abort: _Abort, context: Context, error: KvorumError) -> NoReturn:
-        self._admission.stats.errors[error.code.name] += 1
+    async def _fail(
+        self, method: str, abort: _Abort, context: Context, error: KvorumError
+    ) -> NoReturn:
+        # Every client checks whether its namespace exists, and "no" is a normal response.
+        if not (method.endswith("/GetNamespace") and isinstance(error, NamespaceNotFoundError)):
+            self._admission.stats.errors[error.code.name] += 1
         await abort(context, error)
 
     def _client_error(self, error: KvorumError) -> KvorumError:

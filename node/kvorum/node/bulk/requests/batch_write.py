@@ -84,6 +84,7 @@ class BatchWrite:
         self._context = context
         self._ns = ns
         self._put = put
+        self._has_failed = False
         self._results: list[bulk.PutResult] = [UNPROCESSED] * len(put.items)
         self._grant_id = 0
         self._granted = 0
@@ -152,7 +153,7 @@ class BatchWrite:
             event = CommitWriteBatch(self._grant_id, positions, checksums if trailer else b"")
             replies = self._context.driver.apply(event)
             self.spans = {}
-            scatter(self._results, indexes, results_of(self._context, replies))
+            scatter(self._results, indexes, self._results_of(replies))
         self.abort()
 
     def _abort_corrupt(self, checksums: bytes, trailer: bytes) -> bytes:
@@ -193,7 +194,21 @@ class BatchWrite:
 
     def refuse(self, index: int, error: KvorumError) -> None:
         """Record an item's error."""
-        self._results[index] = result_of(self._context, error)
+        self._results[index] = self._result_of(error)
+
+    def _result_of(self, answer: WriteReply | KvorumError) -> bulk.PutResult:
+        """Convert an item's outcome to its wire form. A request counts as one error at most."""
+        if not isinstance(answer, KvorumError):
+            return _stored_results(self._context, (answer,))[0]
+        if not self._has_failed:
+            self._has_failed = True
+            self._context.counters.failed(answer)
+        return bulk.PutResult(bulk.REFUSED, answer)
+
+    def _results_of(self, answers: Sequence[Any]) -> list[bulk.PutResult]:
+        if set(map(type, answers)) == {WriteReply}:
+            return _stored_results(self._context, answers)
+        return [self._result_of(answer) for answer in answers]
 
     def _window(self, start: int) -> tuple[int, int]:
         """Return the size of the window at `start` and the index after its last item."""
@@ -246,7 +261,7 @@ class BatchWrite:
             for index, answer in zip(requested, answers, strict=True):
                 if not isinstance(answer, WriteSpan):
                     del spans[index]
-                    self._results[index] = result_of(self._context, answer)
+                    self._results[index] = self._result_of(answer)
         self.spans = spans
         self._granted = sum(map(_SIZE, spans.values()))
         self._context.granted.acquire(self._ns.namespace.tenant, self._granted)
@@ -335,18 +350,8 @@ def _checksum_error(index: int, expected: bytes, actual: bytes) -> ChecksumError
     )
 
 
-def result_of(context: ServerContext, answer: WriteReply | KvorumError) -> bulk.PutResult:
-    """Count an item's outcome and convert it to its wire form."""
-    if isinstance(answer, KvorumError):
-        context.counters.failed(answer)
-        return bulk.PutResult(bulk.REFUSED, answer)
-    return results_of(context, (answer,))[0]
-
-
-def results_of(context: ServerContext, answers: Sequence[Any]) -> list[bulk.PutResult]:
-    """Return `result_of` each answer."""
-    if set(map(type, answers)) != {WriteReply}:
-        return [result_of(context, answer) for answer in answers]
+def _stored_results(context: ServerContext, answers: Sequence[WriteReply]) -> list[bulk.PutResult]:
+    """Count the items that were not refused, and return their outcomes in wire form."""
     context.counters.items_stored += len(answers)
     outcomes, groups, replicas = zip(*answers, strict=True)
     own = (context.role.zone,)

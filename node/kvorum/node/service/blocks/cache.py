@@ -10,6 +10,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from kvorum.core import limits
 from kvorum.core.errors import (
+    ErrorCode,
     FingerprintError,
     InvalidArgumentError,
     KvorumError,
@@ -249,17 +250,18 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         record, owned = self._admit(namespace, opening)
         if self._strong.is_strong(record):
             left_s = self._strong.left_s(context)
-            return await self._strong.put(opening, record, owned, requests, left_s)
+            return self._counted(await self._strong.put(opening, record, owned, requests, left_s))
         stream = PutStream(self._driver, namespace, opening, owned)
         try:
             await stream.receive(requests)
         finally:
             stream.abort()
         zone = self._node.lifecycle.identity.member.zone
-        return cache_pb2.PutResponse(
+        response = cache_pb2.PutResponse(
             answerer=self._node.lifecycle.answerer(),
             results=[put_result(result, zone) for result in stream.results()],
         )
+        return self._counted(response)
 
     async def put_staged(
         self,
@@ -273,7 +275,15 @@ class CacheService(CacheReads, cache_pb2_grpc.CacheServiceServicer):  # type: ig
         with admission.calls.enter(), admission.puts.enter():
             record, owned = self._admit(namespace, opening)
             left_s = self._strong.budget_s(left_s)
-            return await self._strong.put(opening, record, owned, frames, left_s)
+            return self._counted(await self._strong.put(opening, record, owned, frames, left_s))
+
+    def _counted(self, response: cache_pb2.PutResponse) -> cache_pb2.PutResponse:
+        """Count a store with refused items as one error, although its status is OK."""
+        for result in response.results:
+            if result.HasField("error"):
+                self._admission.stats.errors[ErrorCode(result.error.code).name] += 1
+                break
+        return response
 
     def _admit(
         self, namespace: NamespaceId, opening: cache_pb2.PutOpen

@@ -128,6 +128,8 @@ async def test_full_disk_keeps_the_head_of_a_prompt_in_use(tmp_path, blocks):
             assert tiered.look_up(range(blocks)) == blocks
     assert isinstance(tiered.ask(0), Cold)
     assert not tiered.is_present(100)
+    counters = tiered.driver.engine.status().counters
+    assert counters["evicted_bytes"] == pytest.approx(counters["evicted_blocks"] * SIZE, rel=0.05)
     assert [await tiered.get(at) for at in range(blocks)] == [
         payload(at, SIZE) for at in range(blocks)
     ]
