@@ -12,21 +12,14 @@ CLASSES = (
     "kvorum.client.engines.sglang:KvorumStorage",
     "kvorum.client.engines.vllm:KvorumConnector",
 )
+STUBBED = ("huggingface_hub", "litellm", "lmcache", "safetensors", "sglang", "torch", "vllm")
 
 
 class StubImporter:
     """Provides any module of an engine. Its capitalized names are classes, and the others mocks."""
 
     def find_spec(self, name, *_):
-        is_stub = name.partition(".")[0] in {
-            "huggingface_hub",
-            "litellm",
-            "lmcache",
-            "safetensors",
-            "sglang",
-            "torch",
-            "vllm",
-        }
+        is_stub = name.partition(".")[0] in STUBBED
         return ModuleSpec(name, self, is_package=True) if is_stub else None
 
     def create_module(self, _spec):
@@ -38,6 +31,8 @@ class StubImporter:
 
 
 if __name__ == "__main__":
+    for package in STUBBED:
+        sys.modules.pop(package, None)  # an entry there takes precedence over any importer
     sys.meta_path.insert(0, StubImporter())
     for path in CLASSES:
         module_name, _, class_name = path.partition(":")
