@@ -31,6 +31,7 @@ from kvorum.client.engines.huggingface.kv_cache import Model, cache_argument, ne
 from kvorum.client.engines.huggingface.model_connector import ModelConnector
 from kvorum.client.engines.huggingface.prefix import Prefix
 from kvorum.client.engines.huggingface.transformers_cache import KvorumCache
+from kvorum.client.engines.huggingface.watch import ModelWatch
 from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tokens import token_array
@@ -142,8 +143,11 @@ class CachedGenerator:
         extras = self._extras(tokens.size, arguments, cache_salt) if cached else None
         connector = self._connector
         prefix = None if extras is None else connector.read(tokens, extras)
+        cache, watch = new_cache(self._model), None
+        if extras is not None:
+            watch = ModelWatch(self._model, requested_adapter(arguments))
+            cache.on_update = watch.observe
         read_at = time.perf_counter()
-        cache = new_cache(self._model)
         known = 0 if prefix is None else connector.restore(cache, prefix, tokens.size)
         if known:
             rope.clear_position_offsets(self._model)
@@ -157,25 +161,23 @@ class CachedGenerator:
         total_s, ttft_s = time.perf_counter() - started, first.at - started
         connector.reader.break_even.observe_prefill(tokens.size - known, first.at - read_at)
         queued = 0
-        if prefix is not None and extras is not None:
+        if prefix is not None and extras is not None and watch is not None:
             # The last generated token was never fed to the model, so it has no KV.
             wanted = len(sequence) if self._settings.store_generated else tokens.size
             end = connector.storable_tokens(min(cache.get_seq_length(), wanted))
             start = prefix.tokens + prefix.skipped_tokens
-            # A callback or another thread may have changed the model during the generation.
-            if end > start and self._extras(0, arguments, cache_salt) == extras:
-                queued = connector.store(token_array(sequence[:end]), start, cache, extras)
+            if end > start:
+                after = self._extras(0, arguments, cache_salt)
+                if connector.verify(watch, extras, after, end - start):
+                    queued = connector.store(token_array(sequence[:end]), start, cache, extras)
         new = tuple(sequence[tokens.size :])
         if connector.metrics is not None:
             connector.metrics.record_request(
                 total_s, tokens.size, len(new), cached_tokens=known, ttft_s=ttft_s
             )
-        text = None
-        if self._tokenizer is not None:
-            text = self._tokenizer.decode(new, skip_special_tokens=True)
         return Generation(
             tokens=new,
-            text=text,
+            text=self._decode(new),
             prompt_tokens=tokens.size,
             cached_tokens=known,
             ttft_s=ttft_s,
@@ -252,6 +254,11 @@ class CachedGenerator:
                 "prompt is text, but there is no tokenizer", field="prompt", limit="token ids"
             )
         return token_array(self._tokenizer(prompt)["input_ids"]), {}
+
+    def _decode(self, tokens: tuple[int, ...]) -> str | None:
+        if self._tokenizer is None:
+            return None
+        return str(self._tokenizer.decode(tokens, skip_special_tokens=True))
 
     def _extras(
         self, prompt_tokens: int, arguments: dict[str, Any], cache_salt: str | bytes | None

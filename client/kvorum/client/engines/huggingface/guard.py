@@ -12,6 +12,7 @@ import copy
 import logging
 import math
 import re
+import sys
 from collections.abc import Hashable, Mapping
 from dataclasses import is_dataclass
 from pathlib import Path
@@ -241,8 +242,8 @@ class ModelGuard:
                 module is model or state.get("p") or state.get("attention_dropout")
             ):
                 raise UncacheableError("the model is in training mode")
-            hooks += (*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values())
-        if not all(str(getattr(one, "__module__", "")).startswith(_OBSERVERS) for one in hooks):
+            hooks += forward_hooks(module)
+        if not all(is_observer(one) for one in hooks):
             raise UncacheableError("the model has forward hooks")
 
     def _check_adapters(self, snapshot: Snapshot, requested: str | None) -> None:
@@ -258,6 +259,8 @@ class ModelGuard:
                 raise UncacheableError("the forward pass will unmerge a disabled adapter")
             names.update(layer.active_adapters)
         for config in (configs[name] for name in names & configs.keys()):
+            if getattr(config, "use_dora", False) and _caches_dora_norms():
+                raise UncacheableError("DoraCaching may hold the norms of other weights or scales")
             if (
                 getattr(config, "peft_type", None) not in _PER_TOKEN_ADAPTERS
                 or getattr(config, "alora_invocation_tokens", None)
@@ -275,7 +278,7 @@ class ModelGuard:
             return False
         for layer in snapshot.adapter_layers.values():
             state = vars(layer)
-            if state.get("merged_adapters") or _in_use(layer, None) != list(self._active):
+            if state.get("merged_adapters") or in_use(layer, None) != list(self._active):
                 return False
             for name, scaling in state.get("scaling", {}).items():
                 if name not in self._active:
@@ -296,9 +299,9 @@ class ModelGuard:
         for path, layer in snapshot.adapter_layers.items():
             state = vars(layer)
             merged = state.get("merged_adapters", [])
-            for order, name in enumerate(merged or _in_use(layer, requested)):
+            for order, name in enumerate(merged or in_use(layer, requested)):
                 key = f"{path}.{order}"
-                if own := _adapter_tensors(layer, name, key):
+                if own := adapter_tensors(layer, name, key):
                     tensors |= own
                     used.add(name)
                     settings[key] = {"merged": bool(merged)} | {
@@ -324,22 +327,40 @@ class ModelGuard:
         return self._adapter_digests[memo]
 
 
-def _in_use(layer: Model, requested: str | None) -> list[str]:
+def forward_hooks(module: Model) -> list[object]:
+    """Return the hooks that run before and after a module's forward pass."""
+    state = vars(module)
+    return [*state["_forward_hooks"].values(), *state["_forward_pre_hooks"].values()]
+
+
+def is_observer(hook: object) -> bool:
+    """Return whether a forward hook is known not to change the KV."""
+    return str(getattr(hook, "__module__", "")).startswith(_OBSERVERS)
+
+
+def _caches_dora_norms() -> bool:
+    return bool(getattr(sys.modules.get("peft.tuners.lora.dora"), "ENABLE_DORA_CACHING", False))
+
+
+def in_use(layer: Model, requested: str | None) -> list[str]:
+    """Return the adapters that a PEFT layer applies to a request, which may name one."""
     if getattr(layer, "disable_adapters", True):
         return []
     return list(layer.active_adapters) if requested is None else [requested]
 
 
-def _adapter_tensors(layer: Model, name: str, path: str) -> dict[str, torch.Tensor]:
+def adapter_tensors(layer: Model, name: str, path: str) -> dict[str, torch.Tensor]:
     """Return the tensors of one adapter; a PEFT layer keeps them in containers keyed by name."""
     found: dict[str, torch.Tensor] = {}
     for field, child in vars(layer)["_modules"].items():
         if field in WRAPPED or child is None:
             continue
         if not hasattr(child, "keys"):
-            found |= _adapter_tensors(child, name, f"{path}.{field}")
+            found |= adapter_tensors(child, name, f"{path}.{field}")
         elif name in child:
             part = child[name]
-            parts = {"": part} if isinstance(part, torch.Tensor) else part.state_dict()
+            parts = (
+                {"": part} if isinstance(part, torch.Tensor) else part.state_dict(keep_vars=True)
+            )
             found |= {f"{path}.{field}.{key}": tensor for key, tensor in parts.items()}
     return found

@@ -147,7 +147,13 @@ def active_adapters(model: Model) -> tuple[str, ...]:
     if any(getattr(module, "disable_adapters", False) is True for module in model.modules()):
         return ()
     active = model.active_adapters
-    names: Iterable[str] = active() if callable(active) else active
+    try:
+        names: Iterable[str] = active() if callable(active) else active
+    except ValueError:  # transformers knows only the adapters that it loaded itself
+        layers = Snapshot(model).adapter_layers.values()
+        names = dict.fromkeys(
+            name for one in layers for name in getattr(one, "active_adapters", ())
+        )
     return tuple(names)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeAlias
 
@@ -142,9 +142,30 @@ class _WindowLayer(DynamicSlidingWindowLayer):  # type: ignore[misc]  # untyped 
         return kv
 
 
-def new_cache(model: Model) -> DynamicCache:
+class ObservedCache(DynamicCache):  # type: ignore[misc]  # untyped base
+    """A cache that calls `on_update` with the index of each layer that adds KV to it."""
+
+    on_update: Callable[[int], None] | None = None
+
+    def update(
+        self,
+        key_states: torch.Tensor,
+        value_states: torch.Tensor,
+        layer_idx: int,
+        *args: object,
+        **kwargs: object,
+    ) -> LayerKv:
+        """Internal: add KV to a layer, and return all of the layer's KV."""
+        # In compiled code, the callback would break the graph.
+        if not torch.compiler.is_dynamo_compiling() and self.on_update is not None:
+            self.on_update(layer_idx)
+        kv: LayerKv = super().update(key_states, value_states, layer_idx, *args, **kwargs)
+        return kv
+
+
+def new_cache(model: Model) -> ObservedCache:
     """Return an empty cache of the kinds of layers that the model's configuration names."""
-    cache = DynamicCache(config=base_model(model).config)
+    cache = ObservedCache(config=base_model(model).config)
     cache.layers = [
         _WindowLayer(layer.sliding_window) if type(layer) is DynamicSlidingWindowLayer else layer
         for layer in cache.layers

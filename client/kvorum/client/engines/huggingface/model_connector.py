@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 
 from kvorum.client import KeyExtras, StoreResult
+from kvorum.client.engines.connector.settings import process_metrics
 from kvorum.client.engines.huggingface.generation import FirstLogits, generate_arguments
 from kvorum.client.engines.huggingface.guard import ModelGuard, UncacheableError
 from kvorum.client.engines.huggingface.kv_cache import (
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from transformers.cache_utils import DynamicCache
 
     from kvorum.client import Client, ClientMetrics, StoredBlock
+    from kvorum.client.engines.huggingface.watch import ModelWatch
     from kvorum.client.engines.settings import GeneratorSettings
 
 _LOG: Final = logging.getLogger(__name__)
@@ -118,8 +120,27 @@ class ModelConnector:
                 return KeyExtras(cache_salt=cache_salt, adapter=variant)
             except UncacheableError as error:
                 reason = str(error)
+                self._record_unverified(self.storable_tokens(prompt_tokens))
         self.bypass(reason)
         return None
+
+    def verify(
+        self, watch: ModelWatch, before: KeyExtras, after: KeyExtras | None, tokens: int
+    ) -> bool:
+        """Return whether the model kept its identity while it computed `tokens` to be stored.
+
+        `before` and `after` are the request's `extras` at its start and now. A callback or another
+        thread may have changed the model in between.
+        """
+        if after == before and not watch.saw_change():
+            return True
+        if after is not None:  # otherwise `extras` has counted its own reason
+            self.bypass("the model changed during the request")
+        self._record_unverified(tokens)
+        return False
+
+    def _record_unverified(self, tokens: int) -> None:
+        (self.metrics or process_metrics()).record_unverified(tokens)
 
     def read(self, tokens: npt.NDArray[np.uint32], extras: KeyExtras) -> Prefix:
         """Fetch the longest stored prefix of `tokens`, unless recomputing it is faster."""

@@ -18,14 +18,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import torch
-from transformers.cache_utils import DynamicCache
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.huggingface import rope
 from kvorum.client.engines.huggingface.identity import fingerprint_of
-from kvorum.client.engines.huggingface.kv_cache import Model, base_model, new_cache
+from kvorum.client.engines.huggingface.kv_cache import Model, ObservedCache, base_model, new_cache
 from kvorum.client.engines.huggingface.model_connector import ModelConnector
+from kvorum.client.engines.huggingface.watch import ModelWatch
 from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.tokens import token_array
@@ -75,9 +75,10 @@ class _Prefill(NamedTuple):
     stored_tokens: int
     extras: KeyExtras
     started_s: float
+    watch: ModelWatch | None  # None if there is nothing to store
 
 
-class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
+class KvorumCache(ObservedCache):
     """The cache of one request. It restores the longest stored prefix and stores the prompt's rest.
 
     The first cache of a model fingerprints it and connects. Later ones with equal arguments, apart
@@ -208,6 +209,10 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         if (extras := connector.extras(ids.shape[1], self._salt)) is None:
             return
         prefix = connector.read(token_array(prompt), extras)
+        stored, watch = prefix.tokens + prefix.skipped_tokens, None
+        if connector.storable_tokens(len(prompt)) > stored:
+            watch = ModelWatch(self._model)
+            self.on_update = watch.observe
         read_at = time.perf_counter()
         known = connector.restore(self, prefix, len(prompt))
         self._usage.cached_tokens += known
@@ -216,11 +221,11 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
         for name in _PER_TOKEN:
             if inputs.get(name) is not None:
                 inputs[name] = inputs[name][..., known:]
-        stored = prefix.tokens + prefix.skipped_tokens
-        self._prefill = _Prefill(prompt, ids.shape[1] - known, stored, extras, read_at)
+        self._prefill = _Prefill(prompt, ids.shape[1] - known, stored, extras, read_at, watch)
 
     def _after_forward(self, *, ok: bool) -> None:
         """Time a step of `generate`. After the first, queue the prompt's new blocks."""
+        self.on_update = None
         prefill, self._prefill = self._prefill, None
         started_s, self._step_started_s = self._step_started_s, None
         if started_s is None:
@@ -238,9 +243,11 @@ class KvorumCache(DynamicCache):  # type: ignore[misc]  # untyped base
     def _finish_prefill(self, prefill: _Prefill, now: float) -> None:
         connector, computed = self._connector, prefill.computed_tokens
         connector.reader.break_even.observe_prefill(computed, now - prefill.started_s)
+        if prefill.watch is None:
+            return
         start, end = prefill.stored_tokens, connector.storable_tokens(len(prefill.prompt))
-        # Another thread may have changed the model during the pass.
-        if end > start and connector.extras(0, self._salt, quick=True) == prefill.extras:
+        after = connector.extras(0, self._salt, quick=True)
+        if connector.verify(prefill.watch, prefill.extras, after, end - start):
             connector.store(token_array(prefill.prompt[:end]), start, self, prefill.extras)
 
 
