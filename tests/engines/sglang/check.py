@@ -22,6 +22,7 @@ def run():
     tests_pass = run_pytest("sglang", Path(__file__).parent)
     with LocalCluster(LocalSettings(memory_bytes=256 << 20)) as cluster:
         checks, outcome = run_on(cluster, "engines"), run_on(cluster, "restore")
+        checks |= run_on(cluster, "provenance")
     identical, all_restored = outcome.pop("identical"), outcome.pop("all_restored")
     return Report(
         engine="sglang",

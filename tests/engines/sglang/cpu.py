@@ -6,6 +6,7 @@ import os
 import sys
 from unittest import mock
 
+import torch
 from transformers.utils import import_utils
 
 ABSENT = (
@@ -47,6 +48,10 @@ def transfer_kv_direct(src_layers, dst_layers, src_indices, dst_indices, **_):
         target[dst_indices] = source[src_indices]
 
 
+def without_pinning(create):
+    return lambda *arguments, **options: create(*arguments, **options | {"pin_memory": False})
+
+
 def engine_class():
     """Return SGLang's `Engine`; call it before anything imports SGLang."""
     assert "sglang" not in sys.modules
@@ -59,6 +64,9 @@ def engine_class():
 
     common._cuda_host_register = mock.Mock()
     mha.transfer_kv_direct = transfer_kv_direct
+    # The LoRA layers pin memory, which needs a GPU.
+    torch.Tensor.pin_memory = lambda tensor: tensor
+    torch.tensor, torch.zeros = without_pinning(torch.tensor), without_pinning(torch.zeros)
     # SGLang spawns its processes, which would lose these changes.
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = mock.Mock()

@@ -33,9 +33,17 @@ class Output(NamedTuple):
         return self.token_ids == other.token_ids and math.dist(self.logprobs, other.logprobs) < 1e-3
 
 
-def start(engine_class, model, endpoints):
+def backend(endpoints, **options):
     from tests.engines.sglang.hicache import EXTRA_CONFIG  # noqa: PLC0415  # it imports SGLang
 
+    return json.dumps(EXTRA_CONFIG | {"endpoints": endpoints, **options})
+
+
+def start(engine_class, model, endpoints, **arguments):
+    """Start an engine; without endpoints, it has no storage backend."""
+    if endpoints:
+        arguments["hicache_storage_backend"] = "dynamic"
+        arguments["hicache_storage_backend_extra_config"] = backend(endpoints)
     (port,) = free_ports(1)
     # A file, because torch's TCP store listens on every interface.
     os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = (
@@ -49,17 +57,18 @@ def start(engine_class, model, endpoints):
         nccl_port=port,
         page_size=64,
         enable_hierarchical_cache=True,
-        hicache_storage_backend="dynamic",
-        hicache_storage_backend_extra_config=json.dumps(EXTRA_CONFIG | {"endpoints": endpoints}),
         hicache_storage_prefetch_policy="wait_complete",
         **cpu.ARGUMENTS,
+        **arguments,
     )
 
 
-def generate(engine, prompt):
+def generate(engine, prompt, **options):
     """Generate, and then empty SGLang's own caches, which succeeds once their writes have ended."""
     sampling = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
-    result = engine.generate(input_ids=prompt, sampling_params=sampling, return_logprob=True)
+    result = engine.generate(
+        input_ids=prompt, sampling_params=sampling, return_logprob=True, **options
+    )
     eventually(lambda: engine.flush_cache().success, "SGLang is idle", deadline_s=120)
     details = result["meta_info"]
     logprobs = [logprob for logprob, *_ in details["output_token_logprobs"]]

@@ -14,6 +14,7 @@ import pytest
 pytest.importorskip("sglang.srt")
 
 import torch
+from prometheus_client import CollectorRegistry
 from transformers.utils import is_torchvision_available
 
 # The controller imports SGLang's image processors. transformers caches that torchvision is absent.
@@ -34,6 +35,8 @@ from sglang.srt.model_executor.model_runner_components.weight_updater import Wei
 from sglang.srt.runtime_context import get_context, get_parallel
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.client.engines import sglang_updates
+from kvorum.client.engines.connector.settings import process_metrics
 from tests.engines.sglang import hicache
 from tests.engines.sglang.hicache import indices, page_bytes, randomized
 from tests.integration.support.settling import eventually
@@ -214,7 +217,8 @@ def test_shared_kv_without_a_ranks_own_state_is_a_miss(open_rank):
         "update_weights_from_tensor",
     ],
 )
-def test_a_server_neither_loads_nor_stores_after_an_update(open_rank, caplog, update):
+def test_a_server_neither_loads_nor_stores_after_an_update(open_rank, caplog, monkeypatch, update):
+    monkeypatch.setattr(sglang_updates, "_history", sglang_updates._History())
     controller = open_rank(0, {"kv": hicache.mha_pool})
     back_up(controller)
     restore(controller)
@@ -222,9 +226,13 @@ def test_a_server_neither_loads_nor_stores_after_an_update(open_rank, caplog, up
         getattr(WeightUpdater, update)(None)
 
     assert "bypasses Kvorum" in caplog.text
+    registry, metric = CollectorRegistry(), "kvorum_client_unverified_tokens_total"
+    registry.register(process_metrics())
+    before = registry.get_sample_value(metric)
     for outdated in (controller, open_rank(0, {"kv": hicache.mha_pool})):
         backend = outdated.storage_backend
         assert look_up(outdated).storage_hit_count == 0
         assert backend.get(get_storage_hash_str(TOKENS, page_size=PAGE_TOKENS)[0]) is None
         backend.batch_set_v1(["new"], torch.arange(PAGE_TOKENS))
         assert backend._store.sizes(backend._pools["kv"].keys(["new"])) == [0]
+    assert registry.get_sample_value(metric) - before == 2 * PAGE_TOKENS

@@ -27,9 +27,9 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
 from kvorum.client.buffers.tensors import byte_view
-from kvorum.client.engines import sglang_updates
+from kvorum.client.engines import sglang_identity, sglang_updates
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.core.errors import InvalidArgumentError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -63,6 +63,8 @@ _POOLS: Final = (
 )
 """Exact classes: a subclass may keep a part of each page elsewhere, as those with scales do."""
 _LAYOUTS: Final = ("layer_first", "page_first", "page_first_direct", "page_head")
+_SIDE_POOL: Final = "pool="
+"""Precedes the name of a side pool in its keys. The keys of the KV pool lack it."""
 
 
 class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped here
@@ -89,6 +91,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         )
         self._config = config
         self._pools: dict[str, _Pool] = {}
+        self._weights_prefix: str | None = ""  # None if the weights are unknown
         self._store: KeyedStore
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
@@ -96,7 +99,6 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         pool, config = mem_pool_host, self._config
         _check_pool(pool)
         super().register_mem_pool_host(pool)
-        self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
         page_tokens = l3_page_span(pool)
         page_format = (
             f"sglang {'mla' if config.is_mla_model else 'mha'} {pool.dtype} {pool.layout} "
@@ -104,7 +106,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         )
         fingerprint = keyed_fingerprint(config.model_name, page_format)
         self._store = KeyedStore(self._settings, fingerprint, page_tokens)
-        sglang_updates.watch(self._store.client.namespace)
+        self._identify_model()
+        self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)
 
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
@@ -113,7 +116,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         if host_pool_name != PoolName.KV:
             _check_pool(host_pool)
             prefix = self._prefix(is_sharded=type(host_pool).__name__ in _SHARDED_POOLS)
-            prefix += f"pool={host_pool_name!s} {_describe(host_pool)} "
+            prefix += f"{_SIDE_POOL}{host_pool_name!s} {_describe(host_pool)} "
             self._pools[host_pool_name] = _Pool(host_pool, prefix)
 
     def exists(self, key: str) -> bool:
@@ -122,7 +125,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
 
     def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:  # noqa: ARG002
         """Return how many leading pages are present, and lease them."""
-        if self._is_outdated():
+        if self._must_bypass():
             return 0
         return [*self._store.exists(self._pools[PoolName.KV].keys(keys)), False].index(False)
 
@@ -226,6 +229,21 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         if hasattr(self, "_store"):
             self._store.close()
 
+    def _identify_model(self) -> None:
+        scheduler = sglang_identity.calling_scheduler()
+        is_derived = self._settings.namespace is None
+        sglang_updates.watch(scheduler, self._store.client.namespace, is_derived=is_derived)
+        if scheduler is None:
+            return
+        sglang_identity.key_adapters_by_content(scheduler)
+        if not sglang_updates.is_updated():  # otherwise the namespace names the weights
+            self._weights_prefix = sglang_identity.weights_prefix(scheduler)
+        if self._weights_prefix is None:
+            _LOG.warning(
+                "the weights are not from the model's files and have no checksum, "
+                "so this server bypasses Kvorum"
+            )
+
     def _prefix(self, *, is_sharded: bool) -> str:
         """Return the start of a key. The ranks of a server share a namespace, but not layers."""
         pool, config = self.mem_pool_host, self._config
@@ -234,21 +252,25 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         tp = "all" if is_shared else f"{config.tp_rank}/{config.tp_size}"
         page_shape = list(pool.get_data_page(0, flat=False).shape)
         return (
-            f"tp={tp} pp={config.pp_rank}/{config.pp_size} "
+            f"{self._weights_prefix or ''}tp={tp} pp={config.pp_rank}/{config.pp_size} "
             f"cp={config.attn_cp_rank}/{config.attn_cp_size} "
             f"dcp={config.dcp_rank}/{config.dcp_size} "
             f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
         )
 
-    def _is_outdated(self) -> bool:
+    def _must_bypass(self) -> bool:
+        if self._weights_prefix is None:
+            return True
         return sglang_updates.is_outdated(self._store.client.namespace)
 
     def _get(self, pages: Sequence[Value]) -> list[bool]:
-        return [False] * len(pages) if self._is_outdated() else self._store.get(pages)
+        return [False] * len(pages) if self._must_bypass() else self._store.get(pages)
 
     def _put(self, pages: Sequence[Value]) -> list[bool]:
         """Store the missing pages: SGLang also backs up those that another server has stored."""
-        if self._is_outdated():
+        if self._must_bypass():
+            kv_pages = sum(_SIDE_POOL.encode() not in page.key for page in pages)
+            process_metrics().record_unverified(kv_pages * self._store.tokens_per_key)
             return [True] * len(pages)  # as if evicted at once; SGLang logs every failed write
         sizes = self._store.sizes([page.key for page in pages])
         missing = [page for page, size in zip(pages, sizes, strict=True) if not size]
