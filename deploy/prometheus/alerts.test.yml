@@ -359,6 +359,21 @@ tests:
         eval_time: 60m
         exp_samples: [{labels: '{reason="host_cache"}', value: 1}]
 
+  - name: KvorumAuditFailed
+    interval: 1m
+    input_series:
+      - series: kvorum_client_audit_failed{job="w",instance="a"}
+        values: 0x10 1x10
+      - series: kvorum_client_audit_failed{job="w",instance="b"}
+        values: 0x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumAuditFailed", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="KvorumAuditFailed", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
+
   - name: KvorumLatencyHigh
     interval: 1m
     input_series:

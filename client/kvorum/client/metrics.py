@@ -56,11 +56,23 @@ class _Counts:
     ttfts: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     failures: Counter[str] = field(default_factory=Counter)
     tokens: Counter[str] = field(default_factory=Counter)
+    audits: Counter[str] = field(default_factory=Counter)
+    audit_distances: tuple[float, ...] = (0.0, 0.0)
+    has_audit_failed: bool = False
+
+
+class AuditResult(StrEnum):
+    """Internal: how a hit compared with the KV that its engine computed."""
+
+    MATCH = "match"
+    DIFFERENCE = "difference"
+    INCOMPLETE = "incomplete"
 
 
 class Unloaded(StrEnum):
     """Internal: why an engine computed tokens that the cluster had; see docs/guides/vllm.md."""
 
+    AUDIT = "audit"
     BREAK_EVEN = "break_even"
     HOST_CACHE = "host_cache"
     LOAD_FAILED = "load_failed"
@@ -166,6 +178,20 @@ class ClientMetrics:
         with self._lock:
             self._counts.tokens["unsaved"] += tokens
 
+    def record_unverified(self, tokens: int) -> None:
+        """Internal: count computed tokens that were not stored, because their origin is unknown."""
+        with self._lock:
+            self._counts.tokens["unverified"] += tokens
+
+    def record_audit(
+        self, result: AuditResult, distances: tuple[float, float] = (0.0, 0.0), *, has_failed: bool
+    ) -> None:
+        """Internal: count an audit, with the distances of its closest and its farthest layer."""
+        with self._lock:
+            self._counts.audits[result] += 1
+            self._counts.audit_distances = tuple(map(max, self._counts.audit_distances, distances))
+            self._counts.has_audit_failed = has_failed
+
     def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
         """Internal: count a call that started at `time.perf_counter()` value `started_s`."""
         duration_s = time.perf_counter() - started_s
@@ -191,6 +217,9 @@ class ClientMetrics:
             for result, histogram in self._counts.ttfts.items():
                 now.ttfts[result] = Histogram.merged([histogram])
             now.failures, now.tokens = self._counts.failures.copy(), self._counts.tokens.copy()
+            now.audits = self._counts.audits.copy()
+            now.audit_distances = self._counts.audit_distances
+            now.has_audit_failed = self._counts.has_audit_failed
         return families(METRICS, now, {})
 
     def _retire(self) -> None:
@@ -290,6 +319,36 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
         "Tokens that vLLM computed but did not store, because stores failed or were too slow.",
         (),
         lambda now: {(): now.tokens["unsaved"]},
+    ),
+    Metric(
+        "kvorum_client_unverified_tokens_total",
+        "counter",
+        "Tokens that an engine computed but did not store, because the weights, adapter or inputs "
+        "behind them or their prefix are not known.",
+        (),
+        lambda now: {(): now.tokens["unverified"]},
+    ),
+    Metric(
+        "kvorum_client_audits_total",
+        "counter",
+        "Hits whose last block vLLM computed again, to compare it with the stored one. "
+        f"result is one of {', '.join(AuditResult)}.",
+        ("result",),
+        lambda now: {(result.value,): now.audits[result] for result in AuditResult},
+    ),
+    Metric(
+        "kvorum_client_audit_distance_max",
+        "gauge",
+        "The largest distance of any audit so far, from 0 to 1. layer is closest or farthest.",
+        ("layer",),
+        lambda now: {("closest",): now.audit_distances[0], ("farthest",): now.audit_distances[1]},
+    ),
+    Metric(
+        "kvorum_client_audit_failed",
+        "gauge",
+        "1 after repeated differences, which stop loads and saves unless the audit only reports.",
+        (),
+        lambda now: {(): int(now.has_audit_failed)},
     ),
     Metric(
         "kvorum_client_time_to_first_token_seconds",

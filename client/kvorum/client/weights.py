@@ -15,6 +15,7 @@ from kvorum.core.checksum import crc32c
 from kvorum.core.errors import FingerprintError
 
 _PARALLEL_BYTES_MIN: Final = 1 << 20
+_COPY_BYTES_MAX: Final = 16 << 20
 _ROW_WORDS: Final = 4093  # prime, so that rows do not line up with those of a weight matrix
 _digests = weakref.WeakKeyDictionary[torch.nn.Module, tuple[dict[str, Hashable], str]]()
 
@@ -99,6 +100,9 @@ def _checksum(tensor: torch.Tensor) -> Hashable:
         return None
     if hasattr(tensor, "__tensor_flatten__"):  # quantized or sharded: a wrapper of plain tensors
         return tuple(_checksum(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
+    needs_copy = not tensor.is_contiguous() or (not tensor.is_cpu and tensor.data_ptr() % 8)
+    if needs_copy and tensor.nbytes > _COPY_BYTES_MAX:  # a GPU may have no room for all of it
+        return tuple(map(_checksum, tensor.detach().squeeze().chunk(2)))
     data = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     return crc32c((data if data.is_cpu else fold(data).cpu()).numpy().data)
 

@@ -48,6 +48,13 @@ class Case(NamedTuple):
     def cacheable(self):
         return min(len(self.prompt) - 1, len(self.prompt) // BLOCK_TOKENS * BLOCK_TOKENS)
 
+    def is_restored(self, completion):
+        """Return whether all of the prompt hit, or all but the block of an audit."""
+        return completion.cached_tokens in (
+            self.cacheable,
+            (self.cacheable - 1) // BLOCK_TOKENS * BLOCK_TOKENS,
+        )
+
 
 def progress(text):
     sys.stderr.write(f"{text}\n")
@@ -92,7 +99,7 @@ def compare_with_lmcache(cases, reader):
                 reset(reader)
                 lmcache.clear_l1()
                 hit = server.complete(case.prompt, 1)
-                assert hit.cached_tokens == case.cacheable, (server is peer, hit)
+                assert case.is_restored(hit), (server is peer, hit)
                 times[server].append(hit.ttft_s)
             ratios[length] = round(median(times[reader]) / median(times[peer]), 2)
     return ratios
@@ -135,7 +142,7 @@ def compare_with_fs_tier(cases):
             hit = server.complete(case.prompt, 1)
             reset(server)
             if turn >= 2:  # the first turn stores, and the second opens connections
-                assert hit.cached_tokens == case.cacheable, (server is peer, hit)
+                assert case.is_restored(hit), (server is peer, hit)
                 times[server, len(case.prompt)].append(hit.ttft_s)
     progress(f"TTFT of Kvorum's and vLLM's tier, short and long: {[*map(median, times.values())]}")
     return {
@@ -167,8 +174,7 @@ def run_faults(cluster, reader, cases):
     dead_ok, dead = run_under_fault(reader, cases, lambda: [one.kill() for one in zones.values()])
     return {
         "correct_without_a_zone": zone_ok,
-        "hits_without_a_zone": [one.cached_tokens for one in after]
-        == [case.cacheable for case in cases],
+        "hits_without_a_zone": all(map(Case.is_restored, cases, after)),
         "correct_with_a_hung_cluster": hung_ok,
         "correct_without_the_cluster": dead_ok and not any(one.cached_tokens for one in dead),
     }
@@ -216,7 +222,7 @@ def run():
         case.plain.token_ids == case.miss.token_ids == case.hit.token_ids for case in cases
     )
     checks["cached_tokens_reported"] = all(
-        (case.miss.cached_tokens, case.hit.cached_tokens) == (0, case.cacheable) for case in cases
+        not case.miss.cached_tokens and case.is_restored(case.hit) for case in cases
     )
     checks["metrics_exported"] = cached == sum(case.hit.cached_tokens for case in cases)
     details |= compare_with_fs_tier(cases)

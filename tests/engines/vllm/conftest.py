@@ -2,6 +2,7 @@
 
 import importlib.util
 import os
+from unittest import mock
 
 import pytest
 
@@ -23,6 +24,13 @@ def cluster():
         yield running
 
 
+@pytest.fixture(scope="package", autouse=True)
+def long_load_limit():
+    """Like `long_time_limits`, for the limit that an engine reads at its start."""
+    with mock.patch("kvorum.client.engines.vllm.planner._LOAD_BASE_S", 60.0):
+        yield
+
+
 @pytest.fixture(autouse=True)
 def long_time_limits(monkeypatch):
     """A shared machine may stall any process, which must not cost a hit or a save."""
@@ -31,7 +39,6 @@ def long_time_limits(monkeypatch):
     for limit in (
         "connector.admission.BACKLOG_S_MAX",
         "vllm.planner._LOOKUP_WAIT_S_MAX",
-        "vllm.planner._LOAD_BASE_S",
         "vllm.scheduler._SAVE_BASE_S",
         "vllm.scheduler._HELD_SHARE_MAX",
         "vllm.tier.scheduler._HELD_SHARE_MAX",

@@ -95,6 +95,7 @@ class Engine:
 
     def __init__(self, model, endpoint, kinds, **options):
         self.kinds, self.model = kinds, torch.nn.LayerNorm(1)
+        self.sign = 1
         self.model_executor = types.SimpleNamespace(collective_rpc=self.collective_rpc)
         transfer = kvorum_config(endpoints=endpoint, request_params=True, **options)
         config = configs.VllmConfig(
@@ -110,7 +111,7 @@ class Engine:
             config.cache_config.mamba_cache_mode = "align"
         layers = {f"layers.{at}": layer(kind) for at, kind in enumerate(kinds)}
         backend = types.SimpleNamespace(get_name=lambda: "STAMPS")
-        module = types.SimpleNamespace(get_attn_backend=lambda: backend)
+        module = types.SimpleNamespace(get_attn_backend=lambda: backend, kv_cache_dtype="auto")
         config.compilation_config.static_forward_context.update(dict.fromkeys(layers, module))
         if not HAS_MANAGER_CONFIGS:
             managers.register_all_kvcache_specs(config)
@@ -202,7 +203,7 @@ class Engine:
             for name in {group.layer_names[0], group.layer_names[-1]}:
                 for at, page_id in enumerate(table[: -(-end // BLOCK)]):
                     inputs = name, prompt[: (at + 1) * BLOCK], self.model.weight.item()
-                    stamp = zlib.crc32(repr(inputs).encode()) % 127 + 1
+                    stamp = self.sign * (zlib.crc32(repr(inputs).encode()) % 127 + 1)
                     page = self.pages[name][page_id]
                     if page_id and at >= begin // BLOCK:  # page 0 is vLLM's null block
                         page.fill_(stamp)
@@ -251,11 +252,49 @@ def check_small_host_cache(model, endpoint, kinds):
         engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=cache_bytes)
         side = engine.scheduler.connector._scheduler
         side.break_even.observe_prefill(640, 60.0)  # stamps take no time
+        side.auditor.is_enabled = False  # it could shorten the last hit
         capacity = side.capacity_tokens
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
         engine.close()
     sys.stderr.write(f"cached tokens with groups={groups} longest_hit={capacity}: {cached}\n")
     return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
+
+
+def check_audit(model, endpoint, kinds):
+    """An audit accepts right stamps, and rejects those of other weights."""
+    prompts, results = [tokens(BLOCK + 9, secrets.token_hex()) for _ in range(2)], []
+    writer = Engine(model, endpoint, kinds)
+    writer.collect(prompts)
+    writer.close()
+    reader = Engine(model, endpoint, kinds)
+    policy = reader.scheduler.connector._scheduler.auditor.policy
+    policy.admit = lambda *_, **__: True
+    policy.observe_result = lambda *, differs: results.append(differs)
+    cached = reader.collect(prompts[:1])
+    reader.sign = -1
+    cached += reader.collect(prompts[1:])
+    reader.close()
+    return cached == [0, 0] and results == [False, True]
+
+
+def check_new_origin(model, endpoint, kinds):
+    """A request whose hashes change during its load starts again, and gets its hit."""
+    prompt = tokens(700, secrets.token_hex())
+    Engine(model, endpoint, kinds).serve(prompt)
+    engine, loads = Engine(model, endpoint, kinds), []
+    side = engine.scheduler.connector._scheduler
+    side.provenance.adapters.is_enabled = True
+    side.provenance.adapters.refresh = lambda **_: None
+    start_load = side._start_load
+
+    def invalidate_once(*arguments):
+        if not loads:
+            side.provenance.origins.invalidate_all()
+        loads.append(arguments)
+        return start_load(*arguments)
+
+    side._start_load = invalidate_once
+    return engine.serve(prompt) == 640 and len(loads) == 2
 
 
 def main():
@@ -269,7 +308,7 @@ def main():
         releases.check()
     kv_cache_utils.init_none_hash(sha256)
     result = {
-        name: check(model, endpoint, kinds)
+        name: all(run(model, endpoint, kinds) for run in (check, check_audit, check_new_origin))
         for name, kinds in {
             "full_attention": ["full", "full"],
             "sliding_window": ["window", "full"],

@@ -130,9 +130,9 @@ class Engine:
         assert list(self.billed() - before)[:2] == [bool(cached_tokens), cached_tokens]
 
 
-def metric(name):
-    families = process_metrics().collect()
-    return sum(one.value for family in families for one in family.samples if one.name == name)
+def metric(name, **labels):
+    samples = (one for family in process_metrics().collect() for one in family.samples)
+    return sum(x.value for x in samples if x.name == name and labels.items() <= x.labels.items())
 
 
 @contextlib.contextmanager
@@ -171,15 +171,21 @@ def _scheduling(is_asynchronous):
 
 
 @contextlib.contextmanager
-def start(model, cluster, options=None, kv_role="kv_both", *, asynchronous=False, **arguments):
+def start(model, cluster, options=None, kv_role="kv_both", **arguments):
     options = {"endpoints": cluster.endpoints[0]} | (options or {})
+    transfer = KVTransferConfig(**kvorum_config(**options) | {"kv_role": kv_role})
+    with plain_llm(model, **{"kv_transfer_config": transfer} | arguments) as llm:
+        yield Engine(llm, cluster)
+
+
+@contextlib.contextmanager
+def plain_llm(model, *, asynchronous=False, **arguments):
     defaults = {
         "dtype": "float32",
         "enforce_eager": True,
         "skip_tokenizer_init": True,
         "max_model_len": 2048,
         "kv_cache_memory_bytes": 64 << 20,
-        "kv_transfer_config": KVTransferConfig(**kvorum_config(**options) | {"kv_role": kv_role}),
     }
     llm = None
     try:
@@ -188,7 +194,7 @@ def start(model, cluster, options=None, kv_role="kv_both", *, asynchronous=False
         assert (
             type(llm.llm_engine.engine_core.engine_core.scheduler).__name__ == "AsyncScheduler"
         ) == asynchronous
-        yield Engine(llm, cluster)
+        yield llm
     finally:
         if llm is not None:
             llm.llm_engine.engine_core.shutdown()

@@ -1,10 +1,12 @@
 """Small random models of each family, and prompts for them."""
 
+import json
 import random
 from typing import NamedTuple
 
 import torch
 import transformers
+from safetensors.torch import save_file
 
 VOCABULARY = 512
 SIZES = {
@@ -24,6 +26,17 @@ def save_model(directory, kind="llama", *, seed=0, **config):
     config = transformers.AutoConfig.for_model(kind, **(SIZES | config))
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(directory)
     return directory
+
+
+def save_adapter(directory, seed):
+    directory.mkdir(exist_ok=True)
+    torch.manual_seed(seed)
+    name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+    weights = {name.format("A"): torch.randn(8, 128), name.format("B"): torch.randn(64, 8) / 8}
+    save_file(weights, directory / "adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["v_proj"]}
+    (directory / "adapter_config.json").write_text(json.dumps(config))
+    return str(directory)
 
 
 def tokens(count, seed):

@@ -33,11 +33,11 @@ class VllmServer(Server):
         }
         super().__init__([python or python_of("vllm")], arguments, variables)
 
-    def post(self, path, body):
+    def post(self, path, body, parse=json.loads):
         request = urllib.request.Request(  # noqa: S310  # a loopback URL
             self.url + path, json.dumps(body).encode(), self.headers
         )
-        return json.loads(read_url(request))
+        return parse(read_url(request))
 
     def reset_prefix_cache(self):
         """Empty vLLM's own prefix cache. That succeeds only once pending saves have finished."""

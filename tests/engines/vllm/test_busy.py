@@ -5,10 +5,12 @@ import threading
 import pytest
 import vllm
 
+from kvorum.client import Client
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.request_state import Phase
 from kvorum.client.engines.vllm.tier import host_cache
-from tests.engines.vllm.engine import intercept, start, unloaded
+from tests.engines.vllm.engine import intercept, metric, start, unloaded
 from tests.engines.vllm.models import save_family, tokens
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -74,7 +76,7 @@ class TestQueue:
         for prompt in prompts:
             engine.submit(prompt)
         step_until(lambda: core.scheduler.running)
-        step_until(lambda: any(one.is_loaded and one.start_tokens is None for one in states))
+        step_until(lambda: any(one.phase is Phase.LOADING for one in states))
         core.pause_scheduler("keep", clear_cache=False)
         step_until(lambda: not (core.scheduler.has_requests() or core.batch_queue))
         core.pause_scheduler("keep")
@@ -122,7 +124,7 @@ class TestSmallHostCache:
         (first, second), _ = stored_prompts(engine, "stuck", 2)
         gate, steps = threading.Event(), engine.llm.llm_engine
         monkeypatch.setattr(host_cache, "_WAIT_S_MAX", 0.0)
-        intercept(monkeypatch, "get", lambda _: gate.wait(60), KeyedStore)
+        intercept(monkeypatch, "get", lambda *_: gate.wait(60), KeyedStore)
         with unloaded() as reasons:
             engine.submit(first)
             engine.step_until(lambda: engine.scheduler._host.loading_rows)
@@ -150,3 +152,32 @@ def test_a_later_release_keeps_the_cache_only_with_equal_weights(
     assert cached(model) == 0
     monkeypatch.setattr(vllm, "__version__", "0.35.9")
     assert [cached(model, earlier), cached(other, earlier), cached(model)] == [256, 0, 0]
+
+
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+def test_requests_do_not_wait_behind_stalled_loads(cluster, tmp_path, monkeypatch, kind):
+    gate, stalled, outputs = threading.Event(), [], {}
+
+    def stall(*_, **__):
+        stalled.append(None)
+        gate.wait(600)
+
+    with start(save_family(tmp_path, kind, seed=54), cluster) as engine:
+        prompts, cold = stored_prompts(engine, "stalled", 12)
+        engine.scheduler._load_queue._base_s = 1.0  # the default
+        intercept(monkeypatch, "fetch", stall, Client)
+        intercept(monkeypatch, "get", stall, KeyedStore)
+        stored_bytes = metric("kvorum_client_stored_bytes_total")
+        with unloaded() as reasons:
+            for prompt in prompts:
+                engine.submit(prompt)
+            while len(outputs) + len(stalled) < len(prompts):
+                finished = (one for one in engine.llm.llm_engine.step() if one.finished)
+                outputs |= {tuple(one.prompt_token_ids): one.outputs[0] for one in finished}
+            assert metric("kvorum_client_stored_bytes_total") == stored_bytes
+            gate.set()
+            engine.settle()
+    assert 0 < len(stalled) <= 4
+    assert sum(reasons.values()) >= 640 * len(outputs)
+    for prompt, output in outputs.items():
+        assert output.token_ids == cold[prompts.index(list(prompt))].token_ids

@@ -1,6 +1,5 @@
 """Models and engine configurations: each restores exactly, or is refused at startup."""
 
-import json
 import re
 import shutil
 import socket
@@ -28,7 +27,7 @@ from kvorum.core.errors import (
 )
 from tests.engines.environments import MODEL
 from tests.engines.vllm.engine import start
-from tests.engines.vllm.models import FAMILIES, SIZES, save_model, tokens
+from tests.engines.vllm.models import FAMILIES, SIZES, save_adapter, save_model, tokens
 from tests.engines.vllm.server import read_url
 from tests.integration.support.usage import billed
 
@@ -129,17 +128,6 @@ def test_latent_attention_is_stored_and_fetched_once_for_all_ranks(cluster, tmp_
         assert not list(Path(routes.SHARED_MEMORY).glob("kvorum-*/*"))
 
 
-def save_adapter(directory, seed):
-    directory.mkdir(exist_ok=True)
-    torch.manual_seed(seed)
-    name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
-    weights = {name.format("A"): torch.randn(8, 128), name.format("B"): torch.randn(64, 8) / 8}
-    save_file(weights, directory / "adapter_model.safetensors")
-    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["v_proj"]}
-    (directory / "adapter_config.json").write_text(json.dumps(config))
-    return str(directory)
-
-
 @pytest.mark.parametrize("route", ["direct", "tier"])
 def test_adapters_share_by_content(cluster, llama, tmp_path, route):
     prompt = tokens(300, "lora")
@@ -153,7 +141,7 @@ def test_adapters_share_by_content(cluster, llama, tmp_path, route):
 
         assert [cached(one) for one in (None, first, first, renamed, other)] == [0, 0, 256, 256, 0]
         save_adapter(tmp_path / "first", 2)  # vLLM still runs the earlier weights under id 1
-        assert [cached(first), cached(first)] == [0, 0]
+        assert cached(first) == 256
         assert cached(LoRARequest("new", 4, first.lora_path)) == 0
 
 

@@ -13,8 +13,8 @@ from vllm.lora.request import LoRARequest
 from kvorum.client import prompts
 from kvorum.client.engines.connector import request_pins
 from tests.engines.vllm.engine import metric, sampling, start
-from tests.engines.vllm.models import FAMILIES, save_family, tokens
-from tests.engines.vllm.test_models import audio, listener, save_adapter
+from tests.engines.vllm.models import FAMILIES, save_adapter, save_family, tokens
+from tests.engines.vllm.test_models import audio, listener
 from tests.integration.support.settling import eventually
 
 __all__ = ["listener"]

@@ -147,7 +147,7 @@ class TestRequests:
         prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
         stored, fetched = [], []
         intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
-        intercept(monkeypatch, "get", fetched.extend, KeyedStore)
+        intercept(monkeypatch, "get", lambda values, _: fetched.extend(values), KeyedStore)
         cold = engine.generate_all(prompts)
         engine.forget()
         for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):

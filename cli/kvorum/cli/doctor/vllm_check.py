@@ -3,6 +3,8 @@
 A hit is right if it gives the logprobs that the first engine had with its own prefix cache. All
 prompts end in the same few tokens, so only the KV before those makes their logprobs differ. That
 difference and the model's rounding set the tolerance, for any model and data type.
+
+One more prompt goes through the connector's audit, which compares the KV itself.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from kvorum.cli.engine.server import Completion
 from kvorum.cli.options import run_admin
 from kvorum.cli.output import format_size
 from kvorum.cli.plan.flags import flag_of, spelled
+from kvorum.client.engines.connector.audit import AuditMode
+from kvorum.client.engines.connector.kv_distance import TOLERANCES
 from kvorum.core.errors import KvorumError
 
 NAMESPACE_PREFIX: Final = "doctor-"
@@ -109,7 +113,8 @@ def run(setup: Setup, progress: Callable[[str], None]) -> Result:
         remedy = error.hint or "check that vLLM serves with these arguments; see the vLLM guide"
         result.findings.append(Finding("engine", "fail", error.message, remedy))
     finally:
-        for file in _SHARED_MEMORY.glob(f"vllm_offload_{namespace}*"):  # if it ended while starting
+        # An engine that was killed while it started leaves its host cache, and that one's lock.
+        for file in _SHARED_MEMORY.glob(f"*vllm_offload_{namespace}*"):
             file.unlink(missing_ok=True)
         result.findings.append(_delete(setup, namespace, progress))
     result.findings[:] = (one._replace(detail=setup.redact(one.detail)) for one in result.findings)
@@ -143,11 +148,13 @@ class _Check:
         self._progress = progress
         self._stored: list[_Stored] = []
         """The warm-up, the single prompts, the burst, and the longest prompt."""
+        self._audited: list[int] = []
 
     def run(self) -> None:
         current, options = self._setup.current, dict(self._options)
         writer = self._setup.earlier or current
-        writer_options = dict(options)
+        writer_options = {name: value for name, value in options.items() if name != "audit"}
+        options["audit"] = AuditMode.DOCTOR  # other audits would shorten the hits
         if self._setup.earlier:
             release = writer.description.release
             if options.setdefault("compatible_release", release) == release:
@@ -157,6 +164,7 @@ class _Check:
             has_exact_reference = engine.has_own_cache and writer is current
         with self._engine("restarting", current, options) as engine:
             hits = self._load(engine)
+            self._audit(engine)
         self._compare(hits, _SHARE_SAME_KERNELS if has_exact_reference else _SHARE_OTHER_KERNELS)
 
     @contextlib.contextmanager
@@ -196,6 +204,7 @@ class _Check:
         self._stored.append(store(0, min(2, blocks_max)))
         warm, sample_blocks = engine.saves(), min(4, blocks_max)
         sample = store(1 << 30, sample_blocks)
+        self._audited = sample.tokens
         block_bytes = max(engine.saves().size_bytes - warm.size_bytes, 1) / sample_blocks
         room_blocks = int(_ARENA_SHARE * self._zone_bytes() / block_bytes)
         count = _SINGLE_PROMPTS + _BURST_PROMPTS
@@ -270,6 +279,27 @@ class _Check:
             )
         )
         return [first, *hits, *last]
+
+    def _audit(self, engine: Engine) -> None:
+        if engine.fields.get("audit") != AuditMode.DOCTOR:
+            detail = "the connector cannot compare this kind of KV"
+            self._add(Finding("audit", "warn", detail, "see The audit in the vLLM guide"))
+            return
+        if (found := engine.audit(self._audited)) is None:
+            self._add(Finding("audit", "warn", "no block was compared", "see `kvorum status`"))
+            return
+        tolerance = TOLERANCES[int(engine.fields["audit_bits"])]
+        self._figures["audit_distances"] = {"closest": found.least, "farthest": found.greatest}
+        self._add(
+            finding(
+                "audit",
+                f"a recomputed block differs by {found}; the limits are "
+                f"{tolerance.least} and {tolerance.greatest}",
+                passes=not found.exceeds(tolerance),
+                remedy="the audit would stop this engine; if the logprobs match, set the option "
+                "audit to report, and report this output",
+            )
+        )
 
     def _send(
         self, engine: Engine, prompts: Sequence[_Stored], at_once: int

@@ -14,6 +14,8 @@ from kvorum.cli.doctor.vllm_setup import Installation, Setup
 from kvorum.cli.engine.process import EngineError, metric, read_url
 from kvorum.cli.engine.server import Completion, Server, kvorum_config
 from kvorum.cli.local.ports import LOOPBACK, free_ports
+from kvorum.client.engines.connector import audit
+from kvorum.client.engines.connector.kv_distance import Distance
 
 _LOGPROBS: Final = 20
 _SHUTDOWN_S: Final = 60
@@ -102,6 +104,18 @@ class Engine(Server):
         if last == before:
             raise EngineError(f"nothing of a prompt was stored in {_SAVE_S_MAX:.0f} s")
         return completion
+
+    def audit(self, prompt: Sequence[int]) -> Distance | None:
+        """Have the connector audit a stored prompt; None if it has compared nothing."""
+        self.complete(prompt, 1, kv_transfer_params={audit.REQUEST_KEY: True})
+        deadline = time.monotonic() + _SAVE_S_MAX
+        while not self.total("audits") and time.monotonic() < deadline:
+            time.sleep(_QUIET_S)
+        text = "".join(self._metrics())
+        audits, distances = "kvorum_client_audits_total", "kvorum_client_audit_distance_max"
+        if metric(text, audits) == metric(text, audits, '"incomplete"'):
+            return None
+        return Distance(metric(text, distances, '"closest"'), metric(text, distances, '"farthest"'))
 
     def saves(self) -> Saves:
         """Return the totals since the start."""

@@ -197,6 +197,13 @@ groups:
           summary: "Engines recompute {{ $value | humanizePercentage }} of the tokens that they find: {{ $labels.reason }}."
           runbook_url: docs/guides/runbooks.md#kvorumhitsnotloaded
 
+      - alert: KvorumAuditFailed
+        expr: max_over_time(kvorum_client_audit_failed[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The engine {{ $labels.instance }} loaded KV that differs from what it computes."
+          runbook_url: docs/guides/runbooks.md#kvorumauditfailed
+
       - alert: KvorumLatencyHigh
         expr: histogram_quantile(0.99, sum by (job, operation, le) (rate(kvorum_client_call_duration_seconds_bucket[5m]))) > 2
         for: 10m

@@ -7,7 +7,7 @@ import threading
 from collections import Counter, defaultdict, deque
 from typing import Final
 
-_TOKENS_MIN: Final = 32
+PREFILL_TOKENS_MIN: Final = 32
 """Shorter prefills are dominated by fixed costs and are ignored."""
 _SAMPLES: Final = 5
 _FETCHES_MIN: Final = 3
@@ -32,7 +32,7 @@ class BreakEven:
 
     def observe_prefill(self, tokens: int, seconds: float) -> None:
         """Record the time that the engine took to compute `tokens` tokens."""
-        if tokens >= _TOKENS_MIN:
+        if tokens >= PREFILL_TOKENS_MIN:
             with self._lock:
                 self._prefills[_size_class(tokens)].append(seconds / tokens)
 

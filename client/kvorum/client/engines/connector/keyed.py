@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
@@ -117,8 +118,10 @@ class KeyedStore:
             sizes.append(sum(pieces) - overhead if all(pieces) else 0)
         return sizes
 
-    def get(self, values: Sequence[Value]) -> list[bool]:
+    def get(self, values: Sequence[Value], until_s: float = math.inf) -> list[bool]:
         """Fill each value's runs and return whether they are valid; a miss may leave any bytes.
+
+        What has not arrived at the monotonic time `until_s` is a miss.
 
         Raises:
             InvalidArgumentError: a value is empty or read-only.
@@ -126,7 +129,7 @@ class KeyedStore:
         if any(run.readonly for value in values for run in value.runs):
             raise InvalidArgumentError("a buffer is read-only", field="values", limit="writable")
         split = [_split(value) for value in values]
-        found = self._transfer(self._ops.fetch, self._reads, split)
+        found = self._transfer(partial(self._ops.fetch, until_s=until_s), self._reads, split)
         mixed = []
         for at, (tag, pieces) in enumerate(split):
             expected = tag + pieces[0].runs[-1][_TAG_BYTES:_TRAILER_BYTES]

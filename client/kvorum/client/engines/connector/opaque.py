@@ -6,6 +6,7 @@ and a fetch needs no lookup: it reads whichever group each block's nearest repli
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -107,8 +108,12 @@ class OpaqueOps:
         """Delete blocks and return their number; raises `KvorumError` if some may remain."""
         return self._client.run(self._driver.delete(OpaqueKeys(names, 0), None))
 
-    def fetch(self, blocks: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
+    def fetch(
+        self, blocks: Sequence[OpaqueBlock], tokens: int, until_s: float = math.inf
+    ) -> Collection[int]:
         """Read blocks into their runs; return the positions of those that arrived intact.
+
+        It ends at the client's deadline, or at the monotonic time `until_s` if that is earlier.
 
         Raises:
             KvorumError: the client has no connection to the cluster.
@@ -123,6 +128,7 @@ class OpaqueOps:
         # These blocks have no request or token position to bill.
         hit = Hit(tokens, located, None, None, meta.namespace, meta.fingerprint_digest, billed=None)
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
+        deadline = min(deadline, until_s)
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
         if is_small and len(by_node) <= _PIPELINED_NODES_MAX:
             call.partial = _PipelinedFetch(self._fetches, call, blocks, by_node.values()).run()

@@ -1,4 +1,12 @@
-"""What the connectors of both routes share: the handshake, the start and changes of weights."""
+"""What the connectors of both routes share: the handshake, the start and changes of weights.
+
+At the start, vLLM calls in this order:
+
+1. in each worker, `register_kv_caches`, and then it warms the model up;
+2. in the scheduler, `bind_kv_cache_manager`;
+3. in each worker, `get_handshake_metadata`;
+4. in the scheduler, `set_xfer_handshake_metadata_pp_aware`, with all of those results.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +24,9 @@ from vllm.logger import init_logger
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, routes
+from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
-from kvorum.client.engines.vllm.planner import Planner
+from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.requests import RequestActions
 from kvorum.client.engines.vllm.weight_updates import WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest
@@ -42,7 +51,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     """A worker's format, until it has been sent."""
 
     @abstractmethod
-    def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[SchedulerSide, str]:
+    def _open(self, formats: Formats, checks: Checks) -> tuple[SchedulerSide, str]:
         """Connect, and return the scheduler side and its description for the log."""
 
     @property
@@ -68,7 +77,9 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Formats) -> None:
         """Derive the fingerprint from the workers' page formats, and connect."""
-        if self._scheduler or not all(isinstance(page, PageFormat) for page in metadata.values()):
+        # A `MultiConnector` passes on the handshake of another connector, or an empty one.
+        is_ours = metadata and all(isinstance(page, PageFormat) for page in metadata.values())
+        if self._scheduler or not is_ours:
             return
         reason = routes.reuse_obstacle(self._vllm_config)
         is_off = not all(page.prefix_caching for page in metadata.values())
@@ -79,17 +90,24 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         earlier = release and identity.stored_fingerprints(
             self._vllm_config, settings, self._monitor.revision, release
         )
-        self._scheduler, details = self._open(metadata, keys)
+        is_auditable = any(page.is_auditable for page in metadata.values())
+        bits = arithmetic_bits(self._vllm_config)
+        auditor = Auditor(self._options.audit, bits, is_enabled=is_auditable)
+        checks = Checks(keys, self._monitor.provenance, auditor)
+        self._scheduler, details = self._open(metadata, checks)
+        audit = f"{self._options.audit} audit_bits={bits}" if is_auditable else "unavailable"
+        details += f" audit={audit}"
         side = self._scheduler
         if earlier and side.client.fingerprint not in earlier:
             message = "Kvorum cannot use the KV of vLLM %s: its pages or settings differ"
             _LOG.warning(message, release)
         elif release and not earlier:
             _LOG.warning("Kvorum found no KV of vLLM %s for these weights", release)
+        side.may_save = self._kv_transfer_config.is_kv_producer
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
         side.is_paused = self._monitor.is_paused
         self._start_actions(side)
-        self._monitor.listener = self
+        self._monitor.start(self)
         namespace = side.client.namespace
         _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
         if reason:
@@ -99,7 +117,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """Start the request's lookup."""
         super().on_new_request(request)
         if self._scheduler:
-            self._scheduler.state(request)
+            self._scheduler.arrived(request)
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Pass on what the workers have reported."""
@@ -125,6 +143,11 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if self._scheduler:
             self._scheduler.undo_loads(free_pages)
 
+    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+        """Internal: see `WeightsListener`."""
+        if self._scheduler:
+            self._scheduler.before_step(free_pages)
+
     def bypass(self, reason: str) -> None:
         """Internal: see `WeightsListener`."""
         if self._scheduler:
@@ -133,7 +156,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def use_weights(self, weights: WeightsId) -> None:
         """Internal: see `WeightsListener`."""
-        if (side := self._scheduler) is None:
+        if (side := self._scheduler) is None or side.auditor.must_stop:
             return
         side.suspend("the weights have changed")
         variant = weights.variant
@@ -171,9 +194,10 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     # The workers' methods.
 
-    def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0) -> None:
-        config = self._vllm_config
-        self._format = identity.page_format(config, self._kv_cache_config, kv_caches, page_bytes)
+    def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0, **audit: Any) -> None:
+        """Set this worker's format. `audit` has its fields about the audit."""
+        page = identity.page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
+        self._format = replace(page, **audit)
 
     def get_handshake_metadata(self) -> Any:
         """Describe this worker's pages to the scheduler, unless this is in a `MultiConnector`."""

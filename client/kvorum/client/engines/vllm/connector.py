@@ -1,4 +1,15 @@
-"""`KvorumConnector`: selects the route, and adapts vLLM's interface to the direct one."""
+"""`KvorumConnector`: selects the route, and adapts vLLM's interface to the direct one.
+
+`base` has the calls at the start. After `on_new_request`, each step has these, in order:
+
+1. In the scheduler: `get_num_new_matched_tokens` and `update_state_after_alloc` for each request
+   that it admits, and then `build_connector_meta`.
+2. In each worker, after the forward pass: `start_load_kv`, `wait_for_save`, `get_finished`,
+   `get_block_ids_with_load_errors` and `build_connector_worker_meta`.
+3. In the scheduler: `request_finished` and `update_connector_output`.
+
+With asynchronous scheduling or pipeline stages, later steps reach 1 before this one reaches 3.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +21,12 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.parallel_state import get_pp_group
 
 from kvorum.client.engines.vllm import identity, releases, routes
+from kvorum.client.engines.vllm.auditor import audited_layers
 from kvorum.client.engines.vllm.base import RouteConnector, worker_ranks
 from kvorum.client.engines.vllm.messages import Formats, Results, Transfers
 from kvorum.client.engines.vllm.pages import PagedKv
+from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.provenance.held_adapters import holds
 from kvorum.client.engines.vllm.scheduler import Scheduler
 from kvorum.client.engines.vllm.worker import Worker
 from kvorum.core.errors import InvalidArgumentError
@@ -63,7 +77,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
 
     # The scheduler's methods.
 
-    def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[Scheduler, str]:
+    def _open(self, formats: Formats, checks: Checks) -> tuple[Scheduler, str]:
         config, settings = self._vllm_config, self._process_settings(0)
         revision, release = self._monitor.revision, self._options.compatible_release
         session = identity.session_of(
@@ -81,7 +95,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
         scheduler = Scheduler(
             settings,
             session,
-            keys=keys,
+            checks=checks,
             pool=self._kv_cache_manager.block_pool,
             page_tokens=self._page_tokens,
             page_bytes=page_bytes,
@@ -117,8 +131,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
         """Return this step's transfers."""
         if not self._scheduler:
             return Transfers(None, [], [])
-        may_save = self._kv_transfer_config.is_kv_producer
-        return self._scheduler.plan(scheduler_output, may_save=may_save)
+        return self._scheduler.plan(scheduler_output)
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Release the pages of finished saves."""
@@ -161,7 +174,9 @@ class KvorumConnector(RouteConnector[Scheduler]):
                 '"MultiConnector"',
             )
         self._kv = PagedKv(kv_caches.values(), self._kv_cache_config.num_blocks)
-        self._describe(kv_caches, self._kv.page_bytes)
+        audited = audited_layers(self._vllm_config, kv_caches)
+        self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
+        self._describe(kv_caches, self._kv.page_bytes, is_auditable=bool(audited))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         """Start this step's loads."""
@@ -169,6 +184,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
         while worker and transfers.loads:
             worker.start_load(transfers.loads.pop(0))
         if worker:
+            worker.give_up_loads(transfers.given_up)
             worker.drop_saves(transfers.dropped)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
@@ -181,7 +197,12 @@ class KvorumConnector(RouteConnector[Scheduler]):
         """Start this step's saves, without waiting for them."""
         worker, transfers = self._step()
         while worker and transfers.saves:
-            worker.start_save(transfers.saves.pop(0))
+            save = transfers.saves.pop(0)
+            has_adapter = save.extras is not None and save.extras.adapter
+            if has_adapter and not holds(self._vllm_config, transfers.adapters):
+                worker.refuse_save(save)
+            else:
+                worker.start_save(save)
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """Collect the transfers that have ended; return the requests whose loads did."""
@@ -211,7 +232,14 @@ class KvorumConnector(RouteConnector[Scheduler]):
             pp_rank, tp_rank = ranks = worker_ranks()
             rank = pp_rank * self._vllm_config.parallel_config.tensor_parallel_size + tp_rank
             settings = self._process_settings(1 + rank)
-            self._worker = Worker(settings, self._kv, transfers.session, self._page_tokens, ranks)
+            self._worker = Worker(
+                settings,
+                self._kv,
+                transfers.session,
+                self._page_tokens,
+                ranks,
+                formats=self._audited,
+            )
         if self._worker is not None and transfers.session is not None:
             self._worker.use(transfers.session.fingerprint)
         return self._worker, transfers

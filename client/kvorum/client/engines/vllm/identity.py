@@ -13,7 +13,6 @@ import logging
 import math
 import secrets
 import socket
-import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -29,6 +28,7 @@ from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import weights
 from kvorum.client.engines.vllm.messages import Formats, PageFormat, Session
+from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
@@ -46,7 +46,6 @@ _MODEL_OPTIONS: Final = (
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
 _PLAIN_DTYPES: Final = ("auto", "float16", "bfloat16")
 _SCALES: Final = ("_k_scale", "_v_scale")
-_ADAPTERS_MAX: Final = 4_096
 _LIST_S: Final = 5.0
 
 
@@ -303,17 +302,16 @@ class RequestKeys:
             vllm_config.cache_config.enable_prefix_caching
             or (media and media.mm_processor_cache_gb)
         )
-        self._lock = threading.Lock()
-        self._adapters: dict[int, tuple[object, str]] = {}
+        lora = vllm_config.lora_config
+        self._adapts_encoder = bool(lora and lora.enable_tower_connector_lora)
         self.variant = ""
         self.suspended: str | None = None
 
-    def extras(self, request: Any) -> KeyExtras:
-        """Return a request's key extras. It may read an adapter's files.
+    def extras(self, request: Any, adapter: str = "") -> KeyExtras:
+        """Return the key extras of a request that runs with the adapter of this identity.
 
         Raises:
             KvorumError: the request's KV cannot be identified, so it must bypass the cache.
-            OSError: the adapter's files cannot be read.
         """
         if reason := self._bypass_reason or self.suspended:
             raise FingerprintError(reason)
@@ -321,7 +319,10 @@ class RequestKeys:
             raise FingerprintError("the request has prompt embeddings or streaming input")
         if request.mm_features and not self._hashes_media:
             raise FingerprintError("vLLM does not hash media while both of its caches are off")
-        adapter = self._adapter(request.lora_request) if request.lora_request else ""
+        if adapter == UNKNOWN:
+            raise FingerprintError("its LoRA adapter cannot be identified")
+        if adapter and request.mm_features and self._adapts_encoder:
+            raise FingerprintError("vLLM's encoder cache may have outputs of an earlier adapter")
         return KeyExtras(
             cache_salt=digest(request.cache_salt) if request.cache_salt else None,
             adapter=self.variant + adapter or None,
@@ -330,25 +331,3 @@ class RequestKeys:
                 for item in request.mm_features
             ],
         )
-
-    def _adapter(self, lora: Any) -> str:
-        """Identify an adapter by its files. vLLM keeps the weights first loaded under an id."""
-        files = weights.weight_files(lora.lora_path)
-        if not files:
-            raise FingerprintError("the files of a LoRA adapter are not on this machine")
-        files.append(files[0].with_name("adapter_config.json"))
-        state = [(file, file.stat().st_size, file.stat().st_ctime_ns) for file in files]
-        with self._lock:
-            known = self._adapters.get(lora.lora_int_id)
-            is_full = len(self._adapters) >= _ADAPTERS_MAX
-        if known is None:
-            if is_full:
-                raise FingerprintError(f"more than {_ADAPTERS_MAX} LoRA adapters were used")
-            content = weights.files_digest(files)
-            with self._lock:
-                known = self._adapters.setdefault(lora.lora_int_id, (state, content))
-        if known[0] != state:
-            with self._lock:  # for good: either version may now be loaded
-                self._adapters[lora.lora_int_id] = (None, "")
-            raise FingerprintError("the files of a LoRA adapter changed while it was in use")
-        return known[1]

@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from vllm.model_executor.layers.quantization.kv_cache import BaseKVCacheMethod
+from vllm.model_executor.parameter import SharedWeightParameter
 
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.weights import checksums
@@ -51,7 +52,7 @@ def _checksum(model: Any) -> RankChecksum:
 
 def _tensors_of(module: Any) -> dict[str, torch.Tensor]:
     """Return a module's own parameters and persistent buffers."""
-    tensors = dict(module.named_parameters(recurse=False))
+    tensors = _parameters_of(module)
     transient = module._non_persistent_buffers_set  # noqa: SLF001  # torch has no getter
     buffers = module.named_buffers(recurse=False)
     tensors |= {name: buffer for name, buffer in buffers if name not in transient}
@@ -64,6 +65,16 @@ def _tensors_of(module: Any) -> dict[str, torch.Tensor]:
     return tensors
 
 
+def _parameters_of(module: Any) -> dict[str, torch.Tensor]:
+    tensors: dict[str, torch.Tensor] = {}
+    for name, parameter in module.named_parameters(recurse=False):
+        if isinstance(parameter, SharedWeightParameter):  # it has no data of its own
+            tensors |= {f"{at}.{name}": part for at, part in parameter.partitions.items()}
+        else:
+            tensors[name] = parameter
+    return tensors
+
+
 def _is_packed_for_cpu(module: Any) -> bool:
     return "cpu_linear" in vars(module) and not module.weight.numel()
 
@@ -71,7 +82,7 @@ def _is_packed_for_cpu(module: Any) -> bool:
 def _shows_matrix(module: Any) -> bool:
     return _is_packed_for_cpu(module) or any(
         name.endswith(("weight", "weight_packed")) and tensor.numel() and not tensor.is_meta
-        for name, tensor in module.named_parameters(recurse=False)
+        for name, tensor in _parameters_of(module).items()
     )
 
 

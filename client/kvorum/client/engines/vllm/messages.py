@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
     from kvorum.client import Fingerprint, Hit, KeyExtras
+    from kvorum.client.engines.connector.kv_distance import Span
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,8 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
         replicas: number of consecutive tensor-parallel ranks that hold the same KV.
         host: name of its host.
         prefix_caching: False if it is off in this worker, which an attention backend can cause.
+        spans: by group, where a row of the tier route has the layers that an audit compares.
+        is_auditable: whether the worker has such layers, on either route.
     """
 
     device: str
@@ -45,6 +48,8 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
     replicas: int
     host: str
     prefix_caching: bool
+    spans: Mapping[int, list[Span]] = field(default_factory=dict)
+    is_auditable: bool = False
 
     @property
     def description(self) -> str:
@@ -92,7 +97,10 @@ class Load(NamedTuple):
 
 
 class Save(NamedTuple):
-    """Store `pages` as the blocks of `tokens` from `first_block` on."""
+    """Store `pages` as the blocks of `tokens` from `first_block` on.
+
+    For an audit, compare them instead with the one block of `stored`.
+    """
 
     save_id: int
     tokens: npt.NDArray[np.uint32]
@@ -100,6 +108,7 @@ class Save(NamedTuple):
     first_block: int
     pages: list[int]
     timeout_s: float
+    stored: Hit | None = None
 
 
 @dataclass
@@ -111,6 +120,10 @@ class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped h
     saves: list[Save]
     dropped: list[int] = field(default_factory=list)
     """The ids of earlier saves to cancel, unless they have started."""
+    given_up: list[str] = field(default_factory=list)
+    """The requests whose loads to cancel, likewise."""
+    adapters: list[tuple[int, str]] = field(default_factory=list)
+    """Ids and identities of adapters. A worker that then holds others saves no adapter's KV."""
 
 
 class LoadResult(NamedTuple):
@@ -119,14 +132,19 @@ class LoadResult(NamedTuple):
     request_id: str
     pages: int
     seconds: float
+    is_given_up: bool = False
 
 
 class SaveResult(NamedTuple):
-    """One worker no longer reads the pages of a save. It spent `seconds` of all threads' time."""
+    """One worker no longer reads the pages of a save. It spent `seconds` of all threads' time.
+
+    For an audit, `is_stored` says whether it could fetch the block, and `distances` has its layers.
+    """
 
     save_id: int
     is_stored: bool
     seconds: float
+    distances: Sequence[float] = ()
 
 
 @dataclass

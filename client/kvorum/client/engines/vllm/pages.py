@@ -26,6 +26,7 @@ class PagedKv:
     Attributes:
         stacks: views of [layer, page, ...] as integers. vLLM spaces layers evenly in one address
             range, so there is one stack unless they differ in shape.
+        layer_bytes: the size of each layer's page, by its address and in the order of a block.
         uses_device_buffer: whether indexed copies cannot reach host memory.
 
     Raises:
@@ -42,6 +43,7 @@ class PagedKv:
             else:
                 self._runs.append([layer])
         self.stacks = [_stack(run) for run in self._runs]
+        self.layer_bytes = {at: tensor.nbytes // pages for at, tensor in distinct.items()}
         self.device = self.stacks[0].device
         self.page_bytes = sum(stack[:, 0].nbytes for stack in self.stacks)
         self.uses_device_buffer = self.device.type == "cuda"

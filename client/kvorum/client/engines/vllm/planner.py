@@ -1,6 +1,14 @@
 """The scheduler side of both routes: background lookups, break-even, admission and accounting.
 
-vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engine step.
+vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engine step. The calls
+for one request are, in order:
+
+1. `arrived` starts its lookup.
+2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed.
+3. The route's `match` is repeated in each step until vLLM has room, and decides what to load.
+4. The route's `allocated` follows when it has pages, and again after a load.
+5. `observe_step` follows every step in which it runs. After a preemption, it is back at 3.
+6. `finished` is for its end, and `forget` for that of its last copy.
 """
 
 from __future__ import annotations
@@ -9,20 +17,30 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from concurrent import futures
-from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Generic, NamedTuple
 
 from vllm import tracing
 
 from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
-from kvorum.client.engines.connector.break_even import BreakEven
+from kvorum.client.engines.connector.break_even import PREFILL_TOKENS_MIN, BreakEven
+from kvorum.client.engines.connector.load_queue import LoadQueue
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.auditor import FAILURE, Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys
+from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.request_state import (
+    Found,
+    LoadPhase,
+    Lookup,
+    Phase,
+    RequestState,
+    Timing,
+)
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
@@ -39,8 +57,6 @@ _FRESH_WAIT_S: Final = 0.005
 _REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
 """Age at which the lookup of a waiting request is repeated, which renews its lease."""
 _LOAD_BASE_S: Final = 1.0
-BYTES_PER_S_MIN: Final = 100 << 20
-"""Slowest transfer that the time limits allow for."""
 SAVE_QUEUE_S_MAX: Final = 60.0
 """A save that waited this long for a thread is dropped."""
 _REASONS_MAX: Final = 32
@@ -48,91 +64,20 @@ _DEFAULT_PARAMS: Final = RequestParams()
 _UNSAVED_PARAMS: Final = RequestParams(save=False)
 _WARN_INTERVAL_S: Final = 10.0
 _UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
+_UNVERIFIED_WARNING: Final = "Kvorum saves skipped, because the origin of their KV is unknown"
+_GIVEN_UP_WARNING: Final = "Kvorum hits recomputed, because earlier loads were too slow"
 _UNLOADED_WARNINGS: Final = {
     Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
     Unloaded.LOOKUP_LATE: "Kvorum hits recomputed, because their lookups ended too late",
 }
 
 
-class _Prefix(Protocol):
-    @property
-    def tokens(self) -> int: ...
+class Checks(NamedTuple):
+    """What keeps an engine from using or saving wrong KV."""
 
-
-Found = TypeVar("Found", bound=_Prefix)
-
-
-class Lookup(NamedTuple, Generic[Found]):
-    """What the cluster had of a request's tokens at the time `started_s`."""
-
-    found: Found
-    extras: KeyExtras
-    started_s: float
-
-
-@dataclass(slots=True)
-class RequestState(Generic[Found]):
-    """The progress of one request since it arrived or was last preempted.
-
-    Attributes:
-        is_remote: whether another connector loads its KV from a prefill engine, which saves it.
-        usable_tokens: its tokens but the last, which vLLM must compute itself.
-        params: what its caller asked for.
-        error: why that is ignored.
-        pending: the lookup in progress. Its result is None if the request bypasses the cache.
-        lookup: the latest finished lookup.
-        may_load: False once the request has pages, so that a failed load is not repeated.
-        is_loaded: whether it has pages for a load by this connector.
-        is_outdated: whether it must start again with a lookup.
-        worthwhile: the break-even decision for its hit.
-        unloaded: why it computes tokens that could be loaded, unless `has_failed_load`.
-        found_tokens: end of the stored tokens that it could use.
-        loadable_tokens: end of those that also have a window or state, if the model needs one.
-        start_tokens: where its computation started; None until then.
-        local_tokens: tokens found in vLLM's own cache.
-        hit_tokens: end of the tokens that were offered to vLLM.
-        saved_tokens: leading tokens that the cluster holds or that are being saved.
-        complete_tokens: leading tokens that were ready to be saved.
-    """
-
-    request: Any
-    preemptions: int
-    is_remote: bool
-    usable_tokens: int
-    params: RequestParams = _DEFAULT_PARAMS
-    error: str | None = None
-    pending: futures.Future[Lookup[Found] | None] | None = None
-    pending_since_s: float = 0.0
-    lookup: Lookup[Found] | None = None
-    may_load: bool = True
-    may_save: bool = True
-    is_loaded: bool = False
-    is_outdated: bool = False
-    worthwhile: bool | None = None
-    unloaded: Unloaded = Unloaded.NOT_REQUESTED
-    has_failed_load: bool = False
-    found_tokens: int = 0
-    loadable_tokens: int = 0
-    start_tokens: int | None = None
-    local_tokens: int = 0
-    hit_tokens: int = 0
-    saved_tokens: int = 0
-    complete_tokens: int = 0
-
-
-@dataclass(slots=True)
-class Timing:
-    """Measurements of one request, until it is first scheduled and has its first token.
-
-    Its `cached_tokens` came from the cluster, and start at position `cached_start`.
-    """
-
-    cached_tokens: int = 0
-    cached_start: int = 0
-    cached_blocks: tuple[LocatedBlock, ...] = ()
-    prefill_tokens: int = 0
-    prefill_started_s: float = 0.0
-    ttft_s: float | None = None
+    keys: RequestKeys
+    provenance: Provenance
+    auditor: Auditor
 
 
 class Planner(ABC, Generic[Found]):
@@ -140,20 +85,26 @@ class Planner(ABC, Generic[Found]):
 
     Attributes:
         actions: set if requests may have parameters for Kvorum.
+        may_save: False if the engine only loads.
         is_traced: whether vLLM exports spans.
         is_paused: returns whether a caller has paused the engine, and so waits for the saves.
     """
 
-    def __init__(self, settings: ConnectorSettings, client: Client, keys: RequestKeys) -> None:
+    def __init__(self, settings: ConnectorSettings, client: Client, checks: Checks) -> None:
         self.client = client
         self.actions: RequestActions | None = None
+        self.may_save = True
         self.is_traced = False
         self.is_paused: Callable[[], bool] = lambda: False
         self.break_even = BreakEven()
         self._admission = SaveAdmission()
         self._settings = settings
         self._uses_break_even = settings.break_even
-        self._keys = keys
+        self.provenance = checks.provenance
+        self.auditor = checks.auditor
+        self._keys = checks.keys
+        self._load_queue = LoadQueue(_LOAD_BASE_S, uses_break_even=settings.break_even)
+        self._computed_tokens = 0
         self._threads = futures.ThreadPoolExecutor(_LOOKUP_THREADS, "kvorum-lookup")
         self._states: dict[str, RequestState[Found]] = {}
         self._timings: dict[str, Timing] = {}
@@ -179,40 +130,49 @@ class Planner(ABC, Generic[Found]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace `client` while no transfer runs; raises `KvorumError` and then keeps it."""
 
+    def arrived(self, request: Any) -> None:
+        """Start the lookup of a new request."""
+        state = self.state(request)
+        if state.origin is None and state.adapter.done():
+            self.provenance.assign(state)  # in `match`, new hashes would cost a step
+
     def state(self, request: Any) -> RequestState[Found]:
-        """Return a request's state. A new or preempted request starts its lookup."""
+        """Return a request's state. A new, preempted or outdated request starts its lookup."""
         state = self._states.get(request.request_id)
-        if state is None or state.is_outdated or state.preemptions != request.num_preemptions:
-            given = (
-                request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
-            )
-            is_remote, earlier = bool(given.get("do_remote_prefill")), state
-            state = RequestState(
-                request, request.num_preemptions, is_remote, request.num_tokens - 1
-            )
-            if earlier is not None:
-                self._count_unloaded(earlier)
-                state.params, state.error = earlier.params, earlier.error
-            elif given.get("kvorum") is not None and not is_remote:
-                state.params, state.error = self._parse(given["kvorum"])
-            self._states[request.request_id] = state
-            self._timings.setdefault(request.request_id, Timing())
-            if is_remote:
-                state.may_load = False
-            else:
-                self._start_lookup(state)
+        if state is None or state.preemptions != request.num_preemptions:
+            return self._start(request, state, restarts=0)
+        if state.phase is Phase.OUTDATED:
+            return self._start(request, state, state.restarts + 1)
         return state
 
+    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+        """Undo the loads whose KV must not be used."""
+        if self.auditor.must_stop and self._keys.suspended != FAILURE:
+            self.suspend(FAILURE)
+            self.provenance.origins.invalidate_all()  # vLLM's own cache has the earlier hits
+        if self.is_suspended:
+            self.undo_loads(free_pages)
+        elif self.provenance.adapters.is_enabled:
+
+            def free_if_outdated(request: Any) -> bool:
+                state = self._states[request.request_id]
+                return self.provenance.is_outdated(state) and free_pages(request)
+
+            self.undo_loads(free_if_outdated)
+
     def observe_step(self, output: Any) -> None:
-        """Take the measurements of the step that `output` describes."""
+        """Check the adapters and take the measurements of the step that `output` describes."""
         self._waited_s = 0.0
         for request in list(self._prefilling.values()):
             self._observe_first_token(request)
-        for request_id in output.num_scheduled_tokens:
-            self._observe_scheduled(self._states[request_id])
+        for request_id, tokens in output.num_scheduled_tokens.items():
+            self._observe_scheduled(self._states[request_id], tokens)
+        self._computed_tokens += output.total_num_scheduled_tokens
+        self.provenance.observe_step(self._states[at] for at in output.num_scheduled_tokens)
 
     def finished(self, request: Any) -> dict[str, Any] | None:
         """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
+        self.provenance.adapters.confirm()  # an in-process engine may take no further step
         self._observe_first_token(request)
         self._prefilling.pop(request.request_id, None)
         timing = self._timings.pop(request.request_id, None) or Timing()
@@ -234,16 +194,17 @@ class Planner(ABC, Generic[Found]):
         """Drop the state of a request that will start no further transfer."""
         if (state := self._states.pop(request_id, None)) is not None:
             self._count_unloaded(state)
+            if not self._count_unverified(state):
+                self._count_unsaved(state.complete_tokens - state.saved_tokens)
             if state.pending is not None:
                 state.pending.cancel()
-            self._count_unsaved(state.complete_tokens - state.saved_tokens)
+        self.provenance.foreign.requests.discard(request_id)
 
     def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
         """Make waiting requests give up their loaded pages, and load them again before they run."""
         for request_id, state in self._states.items():
-            if state.is_loaded and state.start_tokens is None and free_pages(state.request):
-                state.is_loaded = False
-                state.is_outdated = True
+            if state.phase is Phase.LOADING and free_pages(state.request):
+                state.advance(Phase.OUTDATED)
                 if not self._timings[request_id].prefill_started_s:
                     self._timings[request_id] = Timing()
 
@@ -262,9 +223,9 @@ class Planner(ABC, Generic[Found]):
         for request_id, state in self._states.items():
             if self._poll(state):  # without a lookup it has saved nothing
                 self._file(state, self._timings.get(request_id))
-            state.pending = state.lookup = None
-            state.may_load = state.may_save = False
-            state.is_outdated = True
+            state.drop_lookup()
+            if state.phase is Phase.WAITING:
+                state.advance(Phase.OUTDATED)
         self._keys.suspended = reason
 
     def close(self) -> None:
@@ -274,6 +235,59 @@ class Planner(ABC, Generic[Found]):
         if self.actions:
             self.actions.close()
         self.client.close()
+
+    def _start(
+        self, request: Any, earlier: RequestState[Found] | None, restarts: int
+    ) -> RequestState[Found]:
+        """Create the state of a request that has no pages."""
+        if earlier is not None:
+            self._count_unloaded(earlier)
+            self._count_unverified(earlier)
+        state: RequestState[Found] = RequestState(
+            request,
+            request.num_preemptions,
+            restarts,
+            usable_tokens=request.num_tokens - 1,
+            adapter=self.provenance.expect(request, restarts, self._threads),
+            pending_since_s=time.monotonic(),
+        )
+        self._states[request.request_id] = state
+        self._timings.setdefault(request.request_id, Timing())
+        given = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
+        if given.get("do_remote_prefill"):
+            state.load = LoadPhase.REMOTE
+            return state
+        if earlier is not None:
+            state.params, state.error = earlier.params, earlier.error
+        elif given.get("kvorum") is not None:
+            state.params, state.error = self._parse(given["kvorum"])
+        self._start_lookup(state)
+        return state
+
+    def _prepare_match(self, request: Any, local_tokens: int) -> RequestState[Found] | None:
+        """Return the state of a request without pages; None if vLLM must ask again."""
+        state = self.state(request)
+        if self.provenance.is_outdated(state):
+            state.advance(Phase.OUTDATED)
+            state = self.state(request)
+        state.local_tokens = local_tokens
+        if state.origin is not None:
+            return state
+        if self._wait_briefly(state, state.adapter):
+            return None
+        # With other hashes, vLLM's own hit is no longer `local_tokens`.
+        return None if self.provenance.assign(state) else state
+
+    def _allocated(self, request: Any, external_tokens: int) -> RequestState[Found]:
+        state = self.state(request)
+        state.advance(Phase.LOADING if external_tokens else Phase.ALLOCATED)
+        if external_tokens:
+            self.provenance.foreign.claim_load(request.request_id)
+        return state
+
+    def _end_audit(self, state: RequestState[Found], distances: Iterable[float]) -> None:
+        if self.provenance.is_known(state):
+            self.auditor.record(state.request.request_id, self.client.namespace, distances)
 
     def _file(self, state: RequestState[Found], timing: Timing | None) -> None:
         """File the blocks that a request may have saved under its user."""
@@ -301,7 +315,10 @@ class Planner(ABC, Generic[Found]):
         """Return a blocking function for a request's key extras; None if it bypasses the cache."""
         if lookup := self._poll(state):
             return lambda: lookup.extras
-        return (lambda: self._keys.extras(state.request)) if state.pending else None
+        return (lambda: self._compute_extras(state)) if state.pending else None
+
+    def _compute_extras(self, state: RequestState[Found]) -> KeyExtras:
+        return self._keys.extras(state.request, state.adapter.result().identity)
 
     def _warn_once(self, message: str, reason: str) -> None:
         if reason not in self._logged_reasons and len(self._logged_reasons) < _REASONS_MAX:
@@ -327,35 +344,42 @@ class Planner(ABC, Generic[Found]):
     def _needs_lookup(self, state: RequestState[Found], usable_tokens: int) -> bool:
         """Return whether the cluster could extend vLLM's own hit towards `usable_tokens`."""
         is_short = state.local_tokens >= usable_tokens
-        return state.may_load and not is_short and not releases.skips_loads(state.request)
+        may_load = state.phase is Phase.WAITING and state.load is not LoadPhase.REMOTE
+        return may_load and not is_short and not releases.skips_loads(state.request)
 
     def _is_waiting(self, state: RequestState[Found]) -> bool:
         """Return whether the request must wait for its lookup until a later step."""
         lookup, now = self._poll(state), time.monotonic()
         if lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
             self._start_lookup(state)
-        if state.pending is not None:
-            wait_s = _FRESH_WAIT_S - max(now - state.pending_since_s, self._waited_s)
-            if wait_s > 0:
-                futures.wait([state.pending], wait_s)
-                self._waited_s += time.monotonic() - now
+        may_wait = state.pending is not None and self._wait_briefly(state, state.pending)
         is_pending = self._poll(state) is None and state.pending is not None
         state.unloaded = Unloaded.LOOKUP_LATE if is_pending else Unloaded.NOT_REQUESTED
-        return is_pending and now < state.pending_since_s + _LOOKUP_WAIT_S_MAX
+        return is_pending and may_wait
+
+    def _wait_briefly(self, state: RequestState[Found], task: futures.Future[Any]) -> bool:
+        """Wait for a task of a new lookup; return whether to wait on in a later step."""
+        now = time.monotonic()
+        wait_s = _FRESH_WAIT_S - max(now - state.pending_since_s, self._waited_s)
+        if wait_s > 0:
+            futures.wait([task], wait_s)
+            self._waited_s += time.monotonic() - now
+        return not task.done() and now < state.pending_since_s + _LOOKUP_WAIT_S_MAX
 
     def _start_lookup(self, state: RequestState[Found]) -> None:
         state.pending_since_s = time.monotonic()
         tokens = state.request.all_token_ids[:]
         # The default budget is about one prefill. In a busy engine, a miss delays the others too.
         budget_s = limits.LOOKUP_BUDGET_S_CAP if len(self._states) > 1 else None
-        state.pending = self._threads.submit(self._look_up, state.request, tokens, budget_s)
+        state.pending = self._threads.submit(self._look_up, state, tokens, budget_s)
 
     def _look_up(
-        self, request: Any, tokens: list[int], budget_s: float | None
+        self, state: RequestState[Found], tokens: list[int], budget_s: float | None
     ) -> Lookup[Found] | None:
         """Run in a thread. None means that the request bypasses the cache."""
+        request = state.request
         try:
-            extras, started_s = self._keys.extras(request), time.monotonic()
+            extras, started_s = self._compute_extras(state), time.monotonic()
             found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
             return Lookup(found, extras, started_s)
@@ -378,30 +402,39 @@ class Planner(ABC, Generic[Found]):
         return state.lookup
 
     def _is_worthwhile(self, state: RequestState[Found], tokens: int) -> bool:
-        if state.worthwhile is None:  # once, although vLLM may repeat its question at every step
+        if state.load is LoadPhase.UNDECIDED:  # vLLM may repeat its question at every step
             others = len(self._timings) - 1
-            state.worthwhile = not self._uses_break_even or self.break_even.should_fetch(
-                tokens, others
-            )
-        if not state.worthwhile:
+            is_faster = not self._uses_break_even or self.break_even.should_fetch(tokens, others)
+            state.load = LoadPhase.WANTED if is_faster else LoadPhase.DECLINED
+        if state.load is LoadPhase.WANTED and self._load_queue.is_too_slow_for(tokens):
+            state.load = LoadPhase.DECLINED
+        if state.load is LoadPhase.DECLINED:
             state.unloaded = Unloaded.BREAK_EVEN
-        return state.worthwhile
+        return state.load not in (LoadPhase.DECLINED, LoadPhase.GIVEN_UP)
 
-    def _start_load(self, state: RequestState[Found], size_bytes: int) -> float:
+    def _start_load(self, state: RequestState[Found], key: Hashable, size_bytes: int) -> float:
         """Record that the request waits for its hit from now on; return the load's time limit."""
         if state.pending is not None:  # a refresh would undo what a failed load records
             state.pending.cancel()
             state.pending = None
-        prefill_s = self.break_even.prefill_s(state.hit_tokens - state.local_tokens) or 0.0
-        return max(_LOAD_BASE_S + size_bytes / BYTES_PER_S_MIN, prefill_s)
+        if state.load is LoadPhase.WANTED:
+            state.load = LoadPhase.QUEUED
+        tokens = max(0, state.hit_tokens - state.local_tokens)
+        return self._load_queue.add(key, tokens, size_bytes, time.monotonic())
 
     def _observe_load(
         self, state: RequestState[Found], seconds: float, arrived: int, wanted: int
     ) -> None:
         """Record a load's own time. Its request may wait much longer for its turn to run."""
         tokens = state.hit_tokens - state.local_tokens
-        state.has_failed_load |= arrived < wanted
+        if arrived < wanted:
+            state.load = LoadPhase.FAILED
         self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))
+
+    def _observe_given_up(self, state: RequestState[Found]) -> None:
+        state.load = LoadPhase.GIVEN_UP
+        state.audit = None
+        self._warn_of_tokens(_GIVEN_UP_WARNING, max(0, state.hit_tokens - state.local_tokens))
 
     def _record_cached(
         self, state: RequestState[Found], start: int, end: int, blocks: tuple[LocatedBlock, ...]
@@ -417,7 +450,8 @@ class Planner(ABC, Generic[Found]):
         if state.start_tokens is None:
             return
         self._poll(state)
-        reason = Unloaded.LOAD_FAILED if state.has_failed_load else state.unloaded
+        has_failed = state.load in (LoadPhase.FAILED, LoadPhase.GIVEN_UP)
+        reason = Unloaded.LOAD_FAILED if has_failed else state.unloaded
         loadable_end = max(state.start_tokens, state.loadable_tokens)
         if tokens := loadable_end - state.start_tokens:
             process_metrics().record_unloaded(tokens, reason)
@@ -425,6 +459,19 @@ class Planner(ABC, Generic[Found]):
                 self._warn_of_tokens(warning, tokens)
         if state.found_tokens > loadable_end:
             process_metrics().record_unloaded(state.found_tokens - loadable_end, Unloaded.NO_STATE)
+
+    def _count_unverified(self, state: RequestState[Found]) -> bool:
+        """Count a request's computed tokens if their origin is unknown; return whether it is."""
+        has_keys = self._poll(state) is not None or state.pending is not None
+        if state.start_tokens is None or (has_keys and self.provenance.is_known(state)):
+            return False
+        tokens = state.end_tokens - max(state.start_tokens, state.saved_tokens)
+        is_wanted = self.may_save and state.params.save and state.load is not LoadPhase.REMOTE
+        if is_wanted and tokens > 0:
+            process_metrics().record_unverified(tokens)
+            if has_keys:  # otherwise the log has the reason for its bypass
+                self._warn_of_tokens(_UNVERIFIED_WARNING, tokens)
+        return True
 
     def _count_unsaved(self, tokens: int) -> None:
         if tokens > 0:
@@ -442,19 +489,24 @@ class Planner(ABC, Generic[Found]):
         self._tokens_to_log.clear()
         self._warn_at_s = time.monotonic() + _WARN_INTERVAL_S
 
-    def _observe_scheduled(self, state: RequestState[Found]) -> None:
+    def _observe_scheduled(self, state: RequestState[Found], tokens: int) -> None:
         request = state.request
+        state.end_tokens = request.num_computed_tokens + tokens
         if state.start_tokens is None:
+            state.advance(Phase.RUNNING)
             state.start_tokens = request.num_computed_tokens
         timing = self._timings[request.request_id]
         if timing.prefill_started_s:
             return
         timing.prefill_started_s = time.monotonic()
         timing.prefill_tokens = request.num_tokens - request.num_computed_tokens
+        timing.earlier_tokens = self._computed_tokens
         self._prefilling[request.request_id] = request
         # Only now are the tokens used: every rank has loaded them, and the request runs.
         start, usage = timing.cached_start, self.client.core.operations.usage
         usage.record(timing.cached_blocks, start, start + timing.cached_tokens)
+        if timing.cached_tokens:
+            self.auditor.policy.observe_hit(timing.cached_tokens)
 
     def _observe_first_token(self, request: Any) -> None:
         if request.num_output_tokens and self._prefilling.pop(request.request_id, None):
@@ -462,6 +514,9 @@ class Planner(ABC, Generic[Found]):
             timing.ttft_s = max(0.0, time.time() - request.arrival_time)
             prefill_s = time.monotonic() - timing.prefill_started_s
             self.break_even.observe_prefill(timing.prefill_tokens, prefill_s)
+            if timing.prefill_tokens >= PREFILL_TOKENS_MIN:
+                all_tokens = self._computed_tokens - timing.earlier_tokens
+                self._load_queue.observe_compute(all_tokens, prefill_s)
             state = self._states.get(request.request_id)
             if self.actions and state and state.params.pins and (extras := self._extras(state)):
                 self.actions.pin(request, state.params, extras)

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+import torch
 import vllm
 
 from kvorum.core.errors import InvalidArgumentError
@@ -34,7 +35,10 @@ NEEDS: Final = {
     "model_executor.layers.attention:Attention": "kv_cache_dtype",
     "model_executor.layers.attention:MLAAttention": "kv_cache_dtype",
     "model_executor.layers.mamba.abstract:MambaBase": "get_state_dtype get_state_shape",
-    "v1.core.kv_cache_manager:KVCacheManager": "free reset_prefix_cache usage",
+    "model_executor.parameter:SharedWeightParameter": "partitions",
+    "lora.request:LoRARequest": "is_3d_lora_weight load_inplace lora_int_id lora_name lora_path",
+    "v1.core.kv_cache_manager:KVCacheManager": "allocate_slots free get_block_ids "
+    "reset_prefix_cache usage",
     "v1.engine.core:EngineCore": "collective_rpc model_executor reset_encoder_cache",
     "v1.engine.core:EngineCoreProc": "input_queue",
     "config:KVTransferConfig": "kv_load_failure_policy",
@@ -47,13 +51,15 @@ NEEDS: Final = {
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
     "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
-    "num_preemptions prompt_embeds resumable trace_headers",
+    "num_preemptions prompt_embeds resumable trace_headers _block_hasher block_hashes "
+    "update_block_hashes",
 }
 """Classes of vLLM, and the attributes of each that both routes use."""
 TIER_NEEDS: Final = {
     f"{_CONNECTORS}.offloading_connector:OffloadingConnector": "connector_scheduler "
     "connector_worker",
     f"{_CONNECTORS}.offloading.config:build_offloading_config": "",
+    f"{_CONNECTORS}.offloading.scheduler:OffloadingConnectorScheduler": "_req_status",
     "v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "v1.kv_offload.cpu.manager:CPUOffloadingManager": "_get_num_free_chunks "
     "_num_evictable_cache_chunks",
@@ -184,6 +190,21 @@ def lookahead_tokens(vllm_config: Any) -> int:
     return 0
 
 
+def applies_adapters_to_all(vllm_config: Any) -> bool:
+    """Return whether a step with an adapter applies one to its requests without an adapter too.
+
+    The CPU kernels of 0.31 and 0.32 do, because they take the index -1 for the last slot.
+    """
+    if vllm_config.lora_config is None or vllm_config.device_config.device_type != "cpu":
+        return False
+    if _missing("lora.ops.torch_ops:bgmv_shrink", ""):
+        return False
+    shrink = importlib.import_module("vllm.lora.ops.torch_ops").bgmv_shrink
+    output = torch.zeros(1, 1)
+    shrink(torch.ones(1, 1), torch.ones(1, 1, 1), output, torch.tensor([-1]))
+    return bool(output.any())
+
+
 def offloads_pipeline_stages() -> bool:
     """Return whether all pipeline stages agree on the layout of the host cache."""
     return not _missing("v1.kv_cache_interface:KVCacheConfig", "max_stage_bytes_per_block")
@@ -212,17 +233,31 @@ def allocate_rows(job: Any) -> bool:
     return not hasattr(job, "materialize") or bool(job.materialize())  # since 0.36
 
 
+def forget_row_keys(offloading: Any, request: Any) -> None:
+    """Make the scheduler of `OffloadingConnector` use a request's new block hashes."""
+    for group in offloading._req_status[request.request_id].group_states:  # noqa: SLF001  # vLLM has no getter
+        if isinstance(group.offload_keys, list):  # since 0.36 a view of the hashes
+            group.offload_keys.clear()
+        if hasattr(group, "next_stored_chunk_idx"):
+            group.next_stored_chunk_idx = 0
+
+
+def host_cache_rank(spec: Any) -> int:
+    """Return the number of this worker's area in a row of the host cache."""
+    replicas = getattr(spec.config, "canonical_kv_replicas", 1)  # since 0.36
+    return 0 if spec.replicated_layout else int(spec.config.parallel.rank // replicas)
+
+
 def map_host_cache(spec: Any) -> Any:
     """Return a worker's mapping of the host cache, as `TieringOffloadingSpec` creates it."""
     module = importlib.import_module("vllm.v1.kv_offload.cpu.shared_offload_region")
     config, options = spec.config, {}
     if hasattr(module, "REGION_SEGMENTS"):  # since 0.35
         options["num_segments"] = module.REGION_SEGMENTS
-    rank = config.parallel.rank // getattr(config, "canonical_kv_replicas", 1)  # since 0.36
     return module.SharedOffloadRegion(
         engine_id=config.engine_id,
         num_chunks=spec.num_chunks,
-        rank=0 if spec.replicated_layout else rank,
+        rank=host_cache_rank(spec),
         kv_bytes_per_chunk=spec.kv_bytes_per_chunk,
         cpu_page_size=spec.cpu_page_size_per_worker,
         **options,

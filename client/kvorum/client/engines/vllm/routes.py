@@ -18,6 +18,7 @@ import vllm.envs
 from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
+from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, releases
 from kvorum.core import limits
@@ -57,6 +58,7 @@ class Options:
     request_params: bool
     pin_ttl_max_s: float
     pin_bytes_max: int
+    audit: AuditMode
 
     @classmethod
     def of(cls, vllm_config: Any) -> Self:
@@ -80,6 +82,7 @@ class Options:
             route = TIER
         enabled = str(options.pop("request_params", None) or False)
         ttl, pinned = options.pop("pin_ttl_max_s", None), options.pop("pin_bytes_max", None)
+        audit = _parse_audit(options.pop("audit", None))
         return cls(
             ConnectorSettings.parse(options, others=[field.name for field in fields(cls)[1:]]),
             route,
@@ -90,7 +93,19 @@ class Options:
             parse_boolean(enabled, "request_params"),
             _PIN_TTL_S if ttl in (None, "") else parse_duration(str(ttl), "pin_ttl_max_s"),
             _PIN_BYTES if pinned in (None, "") else parse_size(str(pinned), "pin_bytes_max"),
+            audit,
         )
+
+
+def _parse_audit(given: object) -> AuditMode:
+    if given in (None, ""):
+        return AuditMode.STOP
+    try:
+        return AuditMode(str(given).strip().lower())
+    except ValueError:
+        raise InvalidArgumentError(
+            f"unknown Kvorum audit mode {shown(given)}", field="audit", limit="stop or report"
+        ) from None
 
 
 def _parse_release(given: object) -> str | None:

@@ -1,5 +1,8 @@
 """The scheduler side of the direct route: decides which pages to load and save.
 
+In each step vLLM calls `match` and `allocated` for the requests that it admits, then `plan`, and
+after the forward pass `apply` and `finished`. The next step may be planned before those two.
+
 A save takes a reference to its pages in vLLM's block pool until every worker has read them, so
 finishing, preempting or aborting the request cannot overwrite them. That costs nothing until other
 requests need those pages, so every save is queued, and only then are the newest dropped.
@@ -18,8 +21,8 @@ import numpy as np
 
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.vllm.identity import RequestKeys
+from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
+from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -29,7 +32,8 @@ from kvorum.client.engines.vllm.messages import (
     Session,
     Transfers,
 )
-from kvorum.client.engines.vllm.planner import BYTES_PER_S_MIN, Lookup, Planner, RequestState
+from kvorum.client.engines.vllm.planner import Checks, Planner
+from kvorum.client.engines.vllm.request_state import Lookup, Phase, RequestState, SavePhase
 from kvorum.client.engines.vllm.requests import BlockKeys
 from kvorum.client.engines.vllm.worker import finish_saves
 from kvorum.client.prompts.chains import ChainOps
@@ -53,6 +57,7 @@ class _RunningLoad:
 class _RunningSave:
     state: RequestState[Hit]
     pages: list[Any]
+    is_audit: bool
     holds_pages: bool = True
     is_dropped: bool = False
     results: list[SaveResult] = field(default_factory=list)
@@ -72,13 +77,13 @@ class Scheduler(Planner[Hit]):
         settings: ConnectorSettings,
         session: Session,
         *,
-        keys: RequestKeys,
+        checks: Checks,
         pool: Any,
         page_tokens: int,
         page_bytes: int,
         workers: int,
     ) -> None:
-        super().__init__(settings, settings.open_client(session.fingerprint), keys)
+        super().__init__(settings, settings.open_client(session.fingerprint), checks)
         self.shares_pages = True
         self.drops_last_page = False
         self._session = session
@@ -89,6 +94,7 @@ class Scheduler(Planner[Hit]):
         self._block_pages = self._block_tokens // page_tokens
         self._workers = workers
         self._new_loads: list[Load] = []
+        self._aborted_loads: list[str] = []
         self._loads: dict[str, _RunningLoad] = {}
         self._saves: dict[int, _RunningSave] = {}
         self._save_ids = itertools.count()
@@ -98,8 +104,9 @@ class Scheduler(Planner[Hit]):
 
     def match(self, request: Any, local_tokens: int, *, may_load: bool) -> int | None:
         """Return how many tokens after `local_tokens` to load; None to be asked again."""
-        state = self.state(request)
-        state.local_tokens = local_tokens
+        self._loads.pop(request.request_id, None)  # it is asked again if nothing has arrived
+        if (state := self._prepare_match(request, local_tokens)) is None:
+            return None
         # vLLM must compute the last token itself.
         usable = min(request.num_tokens - 1, self._whole_blocks(request.num_tokens))
         if not self._needs_lookup(state, usable):
@@ -108,46 +115,44 @@ class Scheduler(Planner[Hit]):
             return None
         if state.lookup is None or not may_load:
             return 0
-        hit = state.lookup.found
-        tokens = self._extent(hit, usable)[0] - local_tokens
-        if tokens <= 0:
-            return 0
-        key = hit.blocks[local_tokens // self._block_tokens].key
-        if self.shares_pages and any(key in load.keys for load in self._loads.values()):
-            return None  # it will be a hit in vLLM's own cache
-        return tokens if self._is_worthwhile(state, tokens) else 0
+        return self._tokens_to_load(state, state.lookup.found, usable)
 
     def allocated(self, request: Any, pages: list[int], external_tokens: int) -> None:
         """Record that a request has `pages`, and plan the load of its `external_tokens`."""
-        state = self.state(request)
-        state.may_load = False
+        state = self._allocated(request, external_tokens)
         self._loads.pop(request.request_id, None)
         if not external_tokens or state.lookup is None:
             return
-        state.is_loaded = True
         state.hit_tokens = state.local_tokens + external_tokens
         first_page = state.local_tokens // self._page_tokens
         end_page = -(-state.hit_tokens // self._page_tokens)
         first_block, skipped = divmod(first_page, self._block_pages)
-        hit, blocks = state.lookup.found, slice(first_block, -(-end_page // self._block_pages))
-        hit = replace(hit, blocks=hit.blocks[blocks], zones=hit.zones[blocks], located=None)
-        timeout_s = self._start_load(state, (end_page - first_page) * self._page_bytes)
+        hit = self._part_of(state.lookup.found, first_block, -(-end_page // self._block_pages))
+        size_bytes = (end_page - first_page) * self._page_bytes
+        timeout_s = self._start_load(state, request.request_id, size_bytes)
         load = Load(request.request_id, hit, skipped, pages[first_page:end_page], timeout_s)
         keys = frozenset(block.key for block in hit.blocks)
         self._loads[request.request_id] = _RunningLoad(load, keys)
         self._new_loads.append(load)
 
-    def plan(self, output: Any, *, may_save: bool) -> Transfers:
+    def plan(self, output: Any) -> Transfers:
         """Return the transfers of the step that `output` describes."""
         self.observe_step(output)
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
-        saves = [
-            save
-            for request_id, tokens in output.num_scheduled_tokens.items()
-            if may_save and (save := self._plan_save(self._states[request_id], tokens, output))
-        ]
+        saves = []
+        for request_id in output.num_scheduled_tokens:
+            state = self._states[request_id]
+            if not self.provenance.is_known(state):
+                continue
+            if audit := self._plan_audit(state, output):
+                saves.append(audit)
+            if save := self._plan_save(state, output):
+                saves.append(save)
         loads, self._new_loads = self._new_loads, []
-        return Transfers(self._session, loads, saves, dropped)
+        given_up = [*self._aborted_loads, *map(str, self._load_queue.step(time.monotonic()))]
+        self._aborted_loads = []
+        adapters = self.provenance.adapters.unconfirmed
+        return Transfers(self._session, loads, saves, dropped, given_up, adapters)
 
     def apply(self, results: Results) -> None:
         """Account for the transfers that workers have ended."""
@@ -159,7 +164,9 @@ class Scheduler(Planner[Hit]):
     def finished(self, request: Any) -> dict[str, Any] | None:
         """Record a request's metrics and forget it."""
         report = super().finished(request)
-        self._loads.pop(request.request_id, None)
+        if self._loads.pop(request.request_id, None):
+            self._load_queue.remove(request.request_id, 0.0)
+            self._aborted_loads.append(request.request_id)
         self.forget(request.request_id)
         return report
 
@@ -167,7 +174,9 @@ class Scheduler(Planner[Hit]):
         """Make waiting requests give up their loaded pages, and load them again before they run."""
         super().undo_loads(free_pages)
         self._loads = {
-            key: load for key, load in self._loads.items() if self._states[key].is_loaded
+            key: load
+            for key, load in self._loads.items()
+            if self._states[key].phase is Phase.LOADING
         }
 
     def block_keys(self) -> BlockKeys:
@@ -225,19 +234,49 @@ class Scheduler(Planner[Hit]):
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens
 
-    def _plan_save(self, state: RequestState[Hit], scheduled: int, output: Any) -> Save | None:
-        """Return a save of the blocks that are complete after this step, and hold their pages."""
+    def _tokens_to_load(self, state: RequestState[Hit], hit: Hit, usable: int) -> int | None:
+        local_tokens, end = state.local_tokens, self._extent(hit, usable)[0]
+        if end <= local_tokens:
+            return 0
+        key = hit.blocks[local_tokens // self._block_tokens].key
+        if self.shares_pages and any(key in load.keys for load in self._loads.values()):
+            return None  # it will be a hit in vLLM's own cache
+        if not self._is_worthwhile(state, end - local_tokens):
+            return 0
+        last_block = self._whole_blocks(end - 1)
+        self.auditor.consider(state, last_block, last_block + self._block_tokens)
+        return self.auditor.shorten(state, end) - local_tokens
+
+    def _part_of(self, hit: Hit, first_block: int, end_block: int) -> Hit:
+        blocks, zones = hit.blocks[first_block:end_block], hit.zones[first_block:end_block]
+        tokens = len(blocks) * self._block_tokens
+        return replace(hit, tokens=tokens, blocks=blocks, zones=zones, located=None)
+
+    def _plan_audit(self, state: RequestState[Hit], output: Any) -> Save | None:
+        """Return a request's audit, in the step that completes its block."""
+        audit, lookup = state.audit, state.lookup
+        if audit is None or state.end_tokens < audit.end:
+            return None
+        state.audit = None
+        is_computed = (state.start_tokens or 0) <= audit.start
+        if lookup is None or lookup.found.tokens < audit.end or not is_computed:
+            return None
+        block = audit.start // self._block_tokens
+        (table,) = output.kv_connector_block_state.get_block_ids(state.request.request_id)
+        stored = self._part_of(lookup.found, block, block + 1)
+        return self._hold(state, lookup, table, range(block, block + 1), stored)
+
+    def _plan_save(self, state: RequestState[Hit], output: Any) -> Save | None:
+        """Return a save of the blocks that are complete after this step."""
         request, lookup = state.request, self._poll(state)
-        if not state.params.save:
+        if not (self.may_save and state.params.save):
             return None
         # `num_tokens` excludes draft tokens and those that are still being sampled.
-        tokens = self._whole_blocks(
-            min(request.num_computed_tokens + scheduled, request.num_tokens)
-        )
+        tokens = self._whole_blocks(min(state.end_tokens, request.num_tokens))
         if lookup or (state.pending and tokens > state.local_tokens):
             state.complete_tokens = tokens
         first, end = state.saved_tokens // self._block_tokens, tokens // self._block_tokens
-        if lookup is None or not state.may_save or first >= end:
+        if lookup is None or state.save is SavePhase.STOPPED or first >= end:
             return None
         (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
@@ -245,16 +284,30 @@ class Scheduler(Planner[Hit]):
         state.saved_tokens = tokens
         if first == end:
             return None
-        page_ids = table[first * self._block_pages : end * self._block_pages]
+        save = self._hold(state, lookup, table, range(first, end))
+        self._mark_saved(self._saves[save.save_id].pages, float("inf"))
+        return save
+
+    def _hold(
+        self,
+        state: RequestState[Hit],
+        lookup: Lookup[Hit],
+        table: list[int],
+        blocks: range,
+        stored: Hit | None = None,
+    ) -> Save:
+        """Hold the pages of `blocks`, and return their save, or their audit against `stored`."""
+        page_ids = table[blocks.start * self._block_pages : blocks.stop * self._block_pages]
         pages = [self._pool.blocks[page_id] for page_id in page_ids]
         self._pool.touch(pages)
         self._held_pages += len(pages)
-        self._mark_saved(pages, float("inf"))
         save_id = next(self._save_ids)
-        self._saves[save_id] = _RunningSave(state, pages)
-        token_ids = np.array(request.all_token_ids[:tokens], np.uint32)
+        self._saves[save_id] = _RunningSave(state, pages, is_audit=stored is not None)
+        token_ids = np.array(
+            state.request.all_token_ids[: blocks.stop * self._block_tokens], np.uint32
+        )
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
-        return Save(save_id, token_ids, lookup.extras, first, page_ids, timeout_s)
+        return Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s, stored)
 
     def _drop_saves(self, scheduled: Mapping[str, int], *, is_engine_waiting: bool) -> list[int]:
         """Return the ids of the newest prompts' saves, as far as they delay other requests."""
@@ -280,7 +333,7 @@ class Scheduler(Planner[Hit]):
             missing -= sizes.pop()
         for save_id in dropped:
             self._saves[save_id].is_dropped = True
-            self._saves[save_id].state.may_save = False
+            self._saves[save_id].state.stop_saving()
         return dropped
 
     def _missing_pages(self, scheduled: Mapping[str, int]) -> int:
@@ -311,10 +364,19 @@ class Scheduler(Planner[Hit]):
             return
         del self._saves[result.save_id]
         is_stored, pages = all(result.is_stored for result in save.results), len(save.pages)
+        if save.is_audit:
+            distances = [distance for result in save.results for distance in result.distances]
+            self._end_audit(save.state, distances if is_stored else [])
+            self._release(save, 0.0)
+            return
         self._admission.observe(pages * is_stored, max(result.seconds for result in save.results))
         if not is_stored:
-            save.state.may_save = False  # no lookup could reach the blocks after a missing one
-            self._count_unsaved(pages * self._page_tokens)
+            save.state.stop_saving()
+            self.provenance.adapters.confirm()  # the workers may have refused it
+            if self.provenance.is_known(save.state):
+                self._count_unsaved(pages * self._page_tokens)
+            else:
+                process_metrics().record_unverified(pages * self._page_tokens)
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
 
@@ -334,6 +396,10 @@ class Scheduler(Planner[Hit]):
             return
         state = self._states[result.request_id]
         pages = min(result.pages for result in running.results)
+        self._load_queue.remove(result.request_id, pages / len(running.load.pages))
+        if any(result.is_given_up for result in running.results):
+            self._observe_given_up(state)
+            return
         seconds = max(result.seconds for result in running.results)
         self._observe_load(state, seconds, pages, len(running.load.pages))
         end = state.local_tokens + pages * self._page_tokens

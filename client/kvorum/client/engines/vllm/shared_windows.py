@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from kvorum.client.engines.connector.shared_files import SharedFiles
+
 _HEADER: Final = struct.Struct("<qq")
 """The ranks that have locked the file, and its bytes of KV."""
 _ABSENT: Final = -1
@@ -29,6 +31,7 @@ class SharedWindows:
     def __init__(self, directory: Path, ranks: int) -> None:
         self._directory = directory
         self._ranks = ranks
+        self._files = SharedFiles(directory) if ranks > 1 else None
 
     def fill(self, name: str, memory: memoryview, fetch: Callable[[], int]) -> int:
         """Fill `memory` from another rank or else by `fetch`, and return the bytes filled."""
@@ -62,4 +65,6 @@ class SharedWindows:
 
     def close(self) -> None:
         """Remove the files of windows that some rank did not read."""
-        shutil.rmtree(self._directory, ignore_errors=True)
+        if self._files:
+            self._files.remove()
+            self._files.close()

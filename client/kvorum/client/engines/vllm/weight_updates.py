@@ -2,7 +2,14 @@
 
 vLLM does not notify a connector of an update, and RL frameworks add their own ways to make one.
 So every call to the workers and every reset of the prefix cache counts as a possible update. Before
-the next request is scheduled, the workers then checksum the weights in their memory.
+the next request is scheduled, the workers then checksum the weights in their memory, and report
+their adapters. In the order of an update:
+
+1. `EngineCore.collective_rpc`, or the executor's `add_lora` or `remove_lora`, changes the workers.
+2. `KVCacheManager.reset_prefix_cache` empties vLLM's cache, once the connector has released it.
+3. `Scheduler.schedule` plans the next step, after the check.
+
+This module replaces those methods on the engine's own objects. docs/guides/vllm.md lists all.
 """
 
 from __future__ import annotations
@@ -19,6 +26,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.loaded_weights import checksum_weights
+from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
+from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
+from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.core.errors import KvorumError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -64,6 +74,9 @@ class WeightsListener(Protocol):
     def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
         """Likewise for the pages of waiting requests. `free_pages` is False during a load."""
 
+    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+        """Undo the loads that were for other weights or adapters than their requests would get."""
+
 
 class WeightMonitor:
     """Intercepts calls of the engine core and the scheduler, whose constructors are its callers.
@@ -71,6 +84,7 @@ class WeightMonitor:
     Attributes:
         revision: identifies the weights that the engine was started with.
         listener: set once the connector has started.
+        provenance: tracks the adapters, and the pages of other connectors.
 
     Raises:
         FingerprintError: there is no `revision`, and the weights are not in local files.
@@ -88,29 +102,47 @@ class WeightMonitor:
         self._may_have_changed = False
         self._epoch = secrets.token_hex(16)
         """Stands for the weights that no checksum covers. Each call to the workers changes it."""
-        self._current, _ = self._checksum()
+        self._current, is_complete = self._checksum()
         """The checksum that all KV in vLLM's cache belongs to; empty if that KV is mixed."""
         self._revisions: dict[str, str] = {}
         """The revision of each checksum whose weights came from a known checkpoint."""
         self._tensor_names: set[str] = set()
-        self.revision = revision or self._identify_start()
+        self.revision = revision or self._identify_start(is_complete=is_complete)
         self._revisions[self._current] = self.revision
-        _intercept(self._scheduler, "schedule", self._schedule)
-        _intercept(self._cache, "reset_prefix_cache", self._reset)
+        self._adapters = AdapterMonitor(vllm_config, self._run_in_workers)
+        self.provenance = Provenance(self._adapters, ForeignPages(kv_cache_manager))
+        self._free_pages = functools.partial(releases.free_loaded_pages, self._scheduler)
+        intercept(self._scheduler, "schedule", self._schedule)
+        intercept(self._cache, "reset_prefix_cache", self._reset)
         if self._core is None:
             _LOG.warning("Kvorum found no engine core, and detects weight updates only by a reset")
             return
-        _intercept(self._core, "collective_rpc", self._call_workers)
+        intercept(self._core, "collective_rpc", self._call_workers)
+        if self._adapters.is_enabled:
+            intercept(self._core.model_executor, "add_lora", self._change_adapters)
+            intercept(self._core.model_executor, "remove_lora", self._change_adapters)
         if self._is_in_process:
-            _intercept(self._scheduler, "add_request", self._add_request)
+            intercept(self._scheduler, "add_request", self._add_request)
+
+    def start(self, connector: WeightsListener) -> None:
+        """Report to a connector, before it admits its first request."""
+        self.listener = connector
+        if self._scheduler.connector is not connector:
+            intercept(self._cache, "allocate_slots", self.provenance.foreign.allocate)
 
     def is_paused(self) -> bool:
         """Return whether the engine is paused, as it is before an update."""
         return bool(self._scheduler.pause_state.name != "UNPAUSED")
 
-    def _identify_start(self) -> str:
-        model = self._config.model_config
-        files = weights.model_files(model, self._config.load_config)
+    def _identify_start(self, *, is_complete: bool) -> str:
+        model, load = self._config.model_config, self._config.load_config
+        if not weights.has_file_loader(load):
+            message = "Kvorum identifies the weights by a checksum in memory: load_format=%s"
+            _LOG.warning(message, load.load_format)
+            if not is_complete:
+                _LOG.warning("Kvorum cannot verify the weights: set weights_revision to share KV")
+            return f"in memory {self._current}"
+        files = weights.model_files(model, load)
         revision = weights.files_digest(files)
         created_ns = str(self._config.instance_id)  # vLLM sets it before it loads the weights
         if created_ns.isdigit() and weights.changed_since(model.model, files, int(created_ns)):
@@ -122,9 +154,13 @@ class WeightMonitor:
         return revision
 
     def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._adapters.confirm()
         # A paused or sleeping engine reports no requests. Its weights may not be readable.
         if self._may_have_changed and self.listener and self._scheduler.has_unfinished_requests():
+            self._adapters.refresh(may_be_written=True)
             self._check(self.listener)
+        if self.listener:
+            self.listener.before_step(self._free_pages)
         output = schedule(*args, **kwargs)
         if self._cache.usage:
             self._is_cache_empty = False
@@ -137,6 +173,7 @@ class WeightMonitor:
         return add_request(*args, **kwargs)
 
     def _reset(self, reset: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        self._adapters.confirm()
         self._may_have_changed = True
         if self._is_in_process:  # its user may have written to the model directly
             self._epoch = secrets.token_hex(16)
@@ -149,9 +186,26 @@ class WeightMonitor:
     def _release_pages(self) -> None:
         if self.listener is None or self._scheduler.running:
             return
-        self.listener.undo_loads(functools.partial(releases.free_loaded_pages, self._scheduler))
+        self.listener.undo_loads(self._free_pages)
         if self._core is not None:
             self.listener.release_pages(self._core.model_executor.collective_rpc)
+
+    def _run_in_workers(self, function: Callable[..., Any], args: Any = ()) -> list[Any]:
+        """Make a call that does not count as an update."""
+        return self._core.model_executor.collective_rpc(function, args=args) if self._core else []
+
+    def _change_adapters(self, change: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._adapters.confirm()
+        try:
+            result = change(*args, **kwargs)
+        except BaseException:
+            self._may_have_changed = True  # on some of the ranks
+            raise
+        if self._core.model_executor.is_sleeping:  # the device's memory cannot be read
+            self._may_have_changed = True
+        else:
+            self._adapters.refresh()
+        return result
 
     def _call_workers(
         self,
@@ -161,6 +215,7 @@ class WeightMonitor:
         args: Any = (),
         kwargs: Any = None,
     ) -> Any:
+        self._adapters.confirm()
         if method not in _READ_ONLY_CALLS:  # first, because a call that fails may have written too
             self._may_have_changed = True
             self._epoch = secrets.token_hex(16)
@@ -183,7 +238,7 @@ class WeightMonitor:
         if not (is_from_files and self._tensor_names) or len(self._revisions) >= _CHECKPOINTS_MAX:
             return
         # Workers in other processes have their own copy of the configuration.
-        model, load = self._core.model_executor.collective_rpc(_weight_source)[0]
+        model, load = self._run_in_workers(_weight_source)[0]
         if not weights.is_local(model.model):
             return  # vLLM does not record which commit of a repository it reloaded
         files = weights.model_files(model, load)
@@ -225,7 +280,7 @@ class WeightMonitor:
 
     def _checksum(self) -> tuple[str, bool]:
         """Return the checksum of all ranks, and whether equal weights have an equal one."""
-        ranks = self._core.model_executor.collective_rpc(checksum_weights) if self._core else []
+        ranks = self._run_in_workers(checksum_weights)
         if not ranks or None in ranks:
             return secrets.token_hex(32), False
         # vLLM divides experts among data-parallel engines, and prefetching reuses layers' memory.
@@ -254,7 +309,7 @@ def _caller_with(attribute: str) -> Any:
     return None
 
 
-def _intercept(target: Any, name: str, wrapper: Callable[..., Any]) -> None:
+def intercept(target: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Replace a method of one object by `wrapper`, whose first argument is that method."""
     method = getattr(target, name)
     # vLLM converts the arguments of a remote call by the method's signature.

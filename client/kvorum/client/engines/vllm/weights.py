@@ -22,6 +22,13 @@ _LOG: Final = init_logger("vllm.kvorum")
 _OTHER_WEIGHTS: Final = (".bin", ".pt", ".pth", ".gguf")
 _SUFFIXES_BY_FORMAT: Final = {"pt": (".pt",), "npcache": (".bin",), "tensorizer": (".tensors",)}
 """Load formats that ignore safetensors files."""
+_FILE_LOADERS: Final = frozenset(
+    f"vllm.model_executor.model_loader.{name}_loader"
+    for name in ("default", "dummy", "runai_streamer", "sharded_state", "tensorizer")
+)
+"""The modules of the loaders that take weights from no other source than `model_files` checks."""
+_FILE_PLUGINS: Final = ("bitsandbytes", "gguf")
+"""File formats whose loaders are plug-ins."""
 _HASH_THREADS: Final = 8
 
 
@@ -33,6 +40,17 @@ def digest(*values: object) -> str:
 def model_digest(model: Any, load: Any) -> str:
     """Return the digest of `model_files`."""
     return files_digest(model_files(model, load))
+
+
+def has_file_loader(load: Any) -> bool:
+    """Return False if a `LoadConfig` may get weights from a daemon, a peer or a plug-in."""
+    from vllm.model_executor import model_loader  # noqa: PLC0415  # vLLM's API server needs none
+
+    load_format = str(load.load_format).lower()
+    if load_format in _FILE_PLUGINS:
+        return True
+    loader = getattr(model_loader, "_LOAD_FORMAT_TO_MODEL_LOADER", {}).get(load_format)
+    return loader is not None and loader.__module__ in _FILE_LOADERS
 
 
 def model_files(model: Any, load: Any) -> list[Path]:
@@ -48,7 +66,7 @@ def model_files(model: Any, load: Any) -> list[Path]:
         options = options.get("tensorizer_config", options)
         locations = [options.get("tensorizer_dir") or options.get("tensorizer_uri") or model.model]
     found = [weight_files(one, model.revision, load.download_dir, load_format) for one in locations]
-    if not found[-1] or load_format == "dummy":
+    if not found[-1] or load_format == "dummy" or not has_file_loader(load):
         raise FingerprintError(
             f"Kvorum cannot identify the weights of {model.model!r}: "
             "they are not loaded from local files",

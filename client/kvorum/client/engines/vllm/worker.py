@@ -1,5 +1,8 @@
 """The worker side of the direct route: moves pages between vLLM and the cluster.
 
+After each forward pass, vLLM's calls lead to `start_load`, `give_up_loads`, `drop_saves`,
+`start_save` and `take_results`.
+
 A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
 the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
 """
@@ -13,12 +16,14 @@ import threading
 import time
 import weakref
 from collections import deque
+from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.client import Client, Fingerprint
+from kvorum.client import Client, Fingerprint, Hit
+from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
     Load,
@@ -51,7 +56,7 @@ class _RunningLoad:
     after: Any
     valid: int
     windows: int
-    deadline: float = 0.0
+    is_given_up: bool = False
     queued_s: float = field(default_factory=time.monotonic)
 
 
@@ -64,21 +69,25 @@ class Worker:
         session: the scheduler's description of the blocks.
         page_tokens: vLLM's block size.
         ranks: this worker's pipeline and tensor-parallel rank.
+        formats: the element types of the layers that an audit compares, by their address.
     """
 
-    def __init__(
+    def __init__(  # described above
         self,
         settings: ConnectorSettings,
         kv: PagedKv,
         session: Session,
         page_tokens: int,
         ranks: tuple[int, int],
+        *,
+        formats: Mapping[int, FloatFormat],
     ) -> None:
         fingerprint, (pp_rank, tp_rank) = session.fingerprint, ranks
         self._kv = kv
         self._block_tokens = fingerprint.block_tokens
         self._block_pages = fingerprint.block_tokens // page_tokens
         block_bytes = self._block_pages * kv.page_bytes
+        self._spans = _block_spans(kv, self._block_pages, formats)
         self._threads = min(settings.transfer_threads, settings.memory_bytes // (2 * block_bytes))
         window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // (2 * self._threads))
         self._window = window_bytes // block_bytes
@@ -100,6 +109,8 @@ class Worker:
         self._last_save_id = -1
         self._local = threading.local()
         self._lock = threading.Lock()
+        """Guards `_queued_loads` and the fields of each `_RunningLoad`."""
+        self._queued_loads: dict[str, _RunningLoad] = {}
         self._loaded: deque[tuple[LoadResult, list[int]]] = deque()
         self._saved: deque[SaveResult] = deque()
         _WORKERS[session.writer] = self
@@ -117,8 +128,22 @@ class Worker:
         firsts = range(0, len(load.hit.blocks), self._window)
         number, after = next(self._load_numbers), self._kv.record_event()
         running = _RunningLoad(number, load, after, len(load.pages), len(firsts))
+        with self._lock:
+            self._queued_loads[load.request_id] = running
         for first in firsts:
             self._loader.submit(self._run_window, running, first)
+
+    def give_up_loads(self, request_ids: list[str]) -> None:
+        """End those of the loads that have not started. Their windows will write no page."""
+        with self._lock:
+            for request_id in request_ids:
+                if running := self._queued_loads.get(request_id):
+                    self._give_up(running)
+
+    def refuse_save(self, save: Save) -> None:
+        """Report a save as failed."""
+        self._last_save_id = save.save_id
+        self._saved.append(SaveResult(save.save_id, is_stored=False, seconds=0.0))
 
     def start_save(self, save: Save) -> None:
         """Queue a save, unless another rank stores the same KV."""
@@ -162,10 +187,21 @@ class Worker:
         buffer: StagingBuffer = self._local.buffer
         return buffer
 
+    def _give_up(self, running: _RunningLoad) -> None:
+        load = running.load
+        del self._queued_loads[load.request_id]
+        running.is_given_up = True
+        running.valid = 0
+        self._loaded.append((LoadResult(load.request_id, 0, 0.0, is_given_up=True), load.pages))
+
     def _run_window(self, running: _RunningLoad, first: int) -> None:
         load = running.load
         with self._lock:
-            running.deadline = running.deadline or time.monotonic() + load.timeout_s
+            if self._queued_loads.get(load.request_id) is running:
+                if _remaining_s(running.queued_s + load.timeout_s):
+                    del self._queued_loads[load.request_id]
+                else:
+                    self._give_up(running)
         begin = max(0, first * self._block_pages - load.skipped)
         end = min(len(load.pages), (first + self._window) * self._block_pages - load.skipped)
         skipped, filled = 0 if first else load.skipped, 0
@@ -176,6 +212,8 @@ class Worker:
                 buffer.memory,
                 lambda: self._fetch(running, first, buffer) if begin < running.valid else 0,
             )
+            if running.is_given_up:  # vLLM uses its pages, but the other ranks needed that call
+                return
             intact = size // self._kv.page_bytes - skipped
             if pages := load.pages[begin:end][: max(0, intact)]:
                 buffer.scatter(pages, skipped, running.after)
@@ -186,7 +224,7 @@ class Worker:
             if begin + filled < end:
                 running.valid = min(running.valid, begin + filled)
             running.windows -= 1
-            if not running.windows:
+            if not (running.windows or running.is_given_up):
                 seconds = time.monotonic() - running.queued_s
                 result = LoadResult(load.request_id, running.valid, seconds)
                 self._loaded.append((result, load.pages[running.valid :]))
@@ -199,7 +237,7 @@ class Worker:
         hit = replace(
             hit, tokens=len(blocks) * self._block_tokens, blocks=blocks, zones=hit.zones[window]
         )
-        deadline_s = _remaining_s(running.deadline)
+        deadline_s = _remaining_s(running.queued_s + running.load.timeout_s)
         fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=deadline_s)
         if fetched.reason is not None:
             _LOG.warning(
@@ -212,13 +250,28 @@ class Worker:
     def _run_save(self, save: Save, after: Any, queued_s: float) -> None:
         started_s, is_stored = time.monotonic(), False
         deadline = started_s + save.timeout_s * (started_s < queued_s + SAVE_QUEUE_S_MAX)
+        distances = None
         try:
-            firsts = range(0, len(save.pages) // self._block_pages, self._window)
-            is_stored = all(self._store(save, first, after, deadline) for first in firsts)
+            if save.stored is None:
+                firsts = range(0, len(save.pages) // self._block_pages, self._window)
+                is_stored = all(self._store(save, first, after, deadline) for first in firsts)
+            else:
+                distances = self._compare(save.pages, save.stored, after)
+                is_stored = distances is not None
         except Exception:  # noqa: BLE001  # an unreported save would hold its pages forever
             _LOG.exception("Kvorum save failed")
         seconds = (time.monotonic() - started_s) / self._threads
-        self._saved.append(SaveResult(save.save_id, is_stored, seconds))
+        self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances or ()))
+
+    def _compare(self, pages: list[int], stored: Hit, after: Any) -> list[float] | None:
+        """Return each layer's distance from a stored block; None if that cannot be fetched."""
+        buffer, ours, theirs = self._buffer(), Sample(), Sample()
+        buffer.gather(pages, after)
+        ours.add(buffer.blocks[0], self._spans)
+        if not self._client.result().fetch(stored, into=[buffer.blocks[0]]).tokens:
+            return None
+        theirs.add(buffer.blocks[0], self._spans)
+        return ours.distances(theirs)
 
     def _store(self, save: Save, first: int, after: Any, deadline: float) -> bool:
         """Store the window from block `first` of a save; return whether all of it was accepted."""
@@ -245,6 +298,15 @@ def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:
         return -1
     worker.drop_saves(dropped)
     return worker.finish_saves()
+
+
+def _block_spans(kv: PagedKv, block_pages: int, formats: Mapping[int, FloatFormat]) -> list[Span]:
+    spans, offset = [], 0
+    for address, page_bytes in kv.layer_bytes.items():
+        if address in formats:
+            spans.append(Span(str(address), offset, block_pages * page_bytes, formats[address]))
+        offset += block_pages * page_bytes
+    return spans
 
 
 def _close(client: Future[Client]) -> None:

@@ -2,6 +2,16 @@
 
 vLLM copies between the KV cache and a host cache in shared memory, and decides which rows each
 request needs. The scheduler's process moves those rows to and from the cluster.
+
+`base` has the calls at the start. For one request, vLLM then calls in this order:
+
+1. `get_num_new_matched_tokens` in each step, and within it the tier's `lookup` for each row.
+2. `build_connector_meta`, and within it the tier's `submit_load` for the rows that it found.
+3. Step 1 again, until `get_finished_jobs` has reported those rows.
+4. `update_state_after_alloc`. The workers copy the rows to its pages.
+5. `build_connector_meta` for each step that computes it. The workers copy new pages to rows.
+6. `update_connector_output`, and within it the tier's `submit_store` for those rows.
+7. `request_finished`, and after its last copy the tier's `on_request_finished`.
 """
 
 from __future__ import annotations
@@ -9,7 +19,7 @@ from __future__ import annotations
 import copy
 import functools
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -28,14 +38,18 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 
 from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.connector.shared_files import SharedFiles
 from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.messages import Formats
+from kvorum.client.engines.vllm.planner import Checks
 from kvorum.client.engines.vllm.tier import cpu
+from kvorum.client.engines.vllm.tier.audit import TierAudit, row_spans
 from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
+from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
-from kvorum.client.engines.vllm.weight_updates import WeightsId
+from kvorum.client.engines.vllm.weight_updates import WeightsId, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
@@ -103,10 +117,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         self._options = routes.Options.of(vllm_config)
         config = _offloading_config(vllm_config, kv_cache_config, self._options)
+        name = f"vllm_offload_{config.kv_transfer_config.engine_id}.mmap"
+        self._files = SharedFiles(Path(routes.SHARED_MEMORY, name))
         super().__init__(config, role, kv_cache_config)
-        self._file = Path(
-            routes.SHARED_MEMORY, f"vllm_offload_{self._kv_transfer_config.engine_id}.mmap"
-        )
         self._copying: set[int] = set()
         self._is_reset = False
 
@@ -114,16 +127,16 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Finish the saves and release the host cache."""
         if self._copying:
             _LOG.warning("Kvorum saves dropped at shutdown: copies=%d", len(self._copying))
-        self._file.touch()  # or vLLM logs an error when it removes the file
+        self._files.path.touch()  # or vLLM logs an error when it removes the file
         super().shutdown()
-        self._file.unlink(missing_ok=True)
+        self._files.remove()
+        self._files.close()
 
     # The scheduler's methods.
 
-    def _open(self, formats: Formats, keys: identity.RequestKeys) -> tuple[TierScheduler, str]:
+    def _open(self, formats: Formats, checks: Checks) -> tuple[TierScheduler, str]:
         # Every process has mapped the files. A killed engine would leave their memory allocated.
-        for file in (self._file, *self._file.parent.glob(f"{self._file.name}.*")):
-            file.unlink(missing_ok=True)
+        self._files.remove()
         (tier,) = self.connector_scheduler.manager.secondary_tiers
         config, settings, layout = self._vllm_config, self._process_settings(0), tier.spec.config
         configs = self.connector_scheduler.config.kv_group_configs
@@ -158,10 +171,14 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         primary = self.connector_scheduler.manager.primary_tier
         available = functools.partial(releases.available_rows, primary)
         host = HostCache(tier.memory(), rows.row_bytes, available)
-        tier.scheduler = scheduler = TierScheduler(settings, rows, keys, host)
-        scheduler.has_partial_rows = self.connector_scheduler.config.supports_partial_tail
-        scheduler.may_save = self._kv_transfer_config.is_kv_producer
-        self._skip_inner_chunks(scheduler)
+        offloading = self.connector_scheduler
+        checks.provenance.on_rehash = functools.partial(releases.forget_row_keys, offloading)
+        host_keys = HostKeys(primary, rows, offloading.config.tokens_per_hash)
+        audit = TierAudit(checks.auditor, rows, host_keys, formats)
+        scheduler = TierScheduler(settings, rows, checks, host, keys=host_keys, audit=audit)
+        tier.scheduler = scheduler
+        scheduler.has_partial_rows = offloading.config.supports_partial_tail
+        self._select_copies(scheduler)
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
             message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
@@ -169,29 +186,35 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
         return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
 
-    def _skip_inner_chunks(self, scheduler: TierScheduler) -> None:
-        """Have vLLM copy chunked attention only where it would copy a sliding window.
+    def _select_copies(self, scheduler: TierScheduler) -> None:
+        """Choose the rows that vLLM copies to the host cache.
 
-        It would copy every row. For a long prompt of Llama 4 that is up to four times the bytes,
-        which then keep the window at the prompt's end out of a full host cache.
+        KV of unknown origin stays out, because later requests would use and save it.
+
+        Chunked attention is copied only where a sliding window would be. All rows of a long prompt
+        of Llama 4 are up to four times the bytes, and keep its last window out of a full cache.
         """
         groups = enumerate(releases.groups_of(self._kv_cache_config))
         chunked = {at for at, group in groups if "ChunkedLocalAttention" in group.kinds}
-        if not chunked or self._vllm_config.cache_config.prefix_cache_retention_interval != 0:
-            return
-        manager = self.connector_scheduler.manager
-        prepare_all = manager.prepare_store
+        if self._vllm_config.cache_config.prefix_cache_retention_interval != 0:
+            chunked.clear()
 
-        def prepare_store(keys: Iterable[bytes], req_context: Any, **options: Any) -> Any:
+        def prepare_store(
+            prepare: Callable[..., Any], keys: Iterable[bytes], req_context: Any, **options: Any
+        ) -> Any:
+            if not scheduler.may_use_host_cache(req_context.req_id):
+                return prepare([], req_context, **options)
             wanted = [
                 key
                 for key in keys
                 if get_offload_group_idx(key) not in chunked
                 or scheduler.ends_a_hit(key, req_context)
             ]
-            return prepare_all(wanted, req_context, **options)
+            if (result := prepare(wanted, req_context, **options)) is not None:
+                scheduler.observe_copy(req_context.req_id, result.keys_to_store)
+            return result
 
-        manager.prepare_store = prepare_store
+        intercept(self.connector_scheduler.manager, "prepare_store", prepare_store)
 
     def use_weights(self, weights: WeightsId) -> None:
         """Also empty the host cache, which a plain reset of the prefix cache keeps."""
@@ -213,7 +236,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         if not scheduler or not scheduler.match(request, num_computed_tokens, may_load=may_load):
             return None, False
         match = super().get_num_new_matched_tokens
-        if scheduler.state(request).is_remote or scheduler.is_suspended:
+        if not scheduler.may_use_host_cache(request.request_id):
             match = lambda *arguments: self.connector_scheduler.get_num_new_matched_tokens(  # noqa: E731
                 *arguments, max_num_new_tokens=0
             )
@@ -256,6 +279,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Start the saves of the rows that have reached the host cache."""
+        self._monitor.provenance.adapters.confirm()
         report = connector_output.kv_connector_worker_meta
         self._copying.difference_update(getattr(report, "completed_jobs", ()))
         super().update_connector_output(connector_output)
@@ -278,8 +302,18 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         """Map the host cache."""
+        spec, configs = self.connector_worker.spec, (self._vllm_config, self._kv_cache_config)
+        spans = {}
+
+        def get_worker(create: Callable[[Any], Any], caches: Any) -> Any:
+            worker = create(caches)
+            spans.update(row_spans(*configs, kv_caches, spec, caches))
+            return worker
+
+        intercept(spec, "get_worker", get_worker)  # only this call shows how vLLM fills a row
         super().register_kv_caches(kv_caches)
-        self._describe(kv_caches)
+        del spec.get_worker
+        self._describe(kv_caches, spans=spans, is_auditable=bool(spans))
 
     def wait_for_save(self) -> None:
         """Queue this step's copies to the host cache, which vLLM starts in the next step."""

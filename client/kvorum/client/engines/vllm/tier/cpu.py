@@ -13,6 +13,17 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 from kvorum.client.engines.vllm import releases
 
 
+def host_page_sizes(spec: Any, caches: Any) -> list[int]:
+    """Return the bytes that a page of each of `caches.tensors` takes in a row, on any device."""
+    if not spec.config.canonical_layout:
+        return [tensor.page_size_bytes for tensor in caches.tensors]
+    sizes = [0] * len(caches.tensors)
+    for layer in (layer for layers in caches.group_data_refs for layer in layers):
+        size = layer.mapping.canonical_page_size_bytes
+        sizes[layer.tensor_idx] = max(sizes[layer.tensor_idx], size)
+    return sizes
+
+
 class CpuTieringSpec(TieringOffloadingSpec):  # type: ignore[misc]  # vLLM is untyped here
     """vLLM's tiers, for an engine on a CPU."""
 
@@ -32,15 +43,9 @@ class CopyWorker(OffloadingWorker):  # type: ignore[misc]  # vLLM is untyped her
         self._is_canonical: bool = spec.config.canonical_layout
         self._region = releases.map_host_cache(spec)
         self._finished: list[Any] = []
-        sizes, view = (
-            [tensor.page_size_bytes for tensor in caches.tensors],
-            self._region.create_next_worker_view,
-        )
+        sizes, view = host_page_sizes(spec, caches), self._region.create_next_worker_view
         if self._is_canonical:
-            sizes, view = [0] * len(sizes), self._region.create_next_canonical_view
-            for layer in (layer for layers in caches.group_data_refs for layer in layers):
-                size = layer.mapping.canonical_page_size_bytes
-                sizes[layer.tensor_idx] = max(sizes[layer.tensor_idx], size)
+            view = self._region.create_next_canonical_view
         self._pages = [tensor.tensor.numpy() for tensor in caches.tensors]
         self._rows = [
             view(size * self._row_pages).unflatten(1, (self._row_pages, size)).numpy()

@@ -121,6 +121,17 @@ class RowStore:
         self._windows = windows or {}
         self._step = math.lcm(*(group.tokens for group in groups.values()))
         """Tokens between the positions at which a hit can end."""
+        extra = max(group.extra_rows * group.tokens for group in groups.values())
+        self.audit_tokens = self.round_up(limits.BLOCK_TOKENS_DEFAULT + extra)
+        """The least that an audit computes. vLLM loads a draft model's extra rows even so."""
+
+    def round_up(self, tokens: int) -> int:
+        """Return the first position from `tokens` on at which a row of every group ends."""
+        return -(-tokens // self._step) * self._step
+
+    def end_of(self, row: Row) -> int:
+        """Return the position after a row's last token."""
+        return (row.number + 1) * self.groups[row.group].tokens
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> dict[int, list[bytes]]:
         """Return the names of all rows of these tokens, by group."""
@@ -178,7 +189,7 @@ class RowStore:
         return self._block_keys(self.names(tokens, extras), rows)
 
     def _position(self, row: Row) -> tuple[int, int]:
-        return (row.number + 1) * self.groups[row.group].tokens, row.group
+        return self.end_of(row), row.group
 
     def _block_keys(self, names: Mapping[int, list[bytes]], rows: Iterable[Row]) -> list[bytes]:
         return self.store.block_keys([names[at][number] for at, number in rows], self.row_bytes)
@@ -230,16 +241,22 @@ class RowStore:
             if present.issuperset(range(end, max(0, end - window_tokens - 1), -self._step))
         ]
         fitting = whole[: bisect.bisect(whole, capacity_tokens)]
-        return {*whole[-_ENDS_CHECKED:], *fitting[-1:]}
+        before_audit = [end for end in whole if end <= whole[-1] - self.audit_tokens]
+        return {*whole[-_ENDS_CHECKED:], *fitting[-1:], *before_audit[-1:]}
 
     def _probe(self, found: StoredRows, rows: Iterable[Row]) -> None:
         named = [row for row in rows if row.number < len(found.names[row.group])]
         sizes = self.store.sizes([found.names[group][number] for group, number in named])
         found.sparse.update(itertools.compress(named, sizes))
 
-    def get(self, names: Mapping[int, list[bytes]], rows: Mapping[Row, memoryview]) -> list[Row]:
-        """Read rows into their memory, and return those that arrived."""
-        return list(itertools.compress(rows, self.store.get(_values(names, rows, rows))))
+    def get(
+        self,
+        names: Mapping[int, list[bytes]],
+        rows: Mapping[Row, memoryview],
+        until_s: float = math.inf,
+    ) -> list[Row]:
+        """Read rows into their memory, and return those that arrived by the time `until_s`."""
+        return list(itertools.compress(rows, self.store.get(_values(names, rows, rows), until_s)))
 
     def put(self, names: Mapping[int, list[bytes]], rows: Mapping[Row, memoryview]) -> bool:
         """Store rows, and return whether all were accepted."""

@@ -1,29 +1,38 @@
 """The scheduler side of the tier route: answers vLLM's lookups and runs its jobs in threads.
 
 A job moves rows between vLLM's host cache and the cluster. vLLM neither reuses nor reads a job's
-rows until it has the result, so every job must have one.
+rows until it has the result, so every job must have one. The calls of one step are, in order:
+
+1. For each waiting request: `match`; `has` for each row that the host cache lacks; `accepts` and
+   `plan_boundaries` once all rows are there; and `allocated` if it gets pages.
+2. `observe_step`; `load` for the rows that `has` found; `observe_copy`; `save` for rows that the
+   host cache already had; and `end_step`.
+3. After the forward pass: `save` for the rows that the workers have copied; `finished`; `forget`.
+
+vLLM calls `take_results` at least once in between, and `drain` before it empties the host cache.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from vllm.v1.kv_offload.base import get_offload_group_idx
 from vllm.v1.kv_offload.tiering.base import JobResult
 
 from kvorum.client import Fingerprint, KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore, count_pieces
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.identity import RequestKeys
-from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Planner, RequestState
+from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
+from kvorum.client.engines.vllm.request_state import LoadPhase, Phase, RequestState, SavePhase
 from kvorum.client.engines.vllm.requests import BlockKeys
+from kvorum.client.engines.vllm.tier.audit import TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
+from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
 
@@ -47,6 +56,14 @@ class _Job:
     started_s: float = 0.0
     ended_s: float = 0.0
     has_failed: bool = False
+    is_given_up: bool = False
+    key_count: int = 0
+    audit: futures.Future[list[float]] | None = None
+
+    @property
+    def all_tasks(self) -> list[futures.Future[Any]]:
+        """Everything that reads or writes the job's rows."""
+        return [*self.tasks, self.audit] if self.audit else [*self.tasks]
 
 
 class TierScheduler(Planner[StoredRows]):
@@ -57,15 +74,23 @@ class TierScheduler(Planner[StoredRows]):
         has_partial_rows: whether vLLM keeps a prompt's last state within a row.
     """
 
-    def __init__(
-        self, settings: ConnectorSettings, rows: RowStore, keys: RequestKeys, host: HostCache
+    def __init__(  # keyword-only
+        self,
+        settings: ConnectorSettings,
+        rows: RowStore,
+        checks: Checks,
+        host: HostCache,
+        *,
+        keys: HostKeys,
+        audit: TierAudit,
     ) -> None:
-        super().__init__(settings, rows.store.client, keys)
-        self.may_save = True
+        super().__init__(settings, rows.store.client, checks)
         self.has_partial_rows = False
         self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * host.slots))
         self._rows = rows
         self._host = host
+        self._host_keys = keys
+        self._audit = audit
         self._thread_count = settings.transfer_threads
         self._loader = futures.ThreadPoolExecutor(self._thread_count, "kvorum-load")
         self._saver = futures.ThreadPoolExecutor(self._thread_count, "kvorum-save")
@@ -83,19 +108,15 @@ class TierScheduler(Planner[StoredRows]):
 
     def match(self, request: Any, local_tokens: int, *, may_load: bool) -> bool:
         """Decide up to which token `has` finds rows; return False to be asked again."""
-        state = self.state(request)
-        state.local_tokens, state.hit_tokens = local_tokens, 0
+        if (state := self._prepare_match(request, local_tokens)) is None:
+            return False
+        state.hit_tokens = 0
         if not self._needs_lookup(state, request.num_tokens - 1):
             return True
         if self._is_waiting(state):
             return False
-        if state.lookup is None or not may_load:
-            return True
-        tokens_max = min(request.num_tokens - 1, local_tokens + self.capacity_tokens)
-        end = state.lookup.found.restorable(tokens_max)
-        if end < state.loadable_tokens:
-            state.unloaded = Unloaded.HOST_CACHE
-        if end <= local_tokens or not self._is_worthwhile(state, end - local_tokens):
+        end = self._choose_hit(state) if may_load else 0
+        if end <= local_tokens:
             return True
         rows = self._rows.count(local_tokens, end)
         if not self._host.promise(request.request_id, rows):
@@ -104,6 +125,23 @@ class TierScheduler(Planner[StoredRows]):
             state.unloaded = Unloaded.HOST_CACHE
         state.hit_tokens = end
         return True
+
+    def may_use_host_cache(self, request_id: str) -> bool:
+        """Return whether vLLM may copy a request's KV from and to the host cache."""
+        state = self._states.get(request_id)
+        if state is None or state.load is LoadPhase.REMOTE or self.is_suspended:
+            return False
+        return self.provenance.is_known(state)
+
+    def observe_copy(self, request_id: str, keys: Iterable[bytes]) -> None:
+        """Record that vLLM fills these rows from a request's pages."""
+        state = self._states[request_id]
+        if (
+            state.audit
+            and state.start_tokens is not None
+            and state.start_tokens <= state.audit.start
+        ):
+            state.audit.copied.update(keys)
 
     def accepts(self, request: Any, computed_tokens: int) -> bool:
         """Return False to be asked again, if vLLM has shortened a hit for lack of room."""
@@ -142,6 +180,8 @@ class TierScheduler(Planner[StoredRows]):
         ends = {max(first, request.shared_prefix_boundary)}
         if is_missing(self.capacity_tokens):
             ends.add(self.capacity_tokens)
+        if not shared and max(ends) <= computed_tokens:
+            ends.add(self._audit.boundary(state, found))
         if self.has_partial_rows:  # those stay in the host cache
             ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
         later = sorted(end for end in ends if end > computed_tokens)
@@ -189,15 +229,14 @@ class TierScheduler(Planner[StoredRows]):
         jobs, self._unallocated = self._unallocated, []
         for job in jobs:
             self.load(job)
+        self._give_up_loads()
         self._host.end_step()
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
 
     def allocated(self, request: Any, external_tokens: int) -> None:
         """Record which of a request's `external_tokens` came from the cluster."""
-        state = self.state(request)
-        state.may_load = False
-        state.is_loaded |= external_tokens > 0
+        state = self._allocated(request, external_tokens)
         self._host.release(request.request_id, time.monotonic())
         if loaded := self._loaded.pop(request.request_id, None):
             groups = self._rows.groups
@@ -219,14 +258,18 @@ class TierScheduler(Planner[StoredRows]):
         state, rows = running.state, list(running.rows)
         if state is None and request_id in self._states:
             self._states[request_id].unloaded = Unloaded.HOST_CACHE
-        if state is None or state.lookup is None:
+        if state is None or state.lookup is None or not rows:
             return
-        timeout_s = self._start_load(state, len(rows) * self._rows.row_bytes)
+        timeout_s = self._start_load(state, job.job_id, len(rows) * self._rows.row_bytes)
+        until_s = running.queued_s + timeout_s
         names, size = state.lookup.found.names, max(1, _WINDOW_BYTES // self._rows.row_bytes)
 
         def fetch(window: list[Row]) -> list[Row]:
-            is_late = time.monotonic() > running.started_s + timeout_s
-            return [] if is_late else self._rows.get(names, self._views(running, window))
+            if running.started_s > until_s:
+                running.is_given_up = True
+            if time.monotonic() > until_s:
+                return []
+            return self._rows.get(names, self._views(running, window), until_s)
 
         for begin in range(0, len(rows), size):
             self._submit(self._loader, running, fetch, rows[begin : begin + size])
@@ -235,9 +278,14 @@ class TierScheduler(Planner[StoredRows]):
         """Start storing those of a job's rows that the cluster lacks, if they are admitted."""
         running = self._accept(job)
         self._jobs.append(running)
-        state, offered, running.rows = running.state, running.rows, {}
-        lookup = self._poll(state) if state else None
-        if not (state and self.may_save and state.params.save and (lookup or state.pending)):
+        state = running.state
+        if state is None or not self.provenance.is_known(state):
+            running.rows = {}
+            return
+        self._start_audit(running, state)
+        offered, running.rows = running.rows, {}
+        lookup = self._poll(state)
+        if not (self.may_save and state.params.save and (lookup or state.pending)):
             return
         rows = {
             row: (key, slot)
@@ -245,13 +293,14 @@ class TierScheduler(Planner[StoredRows]):
             if lookup is None
             or not (row in lookup.found or self._is_saved(key, slot, lookup.started_s))
         }
-        end = max(((n + 1) * self._rows.groups[at].tokens for at, n in offered), default=0)
-        is_admitted = rows and lookup and state.may_save and self._admits(state, len(rows), end)
+        end = max(map(self._rows.end_of, offered), default=0)
+        is_saving = state.save is SavePhase.SAVING
+        is_admitted = rows and lookup and is_saving and self._admits(state, len(rows), end)
         state.saved_tokens = max(state.saved_tokens, end)
         if not rows:
             return
         if not (is_admitted and lookup):
-            state.may_save = False  # vLLM offers a row once, and later rows need the earlier ones
+            state.stop_saving()  # vLLM offers a row once, and later rows need the earlier ones
             self._count_unsaved(self._tokens_in(rows))
             return
         request = state.request
@@ -274,10 +323,12 @@ class TierScheduler(Planner[StoredRows]):
         """Yield the results of the jobs that have ended."""
         jobs, self._jobs = self._jobs, []
         for running in jobs:
-            if not all(task.done() for task in running.tasks):
+            if not all(task.done() for task in running.all_tasks):
                 self._jobs.append(running)
                 continue
             moved = [row for task in running.tasks for row in task.result()]
+            if running.state is not None and running.audit:
+                self._end_audit(running.state, running.audit.result())
             is_load = running.job.is_promotion
             if running.state is not None and running.tasks:
                 size_bytes, ok = len(moved) * self._rows.row_bytes, not running.has_failed
@@ -290,7 +341,7 @@ class TierScheduler(Planner[StoredRows]):
         self._drop_saves()
         self._jobs += [_Job(job, None) for job in self._unallocated]
         self._unallocated = []
-        futures.wait([task for running in self._jobs for task in running.tasks])
+        futures.wait([task for running in self._jobs for task in running.all_tasks])
 
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
@@ -329,6 +380,35 @@ class TierScheduler(Planner[StoredRows]):
     def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
 
+    def _choose_hit(self, state: RequestState[StoredRows]) -> int:
+        """Return the end of the tokens to load."""
+        if state.lookup is None:
+            return 0
+        tokens_max = min(state.request.num_tokens - 1, state.local_tokens + self.capacity_tokens)
+        end = state.lookup.found.restorable(tokens_max)
+        if end < state.loadable_tokens:
+            state.unloaded = Unloaded.HOST_CACHE
+        if end <= state.local_tokens or not self._is_worthwhile(state, end - state.local_tokens):
+            return 0
+        return self._audit.shorten(state, state.lookup.found, end)
+
+    def _start_audit(self, running: _Job, state: RequestState[StoredRows]) -> None:
+        if state.audit is None or state.lookup is None:
+            return
+        found = state.lookup.found
+        if rows := self._audit.select(state.audit, found, running.rows):
+            state.audit = None
+            running.audit = self._saver.submit(
+                self._audit.compare, found, self._views(running, rows)
+            )
+
+    def _give_up_loads(self) -> None:
+        late = set(self._load_queue.step(time.monotonic()))
+        for running in self._jobs if late else ():
+            if running.job.job_id in late and not running.started_s:
+                running.is_given_up = True
+                running.tasks = [task for task in running.tasks if not task.cancel()]
+
     def _admits(self, state: RequestState[StoredRows], rows: int, end: int) -> bool:
         """Decide once for a whole prompt, and then for each save of generated tokens."""
         request_id = state.request.request_id
@@ -348,7 +428,7 @@ class TierScheduler(Planner[StoredRows]):
     def _rows_to_come(self, state: RequestState[StoredRows]) -> int:
         """Return the rows of a prompt that vLLM has not offered yet."""
         end = self._rows.hit_end(state.request.num_prompt_tokens)
-        is_saving = state.may_save and state.saved_tokens < end
+        is_saving = state.save is SavePhase.SAVING and state.saved_tokens < end
         return self._rows.count(state.saved_tokens, end) if is_saving else 0
 
     def _drop_saves(self) -> None:
@@ -372,15 +452,16 @@ class TierScheduler(Planner[StoredRows]):
         return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, last_tokens=1)
 
     def _row(self, key: bytes, context: Any) -> Row | None:
-        """Return the row with vLLM's key. None is a partial row, which stays in the host cache."""
-        group, end = get_offload_group_idx(key), context.get_offload_key_position(key)
-        count, rest = divmod(end or 0, self._rows.groups[group].tokens)
-        return Row(group, count - 1) if count and not rest else None
+        """Return the row with vLLM's key; None if it must not be loaded or saved."""
+        state = self._states.get(context.req_id)
+        if state is None or state.origin is None:  # its hashes may be those of another adapter
+            return None
+        return self._host_keys.row(state.request, key, context)
 
     def _accept(self, job: Any) -> _Job:
         context, slots = job.req_context, zip(job.keys, job.chunk_ids.tolist(), strict=True)
         rows = {row: (key, slot) for key, slot in slots if (row := self._row(key, context))}
-        return _Job(job, self._states.get(context.req_id), rows)
+        return _Job(job, self._states.get(context.req_id), rows, key_count=len(job.keys))
 
     def _views(self, running: _Job, rows: list[Row]) -> dict[Row, memoryview]:
         size, starts = self._rows.row_bytes, {row: running.rows[row][1] for row in rows}
@@ -411,19 +492,23 @@ class TierScheduler(Planner[StoredRows]):
     def _end_load(self, running: _Job, moved: list[Row]) -> Any:
         job, state, failed = running.job, running.state, running.rows.keys() - moved
         self._host.loading_rows -= len(running.rows)
+        self._load_queue.remove(job.job_id, len(moved) / max(1, running.key_count))
         if moved:
             self._host.progress_s = running.ended_s
-        if state is not None and state.lookup is not None:
+        if state is not None and running.is_given_up:
+            self._observe_given_up(state)
+        elif state is not None and state.lookup is not None:
             if running.tasks:
                 seconds = running.ended_s - running.queued_s
                 self._observe_load(state, seconds, len(moved), len(running.rows))
             for row in failed:  # or vLLM would load it again
                 state.lookup.found.discard(row)
-            if moved and state.may_load and job.req_context.req_id in self._states:
+            if moved and state.phase is Phase.WAITING and job.req_context.req_id in self._states:
                 self._loaded.setdefault(job.req_context.req_id, []).extend(moved)
-        if not failed:
+        if len(moved) == running.key_count:
             return JobResult(job.job_id, True)
-        _LOG.warning("Kvorum load incomplete, recomputing: request=%s", job.req_context.req_id)
+        if not running.is_given_up:
+            _LOG.warning("Kvorum load incomplete, recomputing: request=%s", job.req_context.req_id)
         return JobResult(job.job_id, False, [running.rows[row][0] for row in moved] or None)
 
     def _end_save(self, running: _Job, moved: list[Row]) -> Any:
@@ -434,7 +519,7 @@ class TierScheduler(Planner[StoredRows]):
             ended_s = running.ended_s if moved else 0.0
             self._saved_slots.update({slot: (key, ended_s) for key, slot in running.rows.values()})
         if running.has_failed and running.state is not None:
-            running.state.may_save = False
+            running.state.stop_saving()
             self._count_unsaved(self._tokens_in(running.rows))
         return JobResult(running.job.job_id, not running.has_failed)
 

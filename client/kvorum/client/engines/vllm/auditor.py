@@ -1,0 +1,123 @@
+"""The audit, as far as both routes share it: which layers and hits, and what a result causes.
+
+A route shortens a chosen hit, so that vLLM computes its last block, and compares that block with
+the cluster's where it would otherwise save it.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from kvorum.client.engines.connector import audit
+from kvorum.client.engines.connector.audit import AuditMode, AuditPolicy
+from kvorum.client.engines.connector.kv_distance import FORMATS, TOLERANCES, Distance, FloatFormat
+from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.vllm.request_state import Audit, RequestState
+from kvorum.client.metrics import AuditResult, Unloaded
+
+_LOG: Final = logging.getLogger(__name__)
+
+FAILURE: Final = (
+    f"in {audit.DIFFERENCES_MAX} of its last {audit.RECENT_AUDITS} audits, "
+    "the stored KV differed from what this engine computes"
+)
+
+
+class Auditor:
+    """The audits of one engine.
+
+    Attributes:
+        is_enabled: False if the model has no layer that can be compared.
+        must_stop: whether the engine may no longer load or save. It stays True.
+    """
+
+    def __init__(self, mode: AuditMode, bits: int, *, is_enabled: bool) -> None:
+        self.policy = AuditPolicy(mode)
+        self.is_enabled = is_enabled
+        self.must_stop = False
+        self._tolerance = TOLERANCES[bits]
+
+    def consider(self, state: RequestState[Any], start: int, end: int) -> None:
+        """Choose whether a request computes the tokens from `start` to the `end` of its hit."""
+        request = state.request
+        if not self.is_enabled or state.audit or state.preemptions or start < state.local_tokens:
+            return
+        # Callers may name their media, so one could otherwise cause differences on purpose.
+        positions = (item.mm_position for item in request.mm_features)
+        if any(at.offset < end and at.offset + at.length > start for at in positions):
+            return
+        params = request.kv_transfer_params
+        is_marked = isinstance(params, dict) and bool(params.get(audit.REQUEST_KEY))
+        if self.policy.admit(end - start, is_marked=is_marked):
+            state.audit = Audit(start, end)
+
+    def shorten(self, state: RequestState[Any], hit_end: int) -> int:
+        """Return the end of the tokens that a request loads."""
+        chosen = state.audit
+        if chosen is None or not state.local_tokens <= chosen.start < hit_end <= chosen.end:
+            state.audit = None  # the hit has changed while the request waited
+            return hit_end
+        state.unloaded = Unloaded.AUDIT
+        return chosen.start
+
+    def record(self, request_id: str, namespace: str, layers: Iterable[float]) -> None:
+        """Act on the distances of one audit. There are none if the block could not be fetched."""
+        if self.must_stop:
+            return
+        had_failed = self.policy.has_failed
+        if (distance := Distance.of(layers)) is None:
+            process_metrics().record_audit(AuditResult.INCOMPLETE, has_failed=had_failed)
+            return
+        differs = distance.exceeds(self._tolerance)
+        self.policy.observe_result(differs=differs)
+        result = AuditResult.DIFFERENCE if differs else AuditResult.MATCH
+        process_metrics().record_audit(result, distance, has_failed=self.policy.has_failed)
+        if had_failed or not differs:
+            return
+        message = "Kvorum audit found a difference: request=%s; the distance is %s, the limit %s"
+        _LOG.warning(message, request_id, distance, self._tolerance)
+        if self.policy.has_failed:
+            self.must_stop = self.policy.mode is AuditMode.STOP
+            action = "stops loading and saving" if self.must_stop else "keeps using it"
+            _LOG.error("Kvorum audit failed: namespace=%s: %s; it %s", namespace, FAILURE, action)
+
+
+def arithmetic_bits(vllm_config: Any) -> int:
+    """Return the key of `TOLERANCES` for an engine. An unknown quantization gets the widest."""
+    model = vllm_config.model_config
+    if model.quantization is None:
+        return 8 if str(vllm_config.cache_config.cache_dtype).startswith("fp8") else 16
+    # Each method has its own fields, and DeepSeek names the type of its experts outside of them.
+    text = str([model.quantization, model.quantization_config, model.hf_config.to_dict()])
+    widths = re.findall(r"(?:fp|int|bits\W+)([2-8])(?!\d)", text.lower())
+    return 8 if set(widths) == {"8"} else 4
+
+
+def audited_layers(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, FloatFormat]:
+    """Return the element type of each of a worker's layers whose KV can be compared."""
+    modules = vllm_config.compilation_config.static_forward_context
+    formats = {}
+    for name, tensor in tensors.items():
+        encoding = getattr(modules[name], "kv_cache_dtype", None)  # only attention has one
+        if encoding is None or _is_draft(vllm_config, name):
+            continue
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        # Scales and 16-bit parts within FP8 pages are too few of the bytes to move the quartile.
+        if tensor.itemsize == 1 and str(encoding).startswith("fp8"):
+            dtype = "e5m2" if "e5m2" in encoding else "e4m3"
+        if dtype in FORMATS:
+            formats[name] = FORMATS[dtype]
+    return formats
+
+
+def _is_draft(vllm_config: Any, layer: str) -> bool:
+    """A draft model's KV changes no answer, and vLLM may update or skip that model."""
+    if vllm_config.speculative_config is None:
+        return False
+    number = re.search(r"\.(\d+)\.", layer)
+    if number is None or re.search("draft|mtp", layer):
+        return True
+    return bool(int(number[1]) >= vllm_config.model_config.get_total_num_hidden_layers())

@@ -1,0 +1,70 @@
+"""Gives each request its origin, and decides whether its KV may be saved."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent import futures
+from typing import Any, Final
+
+from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
+from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor, resolved
+from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
+from kvorum.client.engines.vllm.provenance.origins import UNKNOWN, Origin, Origins, salt_hashes
+from kvorum.client.engines.vllm.request_state import RequestState
+
+_RESTARTS_MAX: Final = 8
+"""A request whose adapter changes more often than this while it waits runs without the cache."""
+
+
+class Provenance:
+    """The provenance of one engine's KV.
+
+    Attributes:
+        on_rehash: is called with each request whose block hashes have changed.
+    """
+
+    def __init__(self, adapters: AdapterMonitor, foreign: ForeignPages) -> None:
+        self.adapters = adapters
+        self.foreign = foreign
+        self.origins = Origins()
+        self.on_rehash: Callable[[Any], None] = lambda _: None
+
+    def expect(
+        self, request: Any, restarts: int, threads: futures.Executor
+    ) -> futures.Future[Adapter]:
+        """Start to identify the adapter of a request that has no pages."""
+        self.foreign.requests.discard(request.request_id)
+        if request.lora_request and restarts > _RESTARTS_MAX:
+            return resolved(UNKNOWN_ADAPTER)
+        return self.adapters.expect(request.lora_request, threads)
+
+    def assign(self, state: RequestState[Any]) -> bool:
+        """Set a request's origin, and return whether that has changed its block hashes."""
+        if not state.adapter.done():
+            state.adapter = resolved(UNKNOWN_ADAPTER)
+            state.drop_lookup()
+        state.origin = self.origins.get(state.request.lora_request, state.adapter.result().identity)
+        if is_changed := salt_hashes(state.request, state.origin.salt):
+            self.on_rehash(state.request)
+        return is_changed
+
+    def is_outdated(self, state: RequestState[Any]) -> bool:
+        """Return whether a request that has not run yet must start again."""
+        if state.origin is not None and not state.origin.is_valid:
+            return True
+        if state.restarts > _RESTARTS_MAX or not state.adapter.done():
+            return False
+        return not self.adapters.is_expected(state.request.lora_request, state.adapter.result())
+
+    def observe_step(self, scheduled: Iterable[RequestState[Any]]) -> None:
+        """Check the adapters of the requests in a step."""
+        if self.adapters.is_enabled:
+            # A request has no origin if another connector took it before Kvorum was asked.
+            unknown = Origin(UNKNOWN, "")
+            uses = [(state.request.lora_request, state.origin or unknown) for state in scheduled]
+            self.adapters.observe_step(uses)
+
+    def is_known(self, state: RequestState[Any]) -> bool:
+        """Return whether all of a request's KV belongs to the identity in its keys."""
+        is_foreign = state.request.request_id in self.foreign.requests
+        return state.origin is not None and state.origin.is_known and not is_foreign

@@ -1,0 +1,171 @@
+"""The state of one request in the connector's scheduler side."""
+
+from __future__ import annotations
+
+from concurrent import futures
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum, auto
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from kvorum.client import KeyExtras
+from kvorum.client.engines.connector.request_params import RequestParams
+from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
+from kvorum.client.engines.vllm.provenance.origins import Origin
+from kvorum.client.metrics import Unloaded
+from kvorum.client.results import LocatedBlock
+
+
+class _Prefix(Protocol):
+    @property
+    def tokens(self) -> int: ...
+
+
+Found = TypeVar("Found", bound=_Prefix)
+
+
+class Lookup(NamedTuple, Generic[Found]):
+    """What the cluster had of a request's tokens at the time `started_s`."""
+
+    found: Found
+    extras: KeyExtras
+    started_s: float
+
+
+class Phase(IntEnum):
+    """Where a request is in vLLM's scheduler. It may skip phases, but never goes back."""
+
+    WAITING = auto()
+    """It has no pages. Only now can it get a hit, so a failed load is not repeated."""
+    ALLOCATED = auto()
+    """It has pages, which it computes or another connector loads."""
+    LOADING = auto()
+    """It has pages for a load by this connector. That may have ended, and can still be undone."""
+    RUNNING = auto()
+    """It has been in a step."""
+    OUTDATED = auto()
+    """It has no pages, and its lookup no longer applies. A new state will replace this one."""
+
+
+class LoadPhase(Enum):
+    """What became of a request's hit.
+
+    UNDECIDED -> WANTED -> QUEUED -> FAILED or GIVEN_UP. The first two can become DECLINED.
+    """
+
+    UNDECIDED = auto()
+    DECLINED = auto()
+    """Computing is faster."""
+    WANTED = auto()
+    """It waits for pages, or for room in the host cache."""
+    QUEUED = auto()
+    """The load is queued, running or complete."""
+    FAILED = auto()
+    """Only a part has arrived, or nothing."""
+    GIVEN_UP = auto()
+    """The load waited too long to start. The cluster still has the hit."""
+    REMOTE = auto()
+    """From the start: another connector loads it from a prefill engine, which also saves it."""
+
+
+class SavePhase(Enum):
+    """Whether a request saves its next blocks."""
+
+    SAVING = auto()
+    STOPPED = auto()
+    """A save was skipped or failed, and no lookup could reach the blocks after it."""
+
+
+@dataclass(slots=True)
+class Audit:
+    """The tokens of a hit from `start` to `end`, which the engine computes to compare them.
+
+    Attributes:
+        copied: on the tier route, the keys of the host cache that have the computed KV.
+    """
+
+    start: int
+    end: int
+    copied: set[bytes] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class RequestState(Generic[Found]):
+    """The progress of one request since it arrived, was preempted or became outdated.
+
+    Attributes:
+        restarts: how often it has become outdated since it last ran.
+        usable_tokens: its tokens but the last, which vLLM must compute itself.
+        adapter: the adapter that it is expected to run with, and so is looked up for.
+        origin: set once `adapter` is known, and before it gets pages.
+        params: what its caller asked for.
+        error: why that is ignored.
+        pending: the lookup in progress. Its result is None if the request bypasses the cache.
+        lookup: the latest finished lookup.
+        audit: set from the choice of its hit until the comparison starts.
+        unloaded: why it computes tokens that could be loaded, unless its load has failed.
+        found_tokens: end of the stored tokens that it could use.
+        loadable_tokens: end of those that also have a window or state, if the model needs one.
+        start_tokens: where its computation started; None until then.
+        end_tokens: where its latest step ends.
+        local_tokens: tokens found in vLLM's own cache.
+        hit_tokens: end of the tokens that were offered to vLLM.
+        saved_tokens: leading tokens that the cluster holds or that are being saved.
+        complete_tokens: leading tokens that were ready to be saved.
+    """
+
+    request: Any
+    preemptions: int
+    restarts: int
+    usable_tokens: int
+    adapter: futures.Future[Adapter]
+    pending_since_s: float
+    phase: Phase = Phase.WAITING
+    load: LoadPhase = LoadPhase.UNDECIDED
+    save: SavePhase = SavePhase.SAVING
+    origin: Origin | None = None
+    params: RequestParams = field(default_factory=RequestParams)
+    error: str | None = None
+    pending: futures.Future[Lookup[Found] | None] | None = None
+    lookup: Lookup[Found] | None = None
+    audit: Audit | None = None
+    unloaded: Unloaded = Unloaded.NOT_REQUESTED
+    found_tokens: int = 0
+    loadable_tokens: int = 0
+    start_tokens: int | None = None
+    end_tokens: int = 0
+    local_tokens: int = 0
+    hit_tokens: int = 0
+    saved_tokens: int = 0
+    complete_tokens: int = 0
+
+    def advance(self, phase: Phase) -> None:
+        """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""
+        self.phase = max(self.phase, phase)
+
+    def stop_saving(self) -> None:
+        """Save no further block."""
+        self.save = SavePhase.STOPPED
+
+    def drop_lookup(self) -> None:
+        """Discard the request's keys, without which it neither loads nor saves."""
+        if self.pending is not None:
+            self.pending.cancel()
+        self.pending = None
+        self.lookup = None
+
+
+@dataclass(slots=True)
+class Timing:
+    """Measurements of one request, until it is first scheduled and has its first token.
+
+    Its `cached_tokens` came from the cluster, and start at position `cached_start`. The engine had
+    computed `earlier_tokens` for all requests when its prefill started.
+    """
+
+    cached_tokens: int = 0
+    cached_start: int = 0
+    cached_blocks: tuple[LocatedBlock, ...] = ()
+    prefill_tokens: int = 0
+    prefill_started_s: float = 0.0
+    earlier_tokens: int = 0
+    ttft_s: float | None = None

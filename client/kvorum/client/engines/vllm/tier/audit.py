@@ -1,0 +1,143 @@
+"""The audit on the tier route, which compares rows of the host cache with the cluster's.
+
+With windows or recurrent state, vLLM can start only where the cluster has those. So some prompts
+also keep them one block before their end. An audit of another prompt has to start earlier, perhaps
+at its first token, and is that much rarer.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvorum.client.engines.connector.kv_distance import Sample, Span
+from kvorum.client.engines.vllm import releases, routes
+from kvorum.client.engines.vllm.auditor import Auditor, audited_layers
+from kvorum.client.engines.vllm.messages import Formats
+from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, RequestState
+from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
+from kvorum.client.engines.vllm.tier.host_keys import HostKeys
+from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
+
+_LOG: Final = logging.getLogger(__name__)
+
+_PROMPTS_PER_START: Final = 16
+"""One in this many prompts keeps a window or state for audits."""
+
+
+class TierAudit:
+    """Chooses where audits start, and compares their rows."""
+
+    def __init__(self, auditor: Auditor, rows: RowStore, keys: HostKeys, formats: Formats) -> None:
+        self._auditor = auditor
+        self._rows = rows
+        self._keys = keys
+        self._spans: dict[int, list[Span]] = {}
+        for page in formats.values():
+            for group, spans in page.spans.items():  # ranks with the same KV share their spans
+                self._spans[group] = sorted({*self._spans.get(group, ()), *spans})
+
+    def shorten(self, state: RequestState[StoredRows], found: StoredRows, hit_end: int) -> int:
+        """Choose whether to audit a hit, and return the end of the tokens to load."""
+        end = self._rows.round_up(hit_end)
+        start_max = end - self._rows.audit_tokens
+        if state.load is LoadPhase.WANTED and start_max >= state.local_tokens:
+            start = found.restorable(start_max)
+            if start <= self._rows.round_up(state.local_tokens):  # vLLM loads no less than a row
+                start = state.local_tokens
+            # vLLM would not copy the computed KV over a row that the host cache has.
+            if not any(self._keys.is_cached(state.request, group, end) for group in self._spans):
+                self._auditor.consider(state, start, end)
+        return self._auditor.shorten(state, hit_end)
+
+    def boundary(self, state: RequestState[StoredRows], found: StoredRows) -> int:
+        """Return where audits need a request to keep a window or state; 0 for nowhere."""
+        if not (self._spans and any(group.is_sparse for group in found.groups.values())):
+            return 0
+        if state.audit:
+            return state.audit.end  # to compare the windows too
+        end = self._rows.hit_end(state.request.num_prompt_tokens - 1)
+        group = min(self._spans)
+        names = found.names[group][: end // found.groups[group].tokens]
+        if not names or zlib.crc32(names[-1]) % _PROMPTS_PER_START:
+            return 0
+        return max(0, end - self._rows.audit_tokens)
+
+    def select(
+        self, audit: Audit, found: StoredRows, offered: Mapping[Row, tuple[bytes, int]]
+    ) -> list[Row]:
+        """Return the rows of a save to compare, if it has the end of the audit."""
+        rows = [
+            row
+            for row, (key, _) in offered.items()
+            if key in audit.copied
+            and row.group in self._spans
+            and row in found
+            and 0 <= audit.end - self._rows.end_of(row) < self._rows.audit_tokens
+        ]
+        return rows if audit.end in map(self._rows.end_of, rows) else []
+
+    def compare(self, found: StoredRows, computed: Mapping[Row, memoryview]) -> list[float]:
+        """Return the distance of each layer; none if a row cannot be fetched. Runs in a thread."""
+        try:
+            rows_per_group = max(Counter(row.group for row in computed).values())
+            ours, theirs = Sample(rows_per_group), Sample(rows_per_group)
+            stored = memoryview(bytearray(self._rows.row_bytes))
+            for row, memory in computed.items():
+                if not self._rows.get(found.names, {row: stored}):
+                    return []
+                ours.add(memory, self._spans[row.group])
+                theirs.add(stored, self._spans[row.group])
+            return ours.distances(theirs)
+        except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
+            _LOG.exception("Kvorum audit is incomplete")
+            return []
+
+
+def row_spans(
+    vllm_config: Any, kv_cache_config: Any, tensors: Mapping[str, Any], spec: Any, caches: Any
+) -> dict[int, list[Span]]:
+    """Return where each group's rows have this worker's KV. Their other bytes may be stale.
+
+    A row has an area for each rank. An area has the pages of each of `caches.tensors` in turn.
+    """
+    formats, row_pages = audited_layers(vllm_config, tensors), spec.blocks_per_chunk
+    is_canonical = spec.config.canonical_layout
+    area = 0 if is_canonical else releases.host_cache_rank(spec)
+    sizes = host_page_sizes(spec, caches)
+    area_offset = area * spec.cpu_page_size_per_worker
+    offsets = list(itertools.accumulate((size * row_pages for size in sizes), initial=area_offset))
+    groups = releases.groups_of(kv_cache_config)
+    spans: dict[int, list[Span]] = {}
+    for group, references in zip(spec.config.groups, caches.group_data_refs, strict=True):
+        # The windows of latent attention include compressor states, which are not KV of tokens.
+        is_full = groups[group.group_id].kinds <= routes.FULL_KINDS
+        if vllm_config.model_config.use_mla and not is_full:
+            continue
+        names = [name for name in group.layer_names if name in formats]
+        for name, reference in itertools.product(names, references):
+            index = reference.tensor_idx
+            page = tensors[name].unflatten(0, (kv_cache_config.num_blocks, -1))[0]
+            begin = page.data_ptr() - caches.tensors[index].tensor.data_ptr()
+            if not (0 <= begin <= reference.page_size_bytes - page.nbytes and _is_dense(page)):
+                continue
+            size = reference.mapping.canonical_page_size_bytes if is_canonical else page.nbytes
+            spans.setdefault(group.group_id, []).extend(
+                Span(
+                    f"{area} {name}",
+                    offsets[index] + at * sizes[index] + begin,
+                    size,
+                    formats[name],
+                )
+                for at in range(row_pages)
+            )
+    return spans
+
+
+def _is_dense(page: Any) -> bool:
+    order = sorted(range(page.dim()), key=page.stride, reverse=True)
+    return bool(page.permute(order).is_contiguous())

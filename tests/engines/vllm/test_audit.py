@@ -1,0 +1,223 @@
+"""The audit stops an engine whose hits are wrong, whatever the cause, and no other engine."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import vllm
+
+from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.client import Client
+from kvorum.client.engines.connector import audit
+from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.vllm.auditor import arithmetic_bits
+from kvorum.client.engines.vllm.tier import audit as tier_audit
+from kvorum.core.errors import InvalidArgumentError
+from tests.engines.environments import ROOT
+from tests.engines.vllm.engine import intercept, metric, start, unloaded
+from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
+from tests.engines.vllm.wheels import cpu_build
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
+
+both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+PROMPTS = [tokens(1000, f"audit {at}") for at in range(32)]
+HIT = 896
+
+
+@contextlib.contextmanager
+def audits():
+    """Yield a dict that receives the number of audits by result."""
+
+    def read():
+        results = ("match", "difference", "incomplete")
+        return Counter({x: metric("kvorum_client_audits_total", result=x) for x in results})
+
+    before, counts = read(), {}
+    yield counts
+    counts.update(read() - before)
+
+
+@pytest.fixture
+def every_hit(monkeypatch):
+    monkeypatch.setattr(audit.AuditPolicy, "admit", lambda *_, **__: True)
+
+
+def send_all(engine):
+    """Return the cached tokens of each prompt, none of which the engine itself has."""
+    engine.forget()
+    batches = (PROMPTS[at : at + 4] for at in range(0, len(PROMPTS), 4))
+    return [one.cached_tokens for batch in batches for one in engine.generate_all(batch, 1)]
+
+
+def transpose(memory):
+    """Exchange the token and channel axes of each head."""
+    heads = np.frombuffer(memory, np.float32).reshape(-1, 128, 32)
+    heads[:] = heads.transpose(0, 2, 1).reshape(heads.shape)
+
+
+@both_routes
+@pytest.mark.parametrize("fault", ["checkpoint", "layout"])
+def test_wrong_hits_stop_an_engine_with_default_options(cluster, tmp_path, caplog, kind, fault):
+    model, other = (save_family(tmp_path / str(seed), kind, seed=seed) for seed in (70, 71))
+    options = {"weights_revision": f"audit of {fault}"}
+    with pytest.MonkeyPatch.context() as patch:
+        if fault == "layout":
+            intercept(patch, "store", lambda _, blocks, **__: [*map(transpose, blocks)], Client)
+            intercept(
+                patch, "put", lambda rows, *_: [transpose(x.runs[0]) for x in rows], KeyedStore
+            )
+        with start(other if fault == "checkpoint" else model, cluster, options) as writer:
+            send_all(writer)
+    with start(model, cluster, options, asynchronous=True) as engine:
+        with audits() as results:
+            for _ in range(12):
+                if not engine.scheduler.auditor.must_stop:
+                    send_all(engine)
+        assert results == {"difference": 3}
+        assert metric("kvorum_client_audit_failed") == 1
+        assert f"Kvorum audit failed: namespace={engine.client.namespace}" in caplog.text
+        stores, fetched = (metric(f"kvorum_client_{x}_bytes_total") for x in ("stored", "fetched"))
+        (output,) = engine.generate_all(PROMPTS[:1])  # vLLM's own cache had its wrong hit
+        output.assert_equals(engine.recompute(PROMPTS[0]))
+        engine.llm.collective_rpc("reload_weights", kwargs={"weights_path": str(other)})
+        assert engine.generate(PROMPTS[1]).cached_tokens == 0
+        assert metric("kvorum_client_stored_bytes_total") == stores
+        assert metric("kvorum_client_fetched_bytes_total") == fetched
+
+
+@both_routes
+def test_right_hits_lose_one_block_and_at_most_a_hundredth(cluster, tmp_path, kind):
+    with start(save_family(tmp_path, kind, seed=72), cluster) as engine:
+        send_all(engine)
+        with audits() as results, unloaded() as reasons:
+            cached = [count for _ in range(3) for count in send_all(engine)]
+    assert set(cached) == {HIT, HIT - 128}
+    assert results == {"match": cached.count(HIT - 128)}
+    assert reasons == {"audit": 128 * results["match"]}
+    assert reasons["audit"] <= sum(cached) / 100
+
+
+@both_routes
+def test_in_report_mode_an_engine_keeps_loading(cluster, tmp_path, monkeypatch, caplog, kind):
+    options = {"weights_revision": "reported", "audit": "Report"}
+    with start(save_family(tmp_path / "other", kind, seed=73), cluster, options) as writer:
+        writer.generate(PROMPTS[0])
+    with start(save_family(tmp_path / "own", kind, seed=74), cluster, options) as engine:
+        with monkeypatch.context() as patch, audits() as results:
+            patch.setattr(audit.AuditPolicy, "admit", lambda *_, **__: True)
+            for _ in range(4):
+                engine.generate(PROMPTS[0])
+        assert (results, metric("kvorum_client_audit_failed")) == ({"difference": 4}, 1)
+        assert caplog.text.count("Kvorum audit failed") == 1
+        assert engine.generate(PROMPTS[0]).cached_tokens == HIT
+
+
+@pytest.mark.parametrize(
+    ("method", "config", "kv_dtype", "bits"),
+    [
+        (None, {}, "auto", 16),
+        (None, {}, "fp8_e4m3", 8),
+        ("fp8", {"fmt": "e4m3", "weight_block_size": [128, 128]}, "auto", 8),
+        ("fp8", {"expert_dtype": "fp4"}, "auto", 4),
+        ("compressed-tensors", {"input_activations": {"num_bits": 8}}, "auto", 8),
+        ("modelopt", {"quant_algo": "NVFP4", "kv_cache_quant_algo": "FP8"}, "fp8", 4),
+        ("a plug-in", {}, "auto", 4),
+    ],
+)
+def test_the_tolerance_follows_the_coarsest_arithmetic(method, config, kv_dtype, bits):
+    hf_config = SimpleNamespace(to_dict=lambda: config)
+    model = SimpleNamespace(quantization=method, quantization_config=None, hf_config=hf_config)
+    cache = SimpleNamespace(cache_dtype=kv_dtype)
+    assert arithmetic_bits(SimpleNamespace(model_config=model, cache_config=cache)) == bits
+
+
+def test_an_unknown_mode_is_refused(cluster, tmp_path):
+    with (
+        pytest.raises((InvalidArgumentError, ValueError), match="unknown Kvorum audit mode"),
+        start(save_model(tmp_path), cluster, {"audit": False}),
+    ):
+        pass
+
+
+@pytest.mark.usefixtures("every_hit")
+@pytest.mark.parametrize(
+    ("kind", "options", "arguments"),
+    [
+        pytest.param("llama", {}, {}, marks=pytest.mark.smoke),
+        ("llama", {}, {"dtype": "bfloat16", "kv_cache_dtype": "fp8"}),
+        ("llama", {}, {"tensor_parallel_size": 2}),
+        ("llama", {"route": "tier"}, {"block_size": 32}),
+        ("llama", {"canonical_layout": True}, {}),
+        pytest.param("gemma3_text", {}, {"block_size": 32}, marks=pytest.mark.smoke),
+        ("gemma3_text", {}, {"tensor_parallel_size": 2}),
+        ("granitemoehybrid", {}, {}),
+        ("qwen3_next", {}, {}),
+    ],
+)
+def test_each_layout_compares_all_attention_layers(cluster, tmp_path, kind, options, arguments):
+    family, prompt, layers = FAMILIES[kind], tokens(700, f"{options} {arguments}"), []
+    model = save_family(tmp_path, kind, seed=75)
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        start(model, cluster, options, **family.arguments | arguments) as engine,
+    ):
+        patch.setattr(tier_audit, "_PROMPTS_PER_START", 1)
+        intercept(patch, "record", lambda *x: layers.extend(x[-1]), type(engine.scheduler.auditor))
+        cold = engine.generate(prompt, max_tokens=1)
+        engine.generate(tokens(1000, "leaves other bytes in the pages and rows"))
+        with audits() as results, unloaded() as reasons:
+            warm = engine.generate(prompt, max_tokens=1)
+    assert (results, reasons) == ({"match": 1}, {"audit": family.block_tokens})
+    per_rank = 4 if kind == "gemma3_text" else 2
+    assert len(layers) == per_rank * arguments.get("tensor_parallel_size", 1)
+    warm.assert_equals(cold, tolerance=0.1)
+
+
+@both_routes
+@pytest.mark.usefixtures("every_hit")
+def test_a_block_that_cannot_be_fetched_is_no_difference(cluster, tmp_path, monkeypatch, kind):
+    prompt = tokens(200, "one block")
+    with start(save_family(tmp_path, kind, seed=76), cluster) as engine:
+        cold = engine.generate(prompt)
+        intercept(monkeypatch, "fetch", lambda *_, **__: 1 / 0, Client)
+        intercept(monkeypatch, "get", lambda *_: 1 / 0, KeyedStore)
+        with audits() as results:
+            engine.generate(prompt).assert_equals(cold)
+    assert results == {"incomplete": 1}
+
+
+def test_two_thousand_audits_of_right_kv_from_another_release_stop_nothing(tmp_path):
+    experts = {"num_hidden_layers": 4, "num_local_experts": 8, "num_experts_per_tok": 2}
+    models = [
+        save_model(tmp_path / "direct", "mixtral", **experts),
+        save_model(tmp_path / "tier", "mixtral", sliding_window=256, **experts),
+    ]
+    paths = {vllm.__version__: "", "0.31.0": str(cpu_build("0.31.0"))}
+
+    def run(version, *arguments):
+        command = [
+            sys.executable,
+            "-m",
+            "tests.engines.vllm.audit_soak",
+            *arguments,
+            "500",
+            *models,
+        ]
+        environment = os.environ | {"PYTHONPATH": paths[version]}
+        output = subprocess.check_output(command, env=environment, cwd=ROOT)
+        return json.loads(output.splitlines()[-1])
+
+    for writer, reader in (list(paths), list(paths)[::-1]):
+        with LocalCluster(LocalSettings(zones=1, memory_bytes=1 << 30)) as cluster:
+            run(writer, "writer", writer, cluster.endpoints[0])
+            result = run(reader, "reader", writer, cluster.endpoints[0])
+        sys.stderr.write(f"audits of the KV of vLLM {writer}: {result}\n")
+        assert (result["version"], result["stopped"]) == (reader, 0)
+        assert result["match"] + result["difference"] == 1000
