@@ -44,3 +44,11 @@ def long_time_limits(monkeypatch):
         "vllm.tier.scheduler._HELD_SHARE_MAX",
     ):
         monkeypatch.setattr(f"kvorum.client.engines.{limit}", 60.0)
+
+
+@pytest.fixture(autouse=True)
+def new_audit_budget(request):
+    """Keep the hits of earlier tests on a shared engine from paying for an audit in this one."""
+    if "engine" in request.fixturenames:
+        auditor = request.getfixturevalue("engine").scheduler.auditor
+        auditor.policy = type(auditor.policy)(auditor.policy.mode)

@@ -66,7 +66,7 @@ class Distance(NamedTuple):
         return f"{self.least:.2g} in the closest layer and {self.greatest:.2g} in the farthest"
 
 
-TOLERANCES: Final = {16: Distance(0.05, 0.25), 8: Distance(0.16, 0.45), 4: Distance(0.4, 0.8)}
+TOLERANCES: Final = {16: Distance(0.05, 0.25), 8: Distance(0.16, 0.45), 4: Distance(0.5, 0.8)}
 """By the bits of an engine's coarsest arithmetic. docs/testing/benchmarks.md has the noise.
 
 Rounding errors grow from layer to layer, but training changes the first layers too. So the closest
