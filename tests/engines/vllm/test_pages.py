@@ -223,7 +223,8 @@ def test_ranks_fetch_a_window_once_if_there_is_room_to_share_it(
 ):
     monkeypatch.setattr(shared_windows, "_FREE_BYTES_MIN", free_bytes_min)
     data, fetched = os.urandom(100), []
-    for _ in range(3):
+    ranks = [SharedWindows(tmp_path / "engine", 3) for _ in range(3)]
+    for rank in ranks:
         memory = memoryview(bytearray(150))
 
         def fetch(memory=memory):
@@ -231,7 +232,10 @@ def test_ranks_fetch_a_window_once_if_there_is_room_to_share_it(
             fetched.append(1)
             return 100
 
-        assert SharedWindows(tmp_path / "engine", 3).fill("0-0", memory, fetch) == 100
+        assert rank.fill("0-0", memory, fetch) == 100
         assert memory[:100] == data
     assert len(fetched) == fetches
     assert not list((tmp_path / "engine").iterdir())
+    for rank in ranks:
+        rank.close()
+    assert not list(tmp_path.iterdir())

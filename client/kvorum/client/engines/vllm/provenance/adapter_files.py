@@ -13,7 +13,7 @@ Versions: TypeAlias = tuple[tuple[Path, int, int, int], ...]
 
 _WEIGHT_FILES: Final = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 """vLLM reads the first of these that exists."""
-_OPTIONS: Final = ("target_modules", "enable_embedding_modules", "enable_moe_shared_loras")
+_OPTIONS: Final = ("enable_embedding_modules", "enable_moe_shared_loras")
 """Options of an engine that change which parts of an adapter it applies."""
 
 
@@ -56,6 +56,8 @@ def identity_of(vllm_config: Any, content: str, *, is_3d: bool) -> str:
     """Combine the digest of an adapter with the settings that change what it computes."""
     config = vllm_config.lora_config
     settings = {name: value for name in _OPTIONS if (value := getattr(config, name, None))}
+    if config.target_modules is not None:
+        settings["target_modules"] = sorted(config.target_modules)
     if config.lora_dtype != vllm_config.model_config.dtype:
         settings["dtype"] = config.lora_dtype
     if is_3d and config.enable_mixed_moe_lora_format:
