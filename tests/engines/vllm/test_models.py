@@ -140,9 +140,9 @@ def test_adapters_share_by_content(cluster, llama, tmp_path, route):
             return engine.generate(prompt, lora=lora).cached_tokens
 
         assert [cached(one) for one in (None, first, first, renamed, other)] == [0, 0, 256, 256, 0]
-        save_adapter(tmp_path / "first", 2)  # vLLM still runs the earlier weights under id 1
-        assert cached(first) == 256
-        assert cached(LoRARequest("new", 4, first.lora_path)) == 0
+        save_adapter(tmp_path / "first", 2)  # vLLM has evicted id 1, and reads these files
+        assert [cached(first), cached(first)] == [0, 256]
+        assert cached(LoRARequest("new", 4, first.lora_path)) == 256
 
 
 @pytest.fixture(scope="module")
