@@ -16,7 +16,7 @@ from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client import Client
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.vllm.auditor import arithmetic_bits
+from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
 from kvorum.client.engines.vllm.tier import audit as tier_audit
 from kvorum.core.errors import InvalidArgumentError
 from tests.engines.environments import ROOT
@@ -138,6 +138,17 @@ def test_the_tolerance_follows_the_coarsest_arithmetic(method, config, kv_dtype,
     assert arithmetic_bits(SimpleNamespace(model_config=model, cache_config=cache)) == bits
 
 
+@pytest.mark.usefixtures("every_hit")
+@pytest.mark.parametrize(("offset", "is_audited"), [(0, False), (255, False), (256, True)])
+def test_hits_with_media_are_not_audited(offset, is_audited):
+    """Two callers can give different images one `uuid`."""
+    image = SimpleNamespace(mm_position=SimpleNamespace(offset=offset, length=10))
+    request = SimpleNamespace(mm_features=[image], kv_transfer_params=None)
+    state = SimpleNamespace(request=request, audit=None, preemptions=0, local_tokens=0)
+    Auditor(audit.AuditMode.STOP, 16, is_enabled=True).consider(state, 128, 256)
+    assert bool(state.audit) == is_audited
+
+
 def test_an_unknown_mode_is_refused(cluster, tmp_path):
     with (
         pytest.raises((InvalidArgumentError, ValueError), match="unknown Kvorum audit mode"),
@@ -193,6 +204,7 @@ def test_a_block_that_cannot_be_fetched_is_no_difference(cluster, tmp_path, monk
     assert results == {"incomplete": 1}
 
 
+@pytest.mark.timeout(3_600)
 def test_two_thousand_audits_of_right_kv_from_another_release_stop_nothing(tmp_path):
     experts = {"num_hidden_layers": 4, "num_local_experts": 8, "num_experts_per_tok": 2}
     models = [

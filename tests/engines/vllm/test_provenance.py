@@ -15,7 +15,7 @@ from vllm.lora.request import LoRARequest
 from vllm.model_executor import model_loader
 from vllm.model_executor.parameter import SharedWeightParameter
 
-from kvorum.client import KeyExtras
+from kvorum.client import KeyExtras, prompts
 from kvorum.client.engines.vllm import loaded_weights, weights
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.request_state import Phase
@@ -45,9 +45,11 @@ def swap(engine, lora, path):
     engine.llm.llm_engine.add_lora(LoRARequest(lora.name, lora.adapter_id, path, load_inplace=True))
 
 
-def submit(engine, prompt, lora):
+def submit(engine, prompt, lora, **options):
     request = {"prompt_token_ids": prompt}
-    engine.llm.llm_engine.add_request(str(next(IDS)), request, sampling(), lora_request=lora)
+    engine.llm.llm_engine.add_request(
+        str(next(IDS)), request, sampling(**options), lora_request=lora
+    )
 
 
 def shared(engine, prompt, path):
@@ -173,6 +175,23 @@ class TestAdapters:
         whole = adapter_files.identify(config, lora)
         monkeypatch.setattr(config.lora_config, "target_modules", ["o_proj"])
         assert adapter_files.identify(config, lora).identity != whole.identity
+
+
+def test_a_user_is_deleted_with_the_blocks_of_both_adapters(cluster, tmp_path):
+    model, prompt = save_family(tmp_path / "model", "llama", seed=85), tokens(300, "user")
+    paths = [save_adapter(tmp_path / str(seed), seed) for seed in range(2)]
+    lora, user = new_request(paths[0]), {"kv_transfer_params": {"kvorum": {"user": "swapped"}}}
+    with start(model, cluster, {"request_params": True}, enable_lora=True) as engine:
+        submit(engine, prompt, lora, extra_args=user)
+        engine.step_until(lambda: engine.core.scheduler.running)
+        swap(engine, lora, paths[1])
+        assert engine.llm.reset_prefix_cache(reset_running_requests=True)
+        engine.settle()
+        assert [shared(engine, prompt, path) for path in paths] == [HIT, HIT]
+        engine.scheduler.actions.filing.close()  # which waits for its queue
+        with prompts.PromptStore(cluster.endpoints, timeout_s=20) as store:
+            assert prompts.delete_user(store, "swapped")
+        assert [shared(engine, prompt, path) for path in paths] == [0, 0]
 
 
 @both_routes

@@ -6,10 +6,11 @@ the cluster's where it would otherwise save it.
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
+
+from vllm.logger import init_logger
 
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.audit import AuditMode, AuditPolicy
@@ -18,10 +19,10 @@ from kvorum.client.engines.connector.settings import process_metrics
 from kvorum.client.engines.vllm.request_state import Audit, RequestState
 from kvorum.client.metrics import AuditResult, Unloaded
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 FAILURE: Final = (
-    f"in {audit.DIFFERENCES_MAX} of its last {audit.RECENT_AUDITS} audits, "
+    f"in {audit.DIFFERENCES_MAX} recent audits, "
     "the stored KV differed from what this engine computes"
 )
 
@@ -46,8 +47,7 @@ class Auditor:
         if not self.is_enabled or state.audit or state.preemptions or start < state.local_tokens:
             return
         # Callers may name their media, so one could otherwise cause differences on purpose.
-        positions = (item.mm_position for item in request.mm_features)
-        if any(at.offset < end and at.offset + at.length > start for at in positions):
+        if any(item.mm_position.offset < end for item in request.mm_features):
             return
         params = request.kv_transfer_params
         is_marked = isinstance(params, dict) and bool(params.get(audit.REQUEST_KEY))
@@ -81,7 +81,7 @@ class Auditor:
         _LOG.warning(message, request_id, distance, self._tolerance)
         if self.policy.has_failed:
             self.must_stop = self.policy.mode is AuditMode.STOP
-            action = "stops loading and saving" if self.must_stop else "keeps using it"
+            action = "neither loads nor saves until a restart" if self.must_stop else "continues"
             _LOG.error("Kvorum audit failed: namespace=%s: %s; it %s", namespace, FAILURE, action)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import math
 import secrets
 import socket
@@ -21,6 +20,7 @@ from typing import Any, Final
 import torch
 import vllm
 import vllm.envs
+from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 from kvorum.client import Fingerprint, KeyExtras, MediaHash
@@ -33,7 +33,7 @@ from kvorum.client.engines.vllm.weights import digest
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 _MODEL_OPTIONS: Final = (

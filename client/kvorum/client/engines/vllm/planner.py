@@ -13,7 +13,6 @@ for one request are, in order:
 
 from __future__ import annotations
 
-import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -22,6 +21,7 @@ from concurrent import futures
 from typing import Any, Final, Generic, NamedTuple
 
 from vllm import tracing
+from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
@@ -47,7 +47,7 @@ from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _LOOKUP_THREADS: Final = 4
 _LOOKUP_WAIT_S_MAX: Final = 5.0
@@ -243,6 +243,8 @@ class Planner(ABC, Generic[Found]):
         if earlier is not None:
             self._count_unloaded(earlier)
             self._count_unverified(earlier)
+            if request.lora_request and earlier.start_tokens is not None:  # its keys may change
+                self._file(earlier, self._timings.get(request.request_id))
         state: RequestState[Found] = RequestState(
             request,
             request.num_preemptions,

@@ -17,12 +17,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 import secrets
 import time
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
+
+from vllm.logger import init_logger
 
 from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.loaded_weights import checksum_weights
@@ -31,7 +32,7 @@ from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.core.errors import KvorumError
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _READ_ONLY_CALLS: Final = (
     "compute_weight_checksums",

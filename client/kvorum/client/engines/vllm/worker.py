@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import logging
 import threading
 import time
 import weakref
@@ -21,6 +20,8 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
+
+from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, Hit
 from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
@@ -39,7 +40,7 @@ from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from kvorum.core import limits
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""

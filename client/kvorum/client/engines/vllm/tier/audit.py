@@ -8,11 +8,12 @@ at its first token, and is that much rarer.
 from __future__ import annotations
 
 import itertools
-import logging
 import zlib
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
+
+from vllm.logger import init_logger
 
 from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.vllm import releases, routes
@@ -23,7 +24,7 @@ from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _PROMPTS_PER_START: Final = 16
 """One in this many prompts keeps a window or state for audits."""

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +26,7 @@ from typing import Any, Final
 import vllm.envs
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.logger import init_logger
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 from vllm.v1.kv_offload.base import (
     Locality,
@@ -53,7 +53,7 @@ from kvorum.client.engines.vllm.weight_updates import WeightsId, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 
 class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped here

@@ -14,13 +14,13 @@ vLLM calls `take_results` at least once in between, and `drain` before it emptie
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from vllm.logger import init_logger
 from vllm.v1.kv_offload.tiering.base import JobResult
 
 from kvorum.client import Fingerprint, KeyExtras
@@ -36,7 +36,7 @@ from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
 
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = init_logger("vllm.kvorum")
 
 _WINDOW_BYTES: Final = 32 << 20
 """The part of a load that one thread fetches."""
