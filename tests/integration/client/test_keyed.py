@@ -232,13 +232,13 @@ def test_memory_bytes_bounds_the_bytes_in_transfer(open_store, monkeypatch):
     data, fetch = fill(store, keys, 100_000), store._ops.fetch
     lock, active, peaks = threading.Lock(), [], []
 
-    def measured(blocks, tokens):
+    def measured(blocks, tokens, until_s):
         size = sum(block.size for block in blocks)
         with lock:
             active.append(size)
             peaks.append(sum(active))
         try:
-            return fetch(blocks, tokens)
+            return fetch(blocks, tokens, until_s)
         finally:
             with lock:
                 active.remove(size)
