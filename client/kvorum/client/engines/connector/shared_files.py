@@ -33,7 +33,7 @@ class SharedFiles:
         self.close = weakref.finalize(self, _release, lock, _claim(lock))
 
     def remove(self) -> None:
-        """Remove the files now, whoever else has a claim."""
+        """Remove the files now, even if other processes have claimed them."""
         _remove(self.path)
 
 

@@ -88,7 +88,7 @@ class _Recorder:
 
     def _load(self, lora: Any) -> Any:
         # RL frameworks replace the class's method, and pass tensors in a subclass of the request.
-        load = self._replaced or type(self.manager)._load_adapter.__get__(self.manager)  # noqa: SLF001
+        load = self._replaced or type(self.manager)._load_adapter.__get__(self.manager)  # noqa: SLF001  # vLLM has no accessor
         if type(lora) is not LoRARequest:
             return load(lora)
         before = adapter_files.file_versions(lora.lora_path)

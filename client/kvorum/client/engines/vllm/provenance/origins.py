@@ -94,7 +94,7 @@ def salt_hashes(request: Any, salt: str) -> bool:
         hasher = hasher.plain
     if hasher is None or salt == earlier_salt:
         return False
-    request._block_hasher = _SaltedHasher(hasher, salt) if salt else hasher  # noqa: SLF001
+    request._block_hasher = _SaltedHasher(hasher, salt) if salt else hasher  # noqa: SLF001  # vLLM has no accessor
     request.block_hashes.clear()  # in place, because the host cache refers to this list
     request.update_block_hashes()
     return True
