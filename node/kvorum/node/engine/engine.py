@@ -39,7 +39,7 @@ from kvorum.node.engine.events.cluster import (
     SetMirroredSlots,
 )
 from kvorum.node.engine.events.load import AddTally
-from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
+from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
@@ -312,6 +312,7 @@ class Engine:
             events.AbortPromote: self._promotions.abort,
             events.RestoreColdBatch: self._cold_restore.restore,
             events.ForgetCold: self._cold_tier.forget,
+            SetColdCapacity: self._cold_tier.set_capacity,
             ListInUse: self._cold_tier.list_in_use,
             MarkInUse: self._cold_tier.mark_in_use,
             events.BeginRecode: self._recode.begin,

@@ -43,7 +43,7 @@ from kvorum.node.engine.events import (
     RestoreColdBatch,
 )
 from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.events.tiers import Purpose, SetColdCapacity
 from kvorum.node.engine.handlers.reads import ColdCopy
 from kvorum.node.runtime import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
@@ -287,6 +287,7 @@ class Tiers:
     async def _run(self) -> None:
         idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
+            self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
             await self._restore_known()
             try:
                 # A requested demotion must not be cancelled, but a restore is at shutdown.

@@ -88,6 +88,13 @@ class SetCold(Event[bool]):
 
 
 @dataclass(frozen=True, slots=True)
+class SetColdCapacity(Event[None]):
+    """Set the size of the cold tier, of which a quota grants the same share as of the arena."""
+
+    capacity_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class PromoteGrant:
     """A grant to fill the parts of a cold block until `CommitPromote` or `AbortPromote`."""
 

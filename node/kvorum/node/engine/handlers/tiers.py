@@ -31,7 +31,7 @@ from kvorum.node.engine.events import (
     SetCold,
     StageRecode,
 )
-from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
+from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ReplicaHandler
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica
@@ -78,6 +78,11 @@ class ColdTierHandler:
         self._reads = reads
         self._replicas = replicas
         self._write_order = WriteOrder(state)
+        self._capacity_bytes = 0
+
+    def set_capacity(self, event: SetColdCapacity) -> None:
+        """Record the size of the cold tier."""
+        self._capacity_bytes = event.capacity_bytes
 
     def begin_demote(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
