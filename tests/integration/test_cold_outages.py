@@ -29,7 +29,7 @@ from tests.integration.cold_servers import running_redis, running_s3
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.tiered_driver import EAGER, SIZE, TieredDriver
+from tests.unit.node.tiers.tiered_driver import EAGER, SIZE, TieredDriver, begin_restore
 
 pytestmark = pytest.mark.slow
 
@@ -73,6 +73,7 @@ async def node(folder: Path, url: str) -> AsyncIterator[TieredDriver]:
     driver.on_effect = tiers.apply_effect
     await tiers.start()
     driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))
+    begin_restore(driver, tiers)
     try:
         yield TieredDriver(driver, tiers, time_)
     finally:

@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node import runtime
 from kvorum.node.arena import Arena
-from kvorum.node.config import HEARTBEAT_DEADLINE_S, NodeConfig
+from kvorum.node.config import NodeConfig
 from kvorum.node.driver import start_offloader
 from kvorum.node.ipc.client import ENDED, RemoteDriver
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
@@ -150,7 +150,6 @@ def data_settings(
         cold_daily_bytes=config.cold_daily_max,
         read_buffer_bytes=config.read_buffer_bytes,
         cold_bytes_max=config.cold_max,
-        restore_after_s=_first_heartbeat_s(config, cluster_map),
         cold_store=config.cold_store,
         offload=config.offload,
         scrub_bytes_per_s=config.scrub_max,
@@ -162,13 +161,6 @@ def data_settings(
 def slot_runs(slots: SlotMap) -> tuple[tuple[int, int], ...]:
     """Return the slot owners as the (count, shard) runs that the data process expects."""
     return tuple((run.count, run.shard) for run in slots.runs())
-
-
-def _first_heartbeat_s(config: NodeConfig, cluster_map: ClusterMap) -> float:
-    """Return the time by which every live peer has answered a first heartbeat."""
-    if len(cluster_map.members) == 1:
-        return 0.0
-    return config.heartbeat_s + 2 * HEARTBEAT_DEADLINE_S
 
 
 def _spawn(

@@ -122,18 +122,22 @@ def _check_certificate(config: NodeConfig, member: Member) -> None:
 
 
 def _discard(config: NodeConfig) -> None:
-    """Empty the directories. The file that records the retirement goes last, in case of a crash."""
+    """Empty `state_dir`; the data process then empties the drives.
+
+    The file that records the retirement goes last, in case of a crash.
+    """
     marker = config.state_folder / FILE
-    directories = [config.state_folder, *map(Path, config.cold_dirs)]
+    drives = [Path(directory).absolute() for directory in config.cold_dirs]
     try:
-        for directory in filter(Path.is_dir, directories):
-            for path in directory.iterdir():
-                if path.is_dir() and not path.is_symlink():
-                    if path.name != "lost+found" and not marker.is_relative_to(path):
-                        shutil.rmtree(path)
-                elif path != marker:
-                    path.unlink()
-            sync_path(directory)
+        for path in config.state_folder.iterdir():
+            has_drive = any(drive.is_relative_to(path.absolute()) for drive in drives)
+            if has_drive or path == marker or path.name == "lost+found":
+                continue
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        sync_path(config.state_folder)
         marker.unlink()
     except OSError as error:
         raise InvalidArgumentError(

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.core.errors import DeadlineError, InternalError, KvorumError
+from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.requests.calls import CallRelay
@@ -25,7 +25,6 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.clock import Clock
 from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.invalidations import InvalidationLog
-from kvorum.node.data.namespace_file import NamespaceFile
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
@@ -45,6 +44,7 @@ from kvorum.node.engine.events import (
     PersistTombstone,
     Replicate,
     ReplicateTombstone,
+    RestoreColdBatch,
     SetEviction,
     SetSampledSlots,
     Snapshot,
@@ -59,6 +59,7 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.messages import (
+    BeginRestore,
     EndWrites,
     FlushCold,
     GetOneSided,
@@ -83,7 +84,6 @@ from kvorum.node.ipc.server import Handlers, IpcServer
 from kvorum.node.metrics.requests import DataTimings
 from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.tiers.cold.drive_list import DriveList
-from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.warm import WarmTier
@@ -141,12 +141,8 @@ class DataProcess:
             cold_bytes_max=settings.cold_bytes_max,
             cold_store=settings.cold_store,
             state_dir=Path(settings.state_dir),
-            settings=TieringSettings(
-                restore_after_s=settings.restore_after_s, daily_bytes_max=settings.cold_daily_bytes
-            ),
+            settings=TieringSettings(daily_bytes_max=settings.cold_daily_bytes),
         )
-        self._namespaces = {Path(one): NamespaceFile(Path(one)) for one in settings.cold_dirs}
-        self._save_lock = asyncio.Lock()
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._watermarks_restored = False
         self._warm_tier = WarmTier(self._driver)
@@ -198,11 +194,11 @@ class DataProcess:
     async def _start(self) -> Endpoints:
         """Start the components and return the bulk plane's addresses."""
         if self._tiers is not None:
+            self._disown_drives_if_new()
             await self._tiers.start()
         elif not self._settings.is_edge:
             DriveList(Path(self._settings.state_dir)).clear()
         self._deletes.open(self._driver.clock.now_ms())
-        self._restore_namespaces()
         self._warm_tier.start()
         self._scrubber.start()
         if self._bulk is None:
@@ -247,6 +243,7 @@ class DataProcess:
             SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
             SetSynced: lambda _: setattr(self._role, "informed", True),
+            BeginRestore: lambda _: self._begin_restore(),
             SetSlots: self._set_slots,
             SetTenants: self._set_tenants,
             SetTuning: self._set_tuning,
@@ -348,29 +345,28 @@ class DataProcess:
         except OSError as error:
             return error.errno or errno.EIO
 
-    def _restore_namespaces(self) -> None:
-        """Apply the saved namespaces; the cold tier must already hold the directory lock."""
-        for record in [record for file in self._namespace_files() for record in file.read()]:
-            try:
-                self._driver.apply(ApplyNamespace(record))
-                self._restore_tombstones(record.id)
-            except KvorumError as error:
-                _LOG.warning("cannot restore namespace: name=%s: %s", record.id.name, error)
+    def _disown_drives_if_new(self) -> None:
+        """With a new `state_dir`, the drives' blocks may be deleted ones or another cluster's."""
+        try:
+            if not self._deletes.exists():
+                DriveList(Path(self._settings.state_dir)).save(())
+        except OSError as error:
+            raise InvalidArgumentError(
+                f"cannot use {self._settings.state_dir}: {error.strerror}", field="state_dir"
+            ) from error
 
-    def _namespace_files(self) -> list[NamespaceFile]:
-        """Return the files on the drives that work."""
-        directories = () if self._tiers is None else self._tiers.directories
-        return [self._namespaces[directory] for directory in directories]
+    def _begin_restore(self) -> None:
+        if self._tiers is not None:
+            self._tiers.begin_restore(lambda rows: self._driver.apply(RestoreColdBatch(rows)))
 
-    def _apply_namespace(self, request: ApplyNamespace) -> bool | Awaitable[bool]:
-        """Apply a namespace immediately; with a cold tier, reply once it is saved."""
+    def _apply_namespace(self, request: ApplyNamespace) -> bool:
         if self._ipc is None:
             raise InternalError("received a namespace before the IPC server started")
         changed = self._ipc.apply_namespace(request)
         if self._bulk is not None:
             self._bulk.check_tenants()
         self._restore_tombstones(request.record.id)
-        return changed if self._tiers is None else self._save_namespaces(request, changed=changed)
+        return changed
 
     def _restore_tombstones(self, name: NamespaceId) -> None:
         """Load a namespace's persisted tombstones into the engine."""
@@ -382,22 +378,6 @@ class DataProcess:
             forgotten = () if self._watermarks_restored else tuple(self._deletes.forgotten.items())
             self._driver.apply(RestoreTombstones(name, found, forgotten))
             self._watermarks_restored = True
-
-    async def _save_namespaces(self, request: ApplyNamespace, *, changed: bool) -> bool:
-        """Save all namespaces on every drive; raises only if no drive has recorded a deletion."""
-        errors: list[ColdStoreError] = []
-        async with self._save_lock:
-            records, files = self._driver.engine.namespaces(), self._namespace_files()
-            for file in files:
-                try:
-                    await asyncio.to_thread(file.write, records)
-                except ColdStoreError as error:
-                    errors.append(error)
-        if errors and request.record.deleted and len(errors) == len(files):
-            raise errors[0]
-        if errors:
-            _LOG.warning("cannot save namespaces: %s", errors[0])
-        return changed
 
     async def _sync_deletes(self) -> None:
         """Wait until all deletes so far are durable.

@@ -59,6 +59,10 @@ class TombstoneLog:
         """Whether a power loss could undo a delete."""
         return bool(self._unsynced or self._unpersisted) or self._syncing.locked()
 
+    def exists(self) -> bool:
+        """Return whether the log has ever been opened in this directory."""
+        return bool(_numbers(self._directory))
+
     def open(self, now_ms: int) -> None:
         """Load the existing files and continue appending to the newest.
 

@@ -27,6 +27,7 @@ from kvorum.node.health.probes import GrpcProbes
 from kvorum.node.health.resources import Resources
 from kvorum.node.health.stop_costs import stop_costs
 from kvorum.node.ipc.client import RemoteDriver
+from kvorum.node.ipc.messages import BeginRestore
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.refill import Backfill, Refill
@@ -188,13 +189,28 @@ class HealthMonitor:
         return bool(self._refill.pending)
 
     async def _refill_arena(self) -> None:
-        # Blocks of a namespace that was recreated meanwhile would be acknowledged and discarded.
-        control = self._node.groups.control
+        # Blocks of a namespace that the node does not know yet would be discarded.
+        await self._wait_for_current_view()
+        with contextlib.suppress(KvorumError):  # the node stops if the data process has failed
+            await self._node.driver.apply(BeginRestore())
+        await self._refill.run()
+
+    async def _wait_for_current_view(self) -> None:
+        """Wait until the node has applied all that the control group committed before its start."""
+        control, view = self._node.groups.control, self._node.groups.view
         if control is not None:
             await _pass_barrier(control)
-        revision = 0 if control is None else control.machine.revision
-        await self._node.groups.view.wait_applied(max(revision, 1))
-        await self._refill.run()
+            await view.wait_applied(max(control.machine.revision, 1))
+            return
+        # The feed may come from a replica that is behind, until it has this run's registration.
+        own = self._node.lifecycle.identity
+        revision = 0
+        while True:
+            await view.wait_applied(revision + 1)
+            revision = view.revision
+            entry = view.nodes.get(own.member.name)
+            if entry is not None and entry.incarnation >= own.incarnation:
+                return
 
     async def _catch_up(self) -> None:
         """Apply what the groups committed while this node was down, then fetch the payloads."""

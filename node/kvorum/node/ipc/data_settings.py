@@ -39,7 +39,6 @@ class DataSettings:
         cold_bytes_max: disk quota of the cold tier.
         cold_daily_bytes: bytes that the cold tier may write per day; 0 for no limit.
         read_buffer_bytes: size of the read buffers, which follow the arena in its memory file.
-        restore_after_s: delay before cold blocks are restored after startup.
         cold_store: URL of the remote store; empty for none.
         offload: name of the offload engine.
         scrub_bytes_per_s: scrub rate; 0 disables scrubbing.
@@ -79,7 +78,6 @@ class DataSettings:
     cold_bytes_max: int
     cold_daily_bytes: int
     read_buffer_bytes: int
-    restore_after_s: float
     cold_store: str
     offload: str
     scrub_bytes_per_s: int

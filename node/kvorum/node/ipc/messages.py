@@ -162,6 +162,11 @@ class SetSynced(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class BeginRestore(Event[None]):
+    """Restore the drives' blocks: the node knows what has changed while it was away."""
+
+
+@dataclass(frozen=True, slots=True)
 class SetBehind(Event[None]):
     """Set the Unix time since which this replica lags; 0 if it does not."""
 
@@ -247,6 +252,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SyncDeletes,
     SetBehind,
     SetSynced,
+    BeginRestore,
     SetSlots,
     SetTenants,
     SetTuning,

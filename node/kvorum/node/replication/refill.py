@@ -334,8 +334,8 @@ class Refill:
 
     async def run(self) -> None:
         """Return once every peer has refilled this node. Call it when the namespaces are known."""
-        # Peers would send what the disk has. Without a namespace, there is nothing to restore.
-        while self._lifecycle.restoring and self._driver.records():  # noqa: ASYNC110  # two sources
+        # Peers would send what the disk has.
+        while self._lifecycle.restoring:  # noqa: ASYNC110  # `watch_disk` polls too
             await asyncio.sleep(_RETRY_S)
         async with asyncio.TaskGroup() as group:
             for peer in self._peers:

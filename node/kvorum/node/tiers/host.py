@@ -1,7 +1,7 @@
 """Runs the cold and remote tiers in the data process and connects them to the engine.
 
-Start `Tiers` before any namespace is applied, call `promote` when a read returns `Cold`, and pass
-every engine effect to `apply_effect`.
+Start `Tiers`, call `begin_restore` once the namespaces are current, call `promote` when a read
+returns `Cold`, and pass every engine effect to `apply_effect`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     Replicate,
     ReplicateTombstone,
-    RestoreColdBatch,
 )
 from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.tiers import Purpose, SetColdCapacity
@@ -110,12 +109,9 @@ class Tiers:
         if remote is not None:
             self.demoter.on_copied = self._upload
             drives.on_failed = partial(self._move_watermark, remote)
-            if isinstance(driver, ReadThroughDriver):
-                driver.on_missed = remote.recall_soon
         self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
-        self._known: set[NamespaceId] | None = None
+        self._offer: Callable[[ColdRows], list[bool]] | None = None
         self._records: tuple[NamespaceRecord, ...] | None = None
-        self._restore_from_s = 0.0
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -145,7 +141,7 @@ class Tiers:
         return self._driver.engine.unwritten_share > _BACKLOG_SHARE_MAX
 
     async def start(self) -> None:
-        """Lock the directories and start; existing blocks are restored as their namespaces appear.
+        """Lock the directories and start; existing blocks wait for `begin_restore`.
 
         Raises:
             InvalidArgumentError: no directory is usable, or another process uses one.
@@ -155,8 +151,13 @@ class Tiers:
             self._remote.start()
         self.demoter.start()
         loop = asyncio.get_running_loop()
-        self._restore_from_s = loop.time() + self._settings.restore_after_s
         self._task = loop.create_task(self._run(), name="tiers")
+
+    def begin_restore(self, offer: Callable[[ColdRows], list[bool]]) -> None:
+        """Pass the drives' blocks to `offer`, erase those that it refuses, and allow downloads."""
+        self._offer = offer
+        if self._remote is not None and isinstance(self._driver, ReadThroughDriver):
+            self._driver.on_missed = self._remote.recall_soon
 
     async def promote(
         self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose = Purpose.READ
@@ -300,26 +301,19 @@ class Tiers:
                     await self._closing.wait()
 
     async def _restore_known(self) -> None:
-        """Restore the blocks of newly known namespaces, and purge deleted ones remotely."""
+        """Restore the drives' blocks once, and purge deleted namespaces remotely."""
         records = self._driver.engine.namespaces()
-        is_early = asyncio.get_running_loop().time() < self._restore_from_s
-        if records == self._records or is_early:
+        if self._offer is None or records == self._records:
             return
+        is_first = self._records is None
         self._records = records
-        known = {record.id for record in records}
         for record in records:
             if record.deleted and self._remote is not None:
                 self._remote.purge_soon(record.id)
-        if known != self._known:
-            self._known = known
+        if is_first:
             await self._drives.restore(self._offer)
             await self._working_set.start()
             self.demoter.knows_use = True
-
-    def _offer(self, rows: ColdRows) -> list[bool] | None:
-        if self._known is None or rows.namespace not in self._known:
-            return None
-        return self._driver.apply(RestoreColdBatch(rows))
 
 
 def build_tiers(  # the node's settings

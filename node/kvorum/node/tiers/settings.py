@@ -90,8 +90,6 @@ class TieringSettings:
         read_bytes_max: the same in bytes.
         promote_s_max: how long a read waits for memory and for the drive.
         settle_s_max: how long a delete waits for its tombstones to be synced.
-        restore_after_s: delay before cold blocks are restored after startup, so that namespace
-            deletions can arrive first.
         drain_s: time spent demoting the blocks that the node's drain has left.
     """
 
@@ -102,7 +100,6 @@ class TieringSettings:
     read_bytes_max: int = setting(48 * _MIB, SIZE, 1)
     promote_s_max: float = setting(10.0, DURATION, above=0, high=60)
     settle_s_max: float = setting(2.0, DURATION, above=0, high=60)
-    restore_after_s: float = setting(0.0, DURATION, 0, 120)
     drain_s: float = setting(3.0, DURATION, 0, 120)
 
     def __post_init__(self) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 import subprocess
 import sys
 from collections.abc import Awaitable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -34,7 +32,6 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetBehind, SetSynced
 from kvorum.node.ipc.server import IpcServer
-from kvorum.node.tiers.errors import ColdDiskError
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.ipc.connected import connected
 
@@ -50,7 +47,7 @@ def process_of(
         bulk_host="127.0.0.1", bulk_port=0, unix_dir="", staging_bytes_max=MIB, tls_cert="",
         tls_key="", tls_ca="", tenants=(), share_arena_across_tenants=False, poll_s=0.0,
         state_dir=str(state or directory / "state"), cold_dirs=(str(directory),),
-        cold_bytes_max=64 * MIB, cold_daily_bytes=0, read_buffer_bytes=0, restore_after_s=0.0,
+        cold_bytes_max=64 * MIB, cold_daily_bytes=0, read_buffer_bytes=0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,
     )  # fmt: skip
     return DataProcess(settings, Arena(4 * MIB), Clock(Time()))
@@ -132,7 +129,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     await process._start()
     process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
-    await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
+    apply(ApplyNamespace(record))
     request = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
     await cast("Awaitable[object]", process._handlers()[Delete](request))
     clock = process._driver.clock.now_ms() << 16
@@ -141,7 +138,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     await process._start()
     process._ipc = cast("IpcServer", _FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
-    await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
+    apply(ApplyNamespace(record))
     answers = [process._driver.apply(BeginReplica(block_of(key, clock - 9))) for key in keys]
     assert answers[:2] == [Outcome.ALREADY_STORED] * 2
     assert isinstance(answers[2], ReplicaGrant)
@@ -155,44 +152,7 @@ async def test_strong_tier_namespace_is_applied_without_restoring_tombstones(
     process._ipc = cast("IpcServer", _FakeIpcServer(process))
     record = NamespaceRecord(SPACE, OPAQUE, Policy(3, tier=2), 1)
     apply = process._handlers()[ApplyNamespace]
-    assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
-
-
-async def ended(process: DataProcess) -> None:
-    assert process._tiers is not None
-    await process._tiers.close()
-
-
-async def test_namespace_deletion_survives_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Goal: a namespace deletion is not acknowledged before it is on disk.
-
-    Method: delete while the disk fails, then retry; the next process has only the deleted record.
-    """
-    record = NamespaceRecord(SPACE, OPAQUE, Policy(1), 1, created=1 << 50)
-    process = process_of(tmp_path)
-    await process._start()
-    process._ipc = cast("IpcServer", _FakeIpcServer(process))
-    apply = process._handlers()[ApplyNamespace]
-    assert await cast("Awaitable[bool]", apply(ApplyNamespace(record)))
-    gone = replace(record, revision=2, deleted=True)
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", _fail)
-        with pytest.raises(ColdDiskError):
-            await cast("Awaitable[bool]", apply(ApplyNamespace(gone)))
-    assert not await cast("Awaitable[bool]", apply(ApplyNamespace(gone)))
-    await process._warm_tier.close()
-    await ended(process)
-    process = process_of(tmp_path)
-    await process._start()
-    assert process._driver.engine.namespaces() == (gone,)
-    await process._warm_tier.close()
-    await ended(process)
-
-
-def _fail(_: int) -> None:
-    raise OSError(5, "no")
+    assert apply(ApplyNamespace(record))
 
 
 async def test_set_synced_marks_the_role_as_informed(tmp_path: Path) -> None:

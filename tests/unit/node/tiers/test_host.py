@@ -28,7 +28,7 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import OpenStore, payload
 from tests.unit.node.tiers.blocks import crash as crash_store
-from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, key, open_tiered
+from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, begin_restore, key, open_tiered
 
 
 def crash(tiered: TieredDriver) -> None:
@@ -230,11 +230,11 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
     tiered = await open_tiered(tmp_path)
     await tiered.fill(range(20))
     crash(tiered)
-    delayed = TieringSettings(period_s=0.005, restore_after_s=0.3)
-    again = await open_tiered(tmp_path, settings=delayed)
+    again = await open_tiered(tmp_path, restores=False)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
     again.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1, created=2)))
+    begin_restore(again.driver, again.tiers)
     await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
     await again.tiers.close()
@@ -280,7 +280,7 @@ async def test_copy_of_a_block_deleted_during_demotion_is_dropped(
     monkeypatch.undo()
     await tiered.tiers.close()
     again = await open_tiered(tmp_path)
-    await eventually_async(lambda: again.tiers._known)
+    await eventually_async(lambda: again.tiers.demoter.knows_use)
     assert again.tiers.status()["records"] == 0
     await again.tiers.close()
 

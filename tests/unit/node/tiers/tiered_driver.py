@@ -11,6 +11,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import slot_of
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
+from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -25,6 +26,7 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     PartSpan,
     Policy,
+    RestoreColdBatch,
     WriteItem,
     WriteReply,
     WriteSpan,
@@ -129,6 +131,7 @@ async def open_tiered(
     policy: Policy | None = None,
     created: int = 1,
     offloader: Offloader | None = None,
+    restores: bool = True,
     **fields: Any,
 ) -> TieredDriver:
     """Start a node's engine and tiers, then apply the namespace."""
@@ -152,4 +155,10 @@ async def open_tiered(
     await tiers.start()
     record = NamespaceRecord(SPACE, OPAQUE, policy or Policy(2), created, created=created)
     driver.apply(ApplyNamespace(record))
+    if restores:
+        begin_restore(driver, tiers)
     return TieredDriver(driver, tiers, time)
+
+
+def begin_restore(driver: Driver, tiers: Tiers) -> None:
+    tiers.begin_restore(lambda rows: driver.apply(RestoreColdBatch(rows)))

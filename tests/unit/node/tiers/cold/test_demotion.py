@@ -13,7 +13,7 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.tiered_driver import SIZE, key, open_tiered
+from tests.unit.node.tiers.tiered_driver import SIZE, begin_restore, key, open_tiered
 
 
 def put_prompt(tiered, numbers):
@@ -170,10 +170,11 @@ async def test_full_disk_evicts_nothing_before_it_knows_the_blocks_in_use(tmp_pa
     await tiered.fill(range(120))
     tiered.look_up([0])
     await tiered.tiers.close()
-    delayed = TieringSettings(period_s=0.005, restore_after_s=0.3)
-    again = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=16 * MIB, settings=delayed)
+    again = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=16 * MIB, restores=False)
     for number in range(200, 280):
         again.put(number)
+    await asyncio.sleep(0.3)
+    begin_restore(again.driver, again.tiers)
     await eventually_async(lambda: again.count("demotion_copied_blocks") == 80)
     assert not again.is_present(1)
     assert await again.get(0) == payload(0, SIZE)
