@@ -7,7 +7,9 @@ versions cost as little for one row as an assignment, so the same code serves ba
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, MutableSequence, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from functools import reduce
+from operator import iadd, or_
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvorum import native
@@ -48,6 +50,65 @@ if TYPE_CHECKING or not native.ENABLED:
 else:
     gather, scatter, fill = native.extension.gather, native.extension.scatter, native.extension.fill
     records = native.extension.records
+
+
+def take(source: Sequence[T] | Mapping[Any, T], keys: Iterable[Any]) -> Iterator[T]:
+    """Yield `source[key]` for each key. Unlike `gather`, this accepts tuples and mappings."""
+    return map(source.__getitem__, keys)
+
+
+def present(container: Container[T], keys: Iterable[T]) -> Iterator[T]:
+    """Yield the keys that are in `container`, which may change between two of them."""
+    return filter(container.__contains__, keys)
+
+
+def sorted_by(column: Sequence[int], rows: Iterable[int], *, reverse: bool = False) -> list[int]:
+    """Return `rows` in the order of their values; equal ones keep their order."""
+    return sorted(rows, key=column.__getitem__, reverse=reverse)
+
+
+def with_flag(flags: Sequence[int], rows: Iterable[int], mask: int) -> list[int]:
+    """Return those of `rows` that have any bit of `mask`."""
+    return [row for row in rows if flags[row] & mask]
+
+
+def union(flags: Sequence[int], rows: Sequence[int]) -> int:
+    """Return the bits that any of `rows` has."""
+    return reduce(or_, gather(flags, rows), 0)
+
+
+def scaled(column: Sequence[int], rows: Iterable[int], factor: int) -> list[int]:
+    """Return the values at `rows`, each times `factor`."""
+    return [column[row] * factor for row in rows]
+
+
+def capped(values: Sequence[int], limit: int) -> Sequence[int]:
+    """Return the values, with `limit` in place of each larger one."""
+    if max(values, default=limit) <= limit:
+        return values
+    return [min(value, limit) for value in values]
+
+
+def group_sums(values: list[int], size: int) -> list[int]:
+    """Return the sum of every `size` consecutive values."""
+    if size == 1:
+        return values
+    return [sum(values[start : start + size]) for start in range(0, len(values), size)]
+
+
+def flattened(groups: Iterable[Sequence[T]]) -> list[T]:
+    """Return the values of all groups in one list."""
+    return reduce(iadd, groups, [])
+
+
+def prefixed(prefix: bytes, keys: Iterable[bytes]) -> list[bytes]:
+    """Return each key with `prefix` before it."""
+    return [prefix + key for key in keys]
+
+
+def ends(values: Sequence[T]) -> Sequence[T]:
+    """Return the first and the last value; a single value only once."""
+    return (values[0], values[-1]) if len(values) > 1 else values
 
 
 @native.accelerated()

@@ -49,7 +49,8 @@ from kvorum.node.engine.handlers.pins import PinHandler
 from kvorum.node.engine.handlers.promotion import PromotionHandler
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
-from kvorum.node.engine.handlers.tiers import ColdRestoreHandler, ColdTierHandler, RecodeHandler
+from kvorum.node.engine.handlers.restore import ColdRestoreHandler
+from kvorum.node.engine.handlers.tiers import ColdTierHandler, RecodeHandler
 from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
@@ -74,11 +75,11 @@ class Engine:
         self._reads = ReadHandler(state)
         self._writes = WriteHandler(state)
         self._replicas = ReplicaHandler(state)
-        self._cold_tier = ColdTierHandler(state, self._reads, self._replicas)
+        self._cold_tier = ColdTierHandler(state, self._reads)
         self._promotions = PromotionHandler(state, self._reads)
         self._recode = RecodeHandler(state, self._reads)
         self._scrub = reads.ScrubHandler(state, self._reads)
-        self._cold_restore = ColdRestoreHandler(state, self._replicas, self._cold_tier)
+        self._cold_restore = ColdRestoreHandler(state, self._replicas)
         self._clock_skew = ClockSkewHandler(state)
         self._batch_writes = BatchWriteHandler(state, self._writes)
         self._filters = FilterBuilder(state.rows, state.clock)

@@ -13,8 +13,6 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import compress
-from operator import itemgetter
 from typing import Final
 
 from kvorum.core import limits
@@ -31,7 +29,6 @@ FRESH_MS: Final = 10_000
 """A block that is older on arrival comes from a repair or a migration, not from a client."""
 _DECAY_STEP_MS: Final = 5_000
 _HASH: Final = slice(56, 60)
-_HASH_OF: Final = itemgetter(_HASH)
 _HASH_END: Final = 1 << 32
 _TOKENS_MIN: Final = 0.01
 
@@ -90,15 +87,17 @@ class ReuseSampler:
         keys: Sequence[bytes],
         slots: Sequence[int],
         sizes_bytes: Sequence[int],
-        ages_ms: Sequence[int],
+        stored_ms: Sequence[int],
+        now_ms: int,
     ) -> None:
-        """`add` for many blocks, each of which was stored `ages_ms` ago."""
+        """`add` for many blocks."""
         # Most blocks are not sampled, which a comparison of bytes shows.
         limit = min(max(sizes_bytes) * _HASH_END // self._unit_bytes, _HASH_END - 1).to_bytes(4)
-        is_low = map(limit.__ge__, map(_HASH_OF, keys))
-        blocks = zip(keys, slots, sizes_bytes, ages_ms, strict=True)
-        for key, slot, size_bytes, age_ms in compress(blocks, is_low):
-            self.add(key, slot, size_bytes, is_fresh=age_ms < FRESH_MS)
+        for at, key in enumerate(keys):
+            if key[_HASH] <= limit:
+                self.add(
+                    key, slots[at], sizes_bytes[at], is_fresh=now_ms - stored_ms[at] < FRESH_MS
+                )
 
     def forget(self, key: bytes) -> None:
         """Remove a block that more memory would not have kept, such as a deleted one."""

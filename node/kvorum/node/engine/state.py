@@ -14,10 +14,12 @@ from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.hot_slots import HotMissTracker, SlotReadCounter
 from kvorum.node.engine.index.cleanup import CorruptionHandler, Sweeper
+from kvorum.node.engine.index.history import MissHistory
+from kvorum.node.engine.index.insertion import BlockInserter
 from kvorum.node.engine.index.namespaces import Namespaces
 from kvorum.node.engine.index.parts import PartTable
 from kvorum.node.engine.index.pins import PinTable
-from kvorum.node.engine.index.store import BatchInserter, BlockStore, MissHistory
+from kvorum.node.engine.index.store import BlockStore
 from kvorum.node.engine.index.table import BlockTable
 from kvorum.node.engine.index.tombstones import Tombstones
 from kvorum.node.engine.memory.allocator import Allocator
@@ -75,7 +77,7 @@ class State:
     retention: Retention = field(init=False)
     pins: PinTable = field(init=False)
     store: BlockStore = field(init=False)
-    inserter: BatchInserter = field(init=False)
+    inserter: BlockInserter = field(init=False)
     corruption: CorruptionHandler = field(init=False)
     access_buffer: AccessBuffer = field(init=False)
     sweeper: Sweeper = field(init=False)
@@ -117,7 +119,7 @@ class State:
         self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
         self.access_buffer = AccessBuffer()
         self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
-        self.inserter = BatchInserter(context, self.retention, self.history, self.store)
+        self.inserter = BlockInserter(context, self.retention, self.history, self.store, self.pins)
         self.reservations = Reservations(
             settings, context, self.retention, self.store, self.sweeper
         )

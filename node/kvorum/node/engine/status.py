@@ -101,21 +101,21 @@ class Counters:
     refused_quota: int = 0
     refused_overloaded: int = 0
 
-    def drop(self, reason: Miss, size_bytes: int, *, is_named: bool) -> None:
-        """Count a dropped block; `is_named` is false if its namespace was deleted."""
+    def drop(self, reason: Miss, blocks: int, size_bytes: int, *, is_named: bool) -> None:
+        """Count dropped blocks; `is_named` is false if their namespace was deleted."""
         if not is_named:
-            self.unnamed_blocks += 1
+            self.unnamed_blocks += blocks
         elif reason is Miss.EVICTED:
-            self.evicted_blocks += 1
+            self.evicted_blocks += blocks
             self.evicted_bytes += size_bytes
         elif reason is Miss.EXPIRED:
-            self.expired_blocks += 1
+            self.expired_blocks += blocks
         elif reason is Miss.CHECKSUM:
-            self.corrupt_blocks += 1
+            self.corrupt_blocks += blocks
         elif reason is Miss.STALE_EPOCH:
-            self.departed_blocks += 1
+            self.departed_blocks += blocks
         else:
-            self.deleted_blocks += 1
+            self.deleted_blocks += blocks
 
     def by_name(self) -> dict[str, int]:
         """Return the integer counters by name."""

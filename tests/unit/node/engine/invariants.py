@@ -227,7 +227,7 @@ def _check_counters(engine: Engine, blocks: list[Block]) -> None:
     assert len(engine._state.namespaces.live()) <= limits.NAMESPACES_MAX
     for namespace in engine._state.namespaces.live():
         for key in namespace.rows:
-            assert namespace.tag + key not in engine._state.history._reasons
+            assert namespace.name_tag + key not in engine._state.history._reasons
 
 
 def _check_sums(engine: Engine) -> None:

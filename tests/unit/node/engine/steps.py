@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
@@ -10,6 +11,7 @@ from kvorum.node.engine.events import (
     AbortWriteBatch,
     ApplyNamespace,
     BeginWriteBatch,
+    ColdRows,
     CommitWriteBatch,
     Condition,
     Extent,
@@ -19,11 +21,12 @@ from kvorum.node.engine.events import (
     PartSpan,
     Policy,
     ReplicaBlock,
+    RestoreColdBatch,
     WriteBatch,
     WriteReply,
     WriteSpan,
 )
-from kvorum.node.engine.index.parts import unpacked
+from kvorum.node.engine.index.parts import packed, unpacked
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, words
 
 
@@ -97,7 +100,26 @@ def lookup(
 
 
 def restore_one(engine: Engine, block: ReplicaBlock, handle: int, now_ms: int) -> bool:
-    """Restore a cold block by the per-block fallback of `RestoreColdBatch`."""
-    engine.catch_up()
-    engine._clock.advance(now_ms)
-    return engine._cold_tier.restore(block, handle)
+    """Restore a cold block in a batch of its own."""
+    return engine.handle(RestoreColdBatch(cold_rows([block], [handle])), now_ms)[0][0]
+
+
+def cold_rows(blocks: Sequence[ReplicaBlock], handles: Sequence[int]) -> ColdRows:
+    """Return blocks of one namespace as the tier offers them."""
+    return ColdRows(
+        blocks[0].namespace,
+        blocks[0].fingerprint_digest,
+        blocks[0].created,
+        [one.key for one in blocks],
+        [one.parent for one in blocks],
+        [one.index for one in blocks],
+        [one.slot for one in blocks],
+        [one.group for one in blocks],
+        [one.clock for one in blocks],
+        [one.stored_ms for one in blocks],
+        [one.overwrite for one in blocks],
+        [one.frame_sizes for one in blocks],
+        [tuple(map(packed, one.frame_crc32c)) for one in blocks],
+        [one.codecs or (0,) * len(one.frame_sizes) for one in blocks],
+        list(handles),
+    )

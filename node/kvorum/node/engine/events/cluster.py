@@ -139,7 +139,7 @@ class Page(NamedTuple):
 class ListBlocks(Event[Page]):
     """Return a page of the blocks in some slots. A block present throughout is never skipped.
 
-    A block is *in use* if it is in the arena, or was looked up within `IN_USE_MS`.
+    `in_use_only` leaves out cold blocks, unless `Retention.are_in_use` within `IN_USE_MS`.
     """
 
     namespace: NamespaceId

@@ -20,6 +20,7 @@ from enum import IntEnum
 from itertools import compress
 from typing import Any, NamedTuple
 
+from kvorum.core.columns import records
 from kvorum.node.engine.events.base import Event, Extent, NamespaceId, ReplicaBlock
 
 
@@ -150,6 +151,17 @@ class AbortPromote(Event[None]):
     grant_id: int
 
 
+class BlockVersion(NamedTuple):
+    """The fields of a `ReplicaBlock` that show whether it was deleted or has expired."""
+
+    key: bytes
+    parent: bytes
+    index: int  # type: ignore[assignment]  # shadows `tuple.index`
+    slot: int
+    clock: int
+    stored_ms: int
+
+
 class ColdRows(NamedTuple):
     """Cold blocks of one namespace found at startup, in columnar form; see `ReplicaBlock`.
 
@@ -176,6 +188,11 @@ class ColdRows(NamedTuple):
         """Return the blocks for which `wanted` is true."""
         columns: list[list[Any]] = [list(compress(column, wanted)) for column in self[3:]]
         return ColdRows(self.namespace, self.fingerprint_digest, self.created, *columns)
+
+    def versions(self) -> list[BlockVersion]:
+        """Return each block's version, which is much cheaper than its `block`."""
+        columns = self.keys, self.parents, self.indexes, self.slots, self.clocks, self.stored_ms
+        return records(BlockVersion, zip(*columns, strict=True))
 
     def block(self, position: int) -> ReplicaBlock:
         """Return the block at `position`."""

@@ -34,7 +34,6 @@ from kvorum.node.engine.index.table import (
     ORPHANED,
     PARKED,
     PINNED,
-    REACHABLE,
     TRACKED,
     BlockTable,
 )
@@ -275,7 +274,10 @@ class Retention:
 
     def track(self, row: int) -> None:
         """Register a newly reachable block with the policy."""
-        self.track_chain(self._namespaces.numbered(self._rows.ns_id[row]), [row])
+        rows = self._rows
+        rows.flags[row] |= TRACKED
+        self.report_store([row], [policy_key(rows.key[row])])
+        self.links.arrived(self._namespaces.numbered(rows.ns_id[row]), [row])
 
     def adopt(self, row: int) -> None:
         """Move a newly reachable block from the orphan queue to the policy."""
@@ -283,18 +285,13 @@ class Retention:
         self.track(row)
         self.refresh(row)
 
-    def track_chain(self, namespace: Namespace, chain: Sequence[int]) -> None:
-        """Register a chain of blocks with the policy."""
+    def report_store(self, chain: Sequence[int], names: Sequence[int]) -> None:
+        """Report a chain of newly `TRACKED` blocks and their `policy_key`s to the policy."""
         rows = self._rows
         parent_row = rows.parent_row[chain[0]]
         if parent_row != NO_ROW and not rows.flags[parent_row] & TRACKED:
             parent_row = NO_ROW
-        key = rows.key
-        names = [policy_key(key[row]) for row in chain]
-        for row in chain:
-            rows.flags[row] |= TRACKED
-        self.policy.store(self._clock.now_ms, namespace.number, parent_row, chain, names)
-        self.links.arrived(namespace, chain)
+        self.policy.store(self._clock.now_ms, rows.ns_id[chain[0]], parent_row, chain, names)
 
     # Holds and leases
 
@@ -314,6 +311,18 @@ class Retention:
         if self._rows.readers[row]:
             return True
         return bool(self._rows.flags[row] & LOCATED) and not self.leases.is_over(row)
+
+    def are_in_use(self, rows: NDArray[np.int64], since_ms: int) -> NDArray[np.bool_]:
+        """Return for each row whether it is *in use*: pinned, leased, or hit since `since_ms`."""
+        return self.last_use_ms(rows) >= min(max(since_ms, 0), self._clock.now_ms)
+
+    def last_use_ms(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return when each block was last in use: now if it is pinned or leased, -1 for never."""
+        table = self._rows
+        # A block that was only stored or restored has a recent time, but no hits.
+        hit_ms = np.where(table.all_hits[rows] > 0, table.all_used_ms[rows], -1)
+        is_kept = (table.all_pins[rows] > 0) | ~self.leases.are_over(rows)
+        return np.where(is_kept, self._clock.now_ms, hit_ms)
 
     def hold(self, row: int) -> None:
         """Protect `row` from eviction until `release`."""
@@ -336,7 +345,7 @@ class Retention:
         if rows.flags[row] & LIVE:
             self.refresh(row)
         else:
-            rows.close(row)
+            rows.release(row)
 
     def refresh(self, row: int) -> None:
         """Re-evaluate whether `row` is a candidate."""
@@ -508,40 +517,31 @@ class Retention:
         if self._rows.pins[row]:
             self.pinned_bytes += arena_bytes
 
-    def remove(self, row: int) -> None:
-        """Remove all state of a leaf that is being dropped."""
-        rows = self._rows
-        self.unpin(row)
-        self.untrack(row)
-        flags = rows.flags[row]
-        if flags & PARKED:
-            self._parked.discard(row)
-        rows.flags[row] = flags & ~(LIVE | TRACKED | PARKED | REACHABLE)
+    def remove(self, subtree: Sequence[int]) -> None:
+        """Remove all state of a subtree that is being dropped, given leaves first."""
+        flags = self._rows.flags
+        for row in subtree:
+            if flags[row] & PINNED:
+                self.unpin(row)
+            if flags[row] & PARKED:
+                self._parked.discard(row)
+        self.untrack(subtree)
 
-    def untrack(self, row: int) -> None:
-        """Remove a block from the eviction policy; it stays visible."""
-        self._remove_candidate(row)
-        rows = self._rows
-        flags = rows.flags[row]
-        if not flags & TRACKED:
-            return
-        rows.flags[row] = flags & ~TRACKED
-        if flags & LINKED:
-            rows.holds[row] += 1  # losing its last link must not make it a candidate
-            self.links.drop(row)
-            rows.holds[row] -= 1
-        else:
-            self.policy.drop(row)
-
-    def untrack_chain(self, chain: Sequence[int]) -> None:
-        """`untrack` a candidate and some of its ancestors, given leaf first."""
-        self._remove_candidate(chain[0])
-        flags, drop = self._rows.flags, self.policy.drop
-        for row in chain:
-            if flags[row] & LINKED:
-                self.untrack(row)
+    def untrack(self, rows: Iterable[int]) -> None:
+        """Remove blocks from the eviction policy, given leaves first; they stay visible."""
+        table, drop = self._rows, self.policy.drop
+        for row in rows:
+            flags = table.flags[row]
+            if flags & CANDIDATE:
+                self._remove_candidate(row)
+            if not flags & TRACKED:
+                continue
+            table.flags[row] &= ~TRACKED
+            if flags & LINKED:
+                table.holds[row] += 1  # losing its last link must not make it a candidate
+                self.links.drop(row)
+                table.holds[row] -= 1
             else:
-                flags[row] &= ~TRACKED
                 drop(row)
 
     def _check_pinned(self, more_bytes: int) -> None:

@@ -25,6 +25,8 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core.columns import present
+
 UNIT_SHIFT: Final = 12
 _FIRST_SHIFT: Final = 6
 # Within a bin the state alone decides, so a cache that turns over in seconds needs short bins.
@@ -413,7 +415,7 @@ class HazardSampler:
 
     def use_many(self, keys: Sequence[int], now_ms: int) -> None:
         """`use` for many rows, most of which have no open observation."""
-        for key in filter(self._slots.__contains__, keys):
+        for key in present(self._slots, keys):
             self.use(key, now_ms)
 
     def cancel(self, key: int) -> None:

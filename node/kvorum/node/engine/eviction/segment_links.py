@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.columns import present
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import HAS_COPY, LINKED, NO_ROW, REACHABLE, TRACKED, BlockTable
@@ -121,7 +122,7 @@ class SegmentLinks:
         """Return the last reachable block of each segment that has one."""
         rows, found = namespace.rows, []
         for keys in segments:
-            for key in filter(rows.__contains__, reversed(keys)):
+            for key in present(rows, reversed(keys)):
                 if self._rows.flags[rows[key]] & REACHABLE:
                     found.append(rows[key])
                     break

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvorum.core import limits
+from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events import (
@@ -90,9 +91,9 @@ class AdminHandler:
                 unreachable.add(row)
                 pending += rows.children(row)
                 pending += self._retention.links.heads.get(row, ())
-        for row in sorted(unreachable, key=rows.index.__getitem__, reverse=True):
-            in_use = rows.child[row] != NO_ROW or rows.holds[row] or rows.pins[row]
-            if not in_use and self._retention.leases.is_over(row):
+        for row in sorted_by(rows.index, unreachable, reverse=True):
+            is_needed = rows.child[row] != NO_ROW or rows.holds[row] or rows.pins[row]
+            if not is_needed and self._retention.leases.is_over(row):
                 self._store.drop(row, Miss.EVICTED)
                 self._counters.pruned_blocks += 1
 

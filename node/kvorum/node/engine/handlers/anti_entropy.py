@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import limits
+from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.set_sketch import Sketch
 from kvorum.core.validation import check_range
@@ -77,7 +78,7 @@ class MigrationHandler:
         found = [row for key in clocks if (row := namespace.rows.get(key)) is not None]
         # Children first, so that a remaining block keeps its ancestors. Leased blocks wait for a
         # later call.
-        for row in sorted(found, key=rows.index.__getitem__, reverse=True):
+        for row in sorted_by(rows.index, found, reverse=True):
             key = rows.key[row]
             is_free = rows.child[row] == NO_ROW and self._leases.is_over(row)
             if is_free and rows.clock[row] == clocks[key]:
@@ -149,6 +150,7 @@ class AntiEntropyHandler:
         self._store = state.store
         self._tombstones = state.tombstones
         self._clock = state.clock
+        self._retention = state.retention
         self._reservations = state.reservations
         self._capacity_bytes = state.settings.capacity_bytes
         self._index_bytes_max = state.settings.index_bytes_max
@@ -220,10 +222,8 @@ class AntiEntropyHandler:
         namespace, end = self._namespaces.get(event.namespace), event.start + SEARCHED_MAX
         rows = event.start + self._select(namespace, event.slots, slice(event.start, end))
         if event.in_use_only:
-            table, since_ms = self._rows, self._clock.now_ms - IN_USE_MS
-            # A block restored from disk has a recent time, but no hits.
-            is_used = (table.all_hits[rows] > 0) & (table.all_used_ms[rows] >= since_ms)
-            rows = rows[is_used | (table.all_flags[rows] & COLD == 0)]
+            is_used = self._retention.are_in_use(rows, self._clock.now_ms - IN_USE_MS)
+            rows = rows[is_used | (self._rows.all_flags[rows] & COLD == 0)]
         if len(rows) > CLAIMS_MAX:
             rows, end = rows[:CLAIMS_MAX], int(rows[CLAIMS_MAX])
         return Page(
@@ -240,7 +240,7 @@ class AntiEntropyHandler:
             while row != NO_ROW and row not in found:
                 found.add(row)
                 row = table.parent_row[row]
-        rows = sorted(found, key=table.index.__getitem__)
+        rows = sorted_by(table.index, found)
         return tuple(self._effect(namespace, row) for row in rows)
 
     def most_used(self, event: ListMostUsed) -> tuple[Replicate, ...]:

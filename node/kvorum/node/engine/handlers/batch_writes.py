@@ -12,7 +12,7 @@ from functools import partial
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-from kvorum.core.columns import gather, records, scatter, split
+from kvorum.core.columns import gather, present, records, scaled, scatter, split, take
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     AbortWriteBatch,
@@ -28,9 +28,9 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.handlers.validation import are_valid_single_parts
 from kvorum.node.engine.handlers.writes import WriteHandler
+from kvorum.node.engine.index.insertion import InsertBatch
 from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.index.parts import groups_of, packed_all
-from kvorum.node.engine.index.store import InsertBatch
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.state import State
@@ -53,7 +53,7 @@ class _Columns(NamedTuple):
         """Return the columns of some items."""
         if positions == list(range(len(self.keys))):
             return self
-        columns: list[Any] = [tuple(map(column.__getitem__, positions)) for column in self]
+        columns: list[Any] = [tuple(take(column, positions)) for column in self]
         return _Columns(*columns)
 
 
@@ -142,7 +142,7 @@ class BatchWriteHandler:
         if set(map(type, answers)) != {int}:
             runs = {position: run for position, run in runs.items() if isinstance(run, int)}
         table, granted = self._parts.runs, list(runs.values())
-        offsets = map(GRANULE_BYTES.__mul__, gather(table.start, granted))
+        offsets = scaled(table.start, granted, GRANULE_BYTES)
         spans = records(WriteSpan, zip(offsets, gather(table.length, granted), strict=True))
         scatter(answers, list(runs), spans)
         return WriteBatch(self._grant(_Batch(event, {}, runs, namespace, held, columns)), answers)
@@ -240,8 +240,8 @@ class BatchWriteHandler:
     def _hold(self, namespace: Namespace, last_key: bytes, parents: Sequence[bytes]) -> list[int]:
         """Hold the batch's ancestors so that it does not evict them."""
         rows = namespace.rows
-        present = map(rows.__getitem__, filter(rows.__contains__, parents))
-        held = list({*present, *self._retention.links.ancestors(namespace, last_key)})
+        found = take(rows, present(rows, parents))
+        held = list({*found, *self._retention.links.ancestors(namespace, last_key)})
         for row in held:
             self._retention.hold(row)
         return held
@@ -251,7 +251,7 @@ class BatchWriteHandler:
     def _set_checksums(self, batch: _Batch, positions: Sequence[int], checksums: bytes) -> None:
         """Replace the checksums of open items; see `CommitWriteBatch`."""
         if batch.runs:
-            runs = list(map(batch.runs.__getitem__, positions))
+            runs = list(take(batch.runs, positions))
         else:
             runs = [self._writes.run_of(batch.singles[position]) for position in positions]
         sizes = list(map(len, map(self._parts.checksums, runs)))
@@ -267,7 +267,7 @@ class BatchWriteHandler:
         if len(batch.runs.keys() & positions) < count:
             return None
         keys, parents, indexes, slots, frames, checksums, _ = batch.columns.at(positions)
-        if not self._inserter.accepts(namespace, keys, parents):
+        if not namespace.rows.keys().isdisjoint(keys):
             return None
         runs = list(map(batch.runs.pop, positions))
         if trailer:
@@ -278,7 +278,7 @@ class BatchWriteHandler:
         clocks, stored_ms = range(first_clock, first_clock + count), (self._clock.now_ms,) * count
         overwrite = namespace.is_overwrite(event.condition, is_present=False)
         insert = InsertBatch(
-            keys, parents, indexes, slots, groups, clocks, stored_ms, runs, overwrite
+            keys, parents, indexes, slots, groups, clocks, stored_ms, (overwrite,) * count, runs
         )
         # The ancestors stay held until their children are linked.
         held, batch.held = ((), batch.held) if batch.runs else (batch.held, ())

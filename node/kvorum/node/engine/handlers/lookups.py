@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial, reduce
-from itertools import compress
-from operator import or_
+from functools import partial
 from typing import Any, Final, cast
 
 import numpy as np
@@ -14,7 +12,7 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.block_states import STATE, count_present, pack_missing
 from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
-from kvorum.core.columns import gather
+from kvorum.core.columns import gather, union, with_flag
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookup_mode import LookupMode
@@ -146,7 +144,7 @@ class LookupHandler:
         if row is None or table.flags[row] & COLD:
             return None
         span = self._parts.span(table.run[row], table.group[row])
-        if span[5] and namespace.raw_bytes:  # encoded, so its size is not the one to report
+        if span.codec and namespace.raw_bytes:  # encoded, so its size is not the one to report
             return None
         event = Lookup(name, fingerprint_digest, (key,), (True,), lease_ms)
         self._defer(partial(self._record, namespace, event, [row]))
@@ -272,8 +270,8 @@ class LookupHandler:
         if namespace.adaptive:
             ends = [self._store.expires_ms(namespace, row) for row in rows]
             return min(filter(None, ends), default=0)
-        stored_ms = min(map(self._rows.stored_ms.__getitem__, rows))
-        used_ms = min(map(self._rows.used_ms.__getitem__, rows))
+        stored_ms = min(gather(self._rows.stored_ms, rows))
+        used_ms = min(gather(self._rows.used_ms, rows))
         return namespace.expires_ms(stored_ms, used_ms)
 
     def _served(self, namespace: Namespace, event: Lookup) -> list[bool]:
@@ -305,7 +303,7 @@ class LookupHandler:
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
         """Return the locations of single-part blocks, or () if any is cold."""
         table, parts = self._rows, self._parts
-        if namespace.parts > 1 or reduce(or_, gather(table.flags, rows), 0) & COLD:
+        if namespace.parts > 1 or union(table.flags, rows) & COLD:
             return ()
         if len(rows) == 1:
             return (parts.span(table.run[rows[0]], table.group[rows[0]]),)
@@ -384,10 +382,9 @@ class LookupHandler:
         if lease_ms >= LEASE_MS_END:
             self._extend_leases(rows, until_ms)  # raises, which a deferred update must not
         self._defer(partial(self._extend_leases, rows, until_ms))
-        if self._store.copies.cold_blocks:
-            is_cold = map(COLD.__and__, map(self._rows.flags.__getitem__, rows))
-            if cold := tuple(map(self._rows.key.__getitem__, compress(rows, is_cold))):
-                self._effects.append(ReadAhead(namespace.record.id, cold))
+        if self._store.copies.cold_blocks and (cold := with_flag(self._rows.flags, rows, COLD)):
+            keys = tuple(gather(self._rows.key, cold))
+            self._effects.append(ReadAhead(namespace.record.id, keys))
         if not namespace.has_ttl:
             return until_ms
         # A lease does not extend a block's TTL, but the access that was deferred may.

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvorum.core.columns import scatter
+from kvorum.core.columns import scatter, take
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     AbortReplica,
@@ -31,10 +31,12 @@ from kvorum.node.engine.events.blocks import (
     DescribeReplicas,
     DropOverwritten,
 )
+from kvorum.node.engine.events.tiers import BlockVersion
 from kvorum.node.engine.handlers.validation import check_replica
+from kvorum.node.engine.index.insertion import InsertBatch
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import packed, rank
-from kvorum.node.engine.index.store import InsertBatch, Payload
+from kvorum.node.engine.index.store import Payload
 from kvorum.node.engine.index.table import LIVE, OVERWRITE
 from kvorum.node.engine.state import State
 
@@ -97,7 +99,7 @@ class ReplicaHandler:
         for namespace in dict.fromkeys(answers):
             if isinstance(namespace, Namespace):
                 wanted = [at for at, answer in enumerate(answers) if answer is namespace]
-                blocks = list(map(event.blocks.__getitem__, wanted))
+                blocks = list(take(event.blocks, wanted))
                 scatter(answers, wanted, self._grant(namespace, blocks))
         return answers
 
@@ -126,29 +128,29 @@ class ReplicaHandler:
         return [Outcome.STORED] * len(grants)
 
     def _insert(self, grants: Sequence[_Grant]) -> bool:
-        """Insert new single-part blocks of one namespace; return False if they are not."""
-        namespace, overwrite = grants[0].namespace, grants[0].block.overwrite
-        if namespace.deleted or namespace.parts != 1:
+        """Insert new blocks of one namespace; return False if they are not."""
+        namespace = grants[0].namespace
+        if namespace.deleted:
             return False
         blocks = [grant.block for grant in grants if grant.namespace is namespace]
         keys, parents, indexes, slots, groups, clocks, times = zip(
             *map(_FIELDS, blocks), strict=True
         )
-        if len(set(keys)) < len(grants) or not self._inserter.accepts(namespace, keys, parents):
+        if len(set(keys)) < len(grants) or not namespace.rows.keys().isdisjoint(keys):
             return False
         for block in blocks:
             is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
-            if is_doubtful or block.overwrite != overwrite or self.is_obsolete(namespace, block):
+            if is_doubtful or self.is_obsolete(namespace, block):
                 return False
-        runs = [grant.runs[0] for grant in grants]
+        runs = [run for grant in grants for run in grant.runs]
+        overwrites = [block.overwrite for block in blocks]
         stored_ms = [min(time_ms, self._clock.now_ms) for time_ms in times]
         self._reservations.unstage_many(namespace, runs)
         self._counters.replica_blocks += len(grants)
         insert = InsertBatch(
-            keys, parents, indexes, slots, groups, clocks, stored_ms, runs, overwrite
+            keys, parents, indexes, slots, groups, clocks, stored_ms, overwrites, runs
         )
-        for row in self._inserter.add(namespace, insert):
-            self._pins.arrived(namespace, row)
+        self._inserter.add(namespace, insert)
         if self._staging:
             for key in keys:
                 self._staging.end_if_absent_groups(namespace, key)
@@ -205,7 +207,7 @@ class ReplicaHandler:
         """
         if block.created not in (0, namespace.record.created):
             return True  # belongs to an earlier namespace of the same name
-        if self.is_deleted(namespace, block) or self._is_too_old(namespace, block):
+        if self.is_outdated(namespace, block):
             return True
         row = self._store.find(namespace, block.key)
         if row is None:
@@ -221,7 +223,15 @@ class ReplicaHandler:
             self._rows.flags[row] = flags | (OVERWRITE if block.overwrite else 0)
         return True
 
-    def is_deleted(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+    def is_outdated(self, namespace: Namespace, block: ReplicaBlock | BlockVersion) -> bool:
+        """Whether a block from a peer or from the disk was deleted or has expired."""
+        return self.is_deleted(namespace, block) or self._is_too_old(namespace, block.stored_ms)
+
+    def may_be_outdated(self, namespace: Namespace, oldest_ms: int) -> bool:
+        """Whether `is_outdated` can hold for a block stored since `oldest_ms`, to skip a batch."""
+        return len(self._tombstones) > 0 or self._is_too_old(namespace, oldest_ms)
+
+    def is_deleted(self, namespace: Namespace, block: ReplicaBlock | BlockVersion) -> bool:
         """Whether a tombstone of the block or its parent is newer than the block.
 
         A delete covers all descendants, including those that were absent when it was applied.
@@ -265,9 +275,9 @@ class ReplicaHandler:
         self._counters.replica_doubtful += 1
         return True
 
-    def _is_too_old(self, namespace: Namespace, block: ReplicaBlock) -> bool:
+    def _is_too_old(self, namespace: Namespace, stored_ms: int) -> bool:
         ttl_ms = namespace.record.policy.ttl_ms
-        return ttl_ms > 0 and block.stored_ms + ttl_ms <= self._clock.now_ms
+        return ttl_ms > 0 and stored_ms + ttl_ms <= self._clock.now_ms
 
     def _grant(
         self, namespace: Namespace, blocks: Sequence[ReplicaBlock]
@@ -328,8 +338,7 @@ class ReplicaHandler:
         self._reservations.unstage(namespace, grant.runs)
         if row is None:
             self._counters.replica_blocks += 1
-            place = (block.parent, block.index, block.slot)
-            self._pins.arrived(namespace, self._store.add(namespace, block.key, place, payload))
+            self._inserter.add(namespace, InsertBatch.of(block, payload))
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import compress
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
+from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError, OverloadedError
 from kvorum.node.engine.events import (
     AbortRecode,
     BeginDemote,
     BeginRecode,
-    ColdRows,
     CommitRecode,
     DemoteBlocks,
     Demotion,
@@ -26,27 +23,13 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     Recodable,
-    ReplicaBlock,
-    RestoreColdBatch,
     SetCold,
     StageRecode,
 )
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
 from kvorum.node.engine.handlers.reads import ReadHandler
-from kvorum.node.engine.handlers.replicas import ReplicaHandler
-from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.parts import packed
-from kvorum.node.engine.index.store import Payload, chain_heads
-from kvorum.node.engine.index.table import (
-    COLD,
-    DISPLACED,
-    HAS_COPY,
-    LIVE,
-    NO_RECODE,
-    OVERWRITE,
-    REACHABLE,
-)
+from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, LIVE, NO_RECODE
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.write_order import WriteOrder
 
@@ -57,14 +40,12 @@ HANDLE_END: Final = 1 << 72
 # used again before they are evicted.
 _SCAN_MAX: Final = 1_024
 _WINDOW_ROWS: Final = 65_536
-_STAMP_MASK: Final = 0xFFFF_FFFF
-_GROUP_END: Final = 1 << 64
 
 
 class ColdTierHandler:
     """Handles demotion and the registry of cold copies."""
 
-    def __init__(self, state: State, reads: ReadHandler, replicas: ReplicaHandler) -> None:
+    def __init__(self, state: State, reads: ReadHandler) -> None:
         self._namespaces = state.namespaces
         self._rows = state.rows
         self._parts = state.parts
@@ -72,11 +53,7 @@ class ColdTierHandler:
         self._corruption = state.corruption
         self._copies = state.store.copies
         self._retention = state.retention
-        self._reservations = state.reservations
-        self._clock = state.clock
-        self._counters = state.counters
         self._reads = reads
-        self._replicas = replicas
         self._write_order = WriteOrder(state)
         self._capacity_bytes = 0
 
@@ -101,7 +78,7 @@ class ColdTierHandler:
         rows, namespace = self._rows, self._namespaces.find(event.namespace)
         known = () if namespace is None else map(namespace.rows.get, dict.fromkeys(event.keys))
         found = [row for row in known if row is not None and not rows.pins[row]]
-        found.sort(key=rows.index.__getitem__)
+        found = sorted_by(rows.index, found)
         for row in reversed(found):  # leaves first, as in eviction
             is_idle = not (rows.hot[row] or rows.holds[row] or rows.readers[row])
             is_idle = is_idle and self._retention.leases.is_over(row)
@@ -126,32 +103,6 @@ class ColdTierHandler:
             return False
         self._copies.set(row, event.handle)
         self._retention.unpark(row)
-        return True
-
-    def restore(self, block: ReplicaBlock, handle: int) -> bool:
-        """Register one cold block found at startup; raise if it is invalid or does not fit."""
-        self._check_handle(handle)
-        namespace = self._namespaces.find(block.namespace)
-        if namespace is None or namespace.digest != block.fingerprint_digest:
-            return False
-        check_replica(namespace, block)
-        self._clock.advance_past(block.clock)
-        if self._replicas.is_obsolete(namespace, block) or block.key in namespace.rows:
-            return False
-        self._reservations.check_index(sum(map(self._parts.cost, block.frame_sizes)))
-        codecs = block.codecs or (0,) * len(block.frame_sizes)
-        payload = Payload(
-            block.group,
-            block.clock,
-            overwrite=block.overwrite,
-            stored_ms=min(block.stored_ms, self._clock.now_ms),
-            runs=self._parts.new_offloaded(
-                block.frame_sizes, list(map(packed, block.frame_crc32c)), codecs
-            ),
-        )
-        place = (block.parent, block.index, block.slot)
-        self._store.add(namespace, block.key, place, payload, handle=handle)
-        self._counters.restored_blocks += 1
         return True
 
     def forget(self, event: ForgetCold) -> int:
@@ -181,10 +132,8 @@ class ColdTierHandler:
         else:
             known = [row for row in map(self._copies.row, event.handles) if row is not None]
             rows = np.array(known, np.int64)
-        is_kept = (table.all_pins[rows] > 0) | ~self._retention.leases.are_over(rows)
-        used_ms = np.where(is_kept, self._clock.now_ms, table.all_used_ms[rows])
-        is_used = is_kept | ((table.all_hits[rows] > 0) & (used_ms >= event.since_ms))
-        rows, used_ms = rows[is_used], used_ms[is_used]
+        rows = rows[self._retention.are_in_use(rows, event.since_ms)]
+        used_ms = self._retention.last_use_ms(rows)
         order = np.lexsort((table.all_index[rows], -used_ms))[: event.blocks_max]
         return list(map(self._copies.handle, rows[order].tolist()))
 
@@ -216,186 +165,6 @@ class ColdTierHandler:
                 field="handle",
                 limit=f"1 to {HANDLE_END - 1}",
             )
-
-
-class ColdRestoreHandler:
-    """Handles `RestoreColdBatch`, a vectorised `ColdTierHandler.restore`."""
-
-    def __init__(self, state: State, replicas: ReplicaHandler, cold_tier: ColdTierHandler) -> None:
-        self._namespaces = state.namespaces
-        self._rows = state.rows
-        self._parts = state.parts
-        self._store = state.store
-        self._copies = state.store.copies
-        self._retention = state.retention
-        self._history = state.history
-        self._tombstones = state.tombstones
-        self._reservations = state.reservations
-        self._clock = state.clock
-        self._counters = state.counters
-        self._replicas = replicas
-        self._cold_tier = cold_tier
-        self._mirrored = state.context.mirrored
-
-    def restore(self, event: RestoreColdBatch) -> list[bool]:
-        """Register cold blocks found at startup."""
-        rows = event.rows
-        count = len(rows.keys)
-        namespace = self._namespaces.find(rows.namespace)
-        if (
-            not count
-            or namespace is None
-            or namespace.digest != rows.fingerprint_digest
-            or rows.created not in (0, namespace.record.created)
-        ):
-            return [False] * count
-        if not self._mirrored.isdisjoint(rows.slots) or not self._are_vectorizable(namespace, rows):
-            return self._restore_each(rows)
-        answers = self._wanted(namespace, rows)
-        wanted = rows if all(answers) else rows.selected(answers)
-        if not wanted.keys:
-            return answers
-        frames = [one[0] for one in wanted.frame_sizes]
-        costs = {one: self._parts.cost(one) for one in set(frames)}
-        index_cost = sum(map(costs.__getitem__, frames))
-        try:
-            self._reservations.check_index(index_cost)
-        except KvorumError:  # restore as many as fit
-            return self._restore_each(rows)
-        self._clock.advance_past(max(wanted.clocks))
-        self._add(namespace, wanted, frames)
-        self._store.index_bytes += index_cost
-        self._counters.restored_blocks += len(wanted.keys)
-        return answers
-
-    def _restore_each(self, rows: ColdRows) -> list[bool]:
-        answers = [False] * len(rows.keys)
-        for position in reversed(range(len(rows.keys))):  # the later of two duplicates wins
-            if rows.slots[position] in self._mirrored:
-                continue  # it may have been deleted while this node was down
-            try:
-                answers[position] = self._cold_tier.restore(
-                    rows.block(position), rows.handles[position]
-                )
-            except KvorumError:  # reported as False
-                continue
-        return answers
-
-    def _are_vectorizable(self, namespace: Namespace, rows: ColdRows) -> bool:
-        """Whether all blocks are valid, distinct and single-part."""
-        if {*map(len, rows.frame_sizes), *map(len, rows.frame_crc32c)} != {1}:
-            return False
-        if min(rows.groups) <= 0 or max(rows.groups) >= _GROUP_END:
-            return False
-        if min(rows.handles) <= 0 or max(rows.handles) >= HANDLE_END:
-            return False
-        if len(set(rows.handles)) < len(rows.handles) or not self._copies.are_new(rows.handles):
-            return False
-        ones = (1,) * len(rows.keys)
-        columns = (
-            tuple(rows.keys),
-            tuple(rows.parents),
-            tuple(rows.indexes),
-            tuple(rows.slots),
-            (0,) * len(ones),
-            ones,
-            tuple(one[0] for one in rows.frame_sizes),
-            tuple(one[0] for one in rows.frame_crc32c),
-            ones,
-            tuple(one[0] for one in rows.codecs),
-        )
-        return are_valid_single_parts(namespace, columns)
-
-    def _wanted(self, namespace: Namespace, rows: ColdRows) -> list[bool]:
-        """Return a mask of the blocks that are not present, deleted or expired."""
-        known = namespace.rows
-        wanted = [key not in known for key in rows.keys]
-        ttl_ms = namespace.record.policy.ttl_ms
-        if ttl_ms:
-            oldest_ms = self._clock.now_ms - ttl_ms
-            wanted = [
-                one and at > oldest_ms for one, at in zip(wanted, rows.stored_ms, strict=True)
-            ]
-        if len(self._tombstones):
-            for position in compress(range(len(wanted)), wanted):
-                block = rows.block(position)
-                wanted[position] = not self._replicas.is_deleted(namespace, block)
-        return wanted
-
-    def _add(
-        self, namespace: Namespace, wanted: ColdRows, frames: Sequence[tuple[int, ...]]
-    ) -> None:
-        table, now_ms = self._rows, self._clock.now_ms
-        chosen = table.open_many(namespace.number, wanted.indexes, wanted.slots)
-        rows = np.array(chosen, np.int64)
-        table.all_stamp[rows] = self._clock.stamp & _STAMP_MASK
-        table.all_used_ms[rows] = now_ms
-        table.all_stored_ms[rows] = np.minimum(np.array(wanted.stored_ms, np.int64), now_ms)
-        table.all_group[rows] = np.array(wanted.groups, np.uint64)
-        table.all_clock[rows] = np.array(wanted.clocks, np.uint64)
-        replaced = np.array(wanted.overwrites, np.bool_)
-        table.all_flags[rows] = np.where(replaced, OVERWRITE, 0) | (LIVE | COLD | HAS_COPY)
-        table.all_run[rows] = self._parts.new_offloaded_many(
-            frames,
-            [one[0] for one in wanted.frame_crc32c],
-            [one[0] for one in wanted.codecs],
-            chosen,
-        )
-        self._store.blocks += len(chosen)
-        namespace.sums.add_many(wanted.keys, wanted.slots, wanted.groups)
-        self._copies.add_cold(chosen, wanted.handles)
-        self._history.forget(namespace, wanted.keys)
-        self._link(namespace, wanted, rows, chosen)
-        if namespace.has_ttl:
-            for row in chosen:
-                self._store.schedule_expiry(namespace, row)
-
-    def _link(
-        self, namespace: Namespace, wanted: ColdRows, rows: NDArray[np.int64], chosen: list[int]
-    ) -> None:
-        """Split the blocks into chains and link each chain to its parent, if present."""
-        keys, parents, indexes = wanted.keys, wanted.parents, wanted.indexes
-        heads = chain_heads(namespace, keys, parents, indexes)
-        starts = [at for at, is_head in enumerate(heads) if is_head]
-        self._name(wanted, chosen, heads)
-        later = ~np.array(heads[1:], np.bool_)
-        self._rows.all_parent_row[rows[1:][later]] = rows[:-1][later]
-        self._rows.all_child[rows[:-1][later]] = rows[1:][later]
-        known, flags = namespace.rows, self._rows.all_flags
-        for start, end in zip(starts, (*starts[1:], len(keys)), strict=True):
-            # Index one chain at a time, because later chains are not linked yet.
-            known.update(zip(keys[start:end], chosen[start:end], strict=True))
-            if self._begin(namespace, chosen[start], parents[start], indexes[start]):
-                flags[rows[start:end]] |= REACHABLE
-            if namespace.orphans:
-                for at in range(start, end):
-                    if keys[at] in namespace.orphans:
-                        self._store.adopt(namespace, chosen[at])
-
-    def _name(self, wanted: ColdRows, chosen: Sequence[int], heads: Sequence[bool]) -> None:
-        """Fill the key columns, sharing each parent key object with the previous row."""
-        key_of, parent_of, before = self._rows.key, self._rows.parent, b""
-        for row, key, parent, is_head in zip(
-            chosen, wanted.keys, wanted.parents, heads, strict=True
-        ):
-            key_of[row] = key
-            parent_of[row] = parent if is_head else before
-            before = key
-
-    def _begin(self, namespace: Namespace, row: int, parent: bytes, index: int) -> bool:
-        """Link a chain's head to its parent; return whether it is reachable."""
-        table = self._rows
-        is_first = not index % namespace.blocks_per_segment
-        parent_row = None if is_first else namespace.rows.get(parent)
-        if not is_first and (parent_row is None or table.index[parent_row] != index - 1):
-            namespace.orphans.setdefault(parent, {})[row] = None
-            return False
-        if parent_row is None:
-            table.parent[row] = self._store.intern_parent(namespace, parent, index)
-            return True
-        table.link(row, parent_row)
-        self._retention.touch(parent_row)
-        return bool(table.flags[parent_row] & REACHABLE)
 
 
 @dataclass(slots=True)

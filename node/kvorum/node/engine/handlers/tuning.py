@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from kvorum.core.columns import take
 from kvorum.core.tuning import canonical_eviction
 from kvorum.node.engine.events import ListPopular, MakeRoom, NamespaceId, SetEviction
 from kvorum.node.engine.eviction.registry import POLICIES
@@ -101,7 +102,7 @@ class WarmingHandler:
             return 0
         if (parent_row := table.parent_row[row]) != NO_ROW and table.flags[parent_row] & COLD:
             return 0
-        lengths = map(self._parts.runs.length.__getitem__, self._parts.runs_of(table.run[row]))
+        lengths = take(self._parts.runs.length, self._parts.runs_of(table.run[row]))
         need = sum(map(granule_bytes, lengths))
         if not all(quota.has_room(need) for quota in self._quotas.of(namespace)):
             return 0

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.core.errors import (
-    InvalidArgumentError,
-    KvorumError,
-    NamespaceNotFoundError,
-)
+from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
 from kvorum.node.engine.events import (
     BeginWriteBatch,
     Condition,
@@ -18,6 +14,7 @@ from kvorum.node.engine.events import (
     WriteReply,
 )
 from kvorum.node.engine.handlers.validation import check_item
+from kvorum.node.engine.index.insertion import InsertBatch
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import group_of, packed
 from kvorum.node.engine.index.store import Payload
@@ -40,6 +37,7 @@ class WriteHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
+        self._inserter = state.inserter
         self._retention = state.retention
         self._reservations = state.reservations
         self._staging = state.staging
@@ -254,8 +252,7 @@ class WriteHandler:
     ) -> None:
         if row is None:
             self._counters.stored_blocks += 1
-            place = (item.parent, item.index, item.slot)
-            row = self._store.add(namespace, item.key, place, payload)
+            (row,) = self._inserter.add(namespace, InsertBatch.of(item, payload))
         else:
             self._counters.overwritten_blocks += 1
             self._store.replace(row, payload)

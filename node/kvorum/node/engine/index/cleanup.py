@@ -9,8 +9,9 @@ from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Effect, Miss, Refetch
 from kvorum.node.engine.eviction.retention import Retention
+from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
-from kvorum.node.engine.index.store import BlockStore, MissHistory
+from kvorum.node.engine.index.store import BlockStore
 from kvorum.node.engine.index.table import HAS_COPY, LIVE, REACHABLE
 
 

@@ -96,6 +96,7 @@ class Namespace:
     Attributes:
         record: the latest definition; set by `define`.
         has_ttl: whether blocks expire.
+        had_ttl: whether they do or ever did, so that a block may have a timer.
         has_fast_path: whether blocks are eventual, single-part and never expire.
         is_keyed_per_zone: whether each zone's engines store their own KV by key. They always
             overwrite, but a key's first store in a zone leaves the other zones' copies valid.
@@ -120,6 +121,7 @@ class Namespace:
         "deleted",
         "digest",
         "frame_sizes",
+        "had_ttl",
         "has_fast_path",
         "has_ttl",
         "is_keyed_per_zone",
@@ -143,6 +145,7 @@ class Namespace:
     def __init__(self, record: NamespaceRecord, serial: int) -> None:
         self.parts = record.fingerprint.parts
         self.frame_sizes = _expected_frames(record)
+        self.had_ttl = False
         self.define(record)
         self.number = serial
         self.tag = serial.to_bytes(8, "little")
@@ -168,6 +171,7 @@ class Namespace:
         is_raw = policy.codec in (0, CodecPolicy.RAW.number)
         self.raw_bytes = sum(self.frame_sizes or ()) * self.parts if is_raw else 0
         self.has_ttl = policy.ttl_ms > 0 or policy.idle_ttl_ms > 0
+        self.had_ttl |= self.has_ttl
         self.has_fast_path = policy.tier == EVENTUAL and self.parts == 1 and not self.has_ttl
         is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
         self.is_keyed_per_zone = is_keyed and policy.at_writer

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from kvorum.core.checksum import crc32c
-from kvorum.core.columns import fill, gather, records, scatter
+from kvorum.core.columns import fill, flattened, gather, records, scatter, take
 from kvorum.native import accelerated
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW
@@ -141,17 +141,37 @@ class PartTable:
 
     def join(self, parts: Sequence[int], owner: int) -> int:
         """Make runs the parts of the block in row `owner`, in order; return the first."""
-        runs = self.runs
-        for index, run in enumerate(parts):
-            runs.owner[run] = owner
-            runs.next[run] = parts[index + 1] if index + 1 < len(parts) else NO_ROW
-        return parts[0]
+        return self.join_many(parts, (owner,))[0]
 
-    def runs_of(self, first: int) -> Iterator[int]:
-        """Yield the runs of a block's parts, in order."""
+    def join_many(self, parts: Sequence[int], owners: Sequence[int]) -> Sequence[int]:
+        """Give each owner as many of the unlinked runs, in order; return the first of each."""
+        count = len(parts) // len(owners)
+        previous = firsts = parts[::count]
+        scatter(self.runs.owner, firsts, owners)
+        for number in range(1, count):
+            current = parts[number::count]
+            scatter(self.runs.owner, current, owners)
+            scatter(self.runs.next, previous, current)
+            previous = current
+        return firsts
+
+    def runs_of_many(self, firsts: Sequence[int]) -> Sequence[int]:
+        """Return the runs of all parts of blocks of one namespace, block by block."""
+        if self.runs.next[firsts[0]] == NO_ROW:
+            return firsts
+        return flattened(map(self.runs_of, firsts))
+
+    def arena_bytes_of_many(self, runs: Sequence[int]) -> int:
+        """Return what parts occupy in the arena."""
+        return sum(gather(self.runs.size, runs)) * GRANULE_BYTES
+
+    def runs_of(self, first: int) -> list[int]:
+        """Return the runs of a block's parts, in order."""
+        found = []
         while first != NO_ROW:
-            yield first
+            found.append(first)
             first = self.runs.next[first]
+        return found
 
     def part(self, first: int, number: int) -> int:
         """Return the run of one part of a block."""
@@ -161,27 +181,19 @@ class PartTable:
 
     def arena_bytes(self, first: int) -> int:
         """Return what a block's parts occupy in the arena, rounded up to the granule."""
-        sizes, states = self.runs.size, self.runs.state
-        if self.runs.next[first] == NO_ROW:
-            return 0 if states[first] == OFFLOADED else sizes[first] * GRANULE_BYTES
-        return (
-            sum(sizes[run] for run in self.runs_of(first) if states[run] != OFFLOADED)
-            * GRANULE_BYTES
-        )
+        granules = 0
+        while first != NO_ROW:
+            granules += self.runs.size[first]  # 0 for a cold part
+            first = self.runs.next[first]
+        return granules * GRANULE_BYTES
 
     def size_bytes(self, first: int) -> int:
         """Return the bytes of a block's parts together."""
-        return sum(self.runs.length[run] for run in self.runs_of(first))
+        return sum(gather(self.runs.length, self.runs_of(first)))
 
     def index_bytes(self, first: int) -> int:
         """Return the index memory of a block's parts."""
-        if self.runs.next[first] == NO_ROW:
-            return self.cost_of(first)
-        return sum(self.cost_of(run) for run in self.runs_of(first))
-
-    def cost(self, frames: tuple[int, ...]) -> int:
-        """Return the index memory that a part of this shape would need."""
-        return self.shapes[frames].index_bytes
+        return self.cost_of_many(self.runs_of(first))
 
     def cost_of(self, run: int) -> int:
         """Return the index memory of a part."""
@@ -206,7 +218,7 @@ class PartTable:
     ) -> None:
         """`describe` for many runs."""
         table = self.runs
-        numbers, lengths, _, _ = zip(*map(self.shapes.__getitem__, frames), strict=True)
+        numbers, lengths, _, _ = zip(*take(self.shapes, frames), strict=True)
         scatter(table.length, runs, lengths)
         scatter(table.shape, runs, numbers)
         scatter(table.codec, runs, codecs)
@@ -262,35 +274,20 @@ class PartTable:
             return known
         return crc32c(b"".join(self.checksums(run) for run in self.runs_of(first)))
 
-    def offload(self, first: int) -> int:
-        """Copy a block's metadata to runs without arena memory; return the first."""
+    def offload(self, firsts: Sequence[int]) -> Sequence[int]:
+        """Copy the metadata of blocks to runs without arena memory; return the first of each."""
         runs = self.runs
-        away = []
-        for run in self.runs_of(first):
-            one = runs.acquire()
-            runs.state[one], runs.size[one] = OFFLOADED, 0
-            for column in (runs.length, runs.crc, runs.codec, runs.shape):
-                column[one] = column[run]
-            for side_table in (runs.packed, runs.crcs):
-                if run in side_table:
-                    side_table[one] = side_table[run]
-            away.append(one)
-        made = self.join(away, runs.owner[first])
-        self._inherit(made, first)
-        return made
-
-    def offload_many(self, resident: Sequence[int]) -> list[int]:
-        """`offload` for single-part blocks that were not recoded; strips the resident runs."""
-        runs = self.runs
+        resident = self.runs_of_many(firsts)
         away = self._acquire_offloaded(len(resident))
-        for column in (runs.length, runs.crc, runs.codec, runs.shape, runs.owner, runs.next):
+        for column in (runs.length, runs.crc, runs.codec, runs.shape):
             scatter(column, away, gather(column, resident))
-        for side_table in (runs.packed, runs.crcs):
-            if side_table:
-                for run, one in zip(resident, away, strict=True):
-                    if run in side_table:
-                        side_table[one] = side_table.pop(run)
-        return away
+        side_tables: tuple[dict[int, Any], ...] = (runs.packed, runs.crcs, self.origins)
+        for side_table in filter(None, side_tables):
+            for run, copy in zip(resident, away, strict=True):
+                if run in side_table:
+                    side_table[copy] = side_table[run]
+        fill((runs.next,), away, NO_ROW)
+        return self.join_many(away, gather(runs.owner, firsts))
 
     def _acquire_offloaded(self, count: int) -> list[int]:
         made = self.runs.acquire_many(count)
@@ -301,38 +298,17 @@ class PartTable:
     def promote(self, away: int, parts: Sequence[int]) -> int:
         """Replace the runs made by `offload` with resident `parts`; return the first."""
         first = self.join(parts, self.runs.owner[away])
-        self._inherit(first, away)
+        if away in self.origins:
+            self.origins[first] = self.origins[away]
         self.free(away)
         return first
-
-    def _inherit(self, first: int, old: int) -> None:
-        known = self.origins.get(old)
-        if known is not None:
-            self.origins[first] = known
 
     def new_offloaded(
         self, frames: Sequence[tuple[int, ...]], checksums: Sequence[bytes], codecs: Sequence[int]
     ) -> list[int]:
-        """Create runs without arena memory for a cold block's parts."""
-        made = []
-        for sizes, crcs, codec in zip(frames, checksums, codecs, strict=True):
-            run = self.runs.acquire()
-            self.runs.state[run], self.runs.size[run] = OFFLOADED, 0
-            self.describe(run, sizes, crcs, codec)
-            made.append(run)
-        return made
-
-    def new_offloaded_many(
-        self,
-        frames: Sequence[tuple[int, ...]],
-        checksums: Sequence[bytes],
-        codecs: Sequence[int],
-        owners: Sequence[int],
-    ) -> list[int]:
-        """`new_offloaded` for many single-part blocks."""
+        """Create runs without arena memory for the parts of cold blocks."""
         made = self._acquire_offloaded(len(frames))
         self.describe_many(made, frames, checksums, codecs)
-        scatter(self.runs.owner, made, owners)
         return made
 
     def free(self, first: int) -> None:

@@ -232,20 +232,8 @@ class BlockTable(ColumnTable):
     all_stored_ms: NDArray[np.int64]
     all_run: NDArray[np.int32]
 
-    def open(self, ns_id: int, key: bytes, parent: bytes, index: int, slot: int) -> int:
-        """Allocate and initialise the row of a block that is not visible yet."""
-        row = self.acquire()
-        self.key[row], self.parent[row] = key, parent
-        self.ns_id[row], self.index[row], self.slot[row] = ns_id, index, slot
-        self.parent_row[row] = self.child[row] = self.next[row] = self.prev[row] = NO_ROW
-        self.hot[row] = self.pins[row] = self.holds[row] = self.readers[row] = 0
-        self.stamp[row] = self.used_ms[row] = self.hits[row] = 0
-        self.leased[row] = self.flags[row] = 0
-        self.run[row] = NO_ROW
-        return row
-
-    def open_many(self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]) -> list[int]:
-        """`open` for many rows; the caller sets the keys, times, flags and runs."""
+    def open(self, ns_id: int, indexes: Sequence[int], slots: Sequence[int]) -> list[int]:
+        """Allocate rows without links or uses; the caller sets the keys, times, flags and runs."""
         rows = self.acquire_many(len(indexes))
         scatter(self.index, rows, indexes)
         scatter(self.slot, rows, slots)
@@ -254,10 +242,22 @@ class BlockTable(ColumnTable):
         fill((self.hot, self.pins, self.holds, self.readers, self.hits, self.leased), rows, 0)
         return rows
 
-    def close(self, row: int) -> None:
-        """Free the row of a dropped block that has no holds."""
-        self.run[row] = NO_ROW
-        self.release(row)
+    def close(self, rows: list[int]) -> None:
+        """Clear the rows of a dropped subtree, and free those that have no holds."""
+        fill((self.flags, self.hot), rows, 0)
+        fill((self.run, self.parent_row, self.child), rows, NO_ROW)
+        holds = self.holds
+        self.release_many([row for row in rows if not holds[row]])
+
+    def subtree(self, row: int) -> list[int]:
+        """Return a block and its descendants, each after its parent."""
+        found = [row]
+        for one in found:  # breadth-first: the list grows during iteration
+            child = self.child[one]
+            while child != NO_ROW:
+                found.append(child)
+                child = self.next[child]
+        return found
 
     def ancestry(self, row: int) -> Iterator[int]:
         """Yield a block and its visible ancestors in the segment."""

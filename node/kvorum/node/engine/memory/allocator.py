@@ -262,6 +262,12 @@ class Allocator:
         entry = generation_index(self.offset(run), len(ledger))
         ledger[entry] = ledger[entry] % _ENTRY_MAX + 1  # never 0
 
+    def reuse(self, runs: Sequence[int]) -> None:
+        """Prepare allocated runs for other parts, as if they were freed and allocated again."""
+        for run in runs:
+            self.bump_generation(run)
+            self.runs.strip(run)
+
     def free(self, run: int) -> int:
         """Free a run and return its size in bytes; raise `InternalError` on a double free."""
         runs = self.runs

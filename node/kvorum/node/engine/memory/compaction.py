@@ -17,6 +17,7 @@ from heapq import nlargest
 from itertools import islice
 from typing import Final
 
+from kvorum.core.columns import take
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.table import NO_ROW
@@ -46,7 +47,7 @@ class Compactor:
         holes = list(islice(self._allocator.holes(), _HOLES_TRIED))
         sizes = self._runs.size
         # A hole's neighbours move to the largest other hole.
-        first, second = nlargest(2, [0, 0, *map(sizes.__getitem__, holes)])
+        first, second = nlargest(2, [0, 0, *take(sizes, holes)])
         for hole in holes:
             spare = second if sizes[hole] == first else first
             if self._can_grow(hole, need // GRANULE_BYTES, spare, copy_bytes_max // GRANULE_BYTES):

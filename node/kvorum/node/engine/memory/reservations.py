@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
-from kvorum.core.columns import gather
+from kvorum.core.columns import gather, sorted_by, take
 from kvorum.core.errors import (
     ArenaFullError,
     InternalError,
@@ -23,6 +23,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import SetQuota
+from kvorum.node.engine.eviction.evictor import Evictor
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.cleanup import Sweeper
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
@@ -164,6 +165,7 @@ class Reservations:
         self._store = store
         self._sweeper = sweeper
         self._compactor = Compactor(context, retention)
+        self._evictor = Evictor(context, store)
         self._stamp = 0
         self._evicted = 0
         self.quotas = Quotas(context.namespaces)
@@ -193,12 +195,12 @@ class Reservations:
             try:
                 return self.stage_optional(namespace, frame_sizes, checksums, codec)
             except ArenaFullError:
-                if not (self._may_fit(need) and self._store.spill(need)):
+                if not (self._may_fit(need) and self._evictor.spill(need)):
                     self._counters.refused_arena_full += 1
                     raise
             except QuotaError:
                 full = next(one for one in self.quotas.of(namespace) if not one.has_room(need))
-                if not (full.could_fit(need) and self._store.spill(need, full.namespaces)):
+                if not (full.could_fit(need) and self._evictor.spill(need, full.namespaces)):
                     self._counters.refused_quota += 1
                     raise
 
@@ -244,7 +246,7 @@ class Reservations:
         self, namespace: Namespace, frames: Sequence[tuple[int, ...]]
     ) -> list[int] | None:
         """Reserve runs for all parts at once, or return None if any limit is reached."""
-        _, _, sizes, costs = zip(*map(self._parts.shapes.__getitem__, frames), strict=True)
+        _, _, sizes, costs = zip(*take(self._parts.shapes, frames), strict=True)
         need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:
             return None
@@ -260,7 +262,7 @@ class Reservations:
         if sizes.count(sizes[0]) == len(sizes):
             # Eviction frees a prompt from its end. In ascending order, adjacent runs are received
             # and sent as one range.
-            runs.sort(key=self._parts.runs.start.__getitem__)
+            runs = sorted_by(self._parts.runs.start, runs)
         self.staged_bytes += need
         self.index_bytes += index_cost
         namespace.staged_bytes += need
@@ -348,14 +350,14 @@ class Reservations:
         """
         self._check_staged(self._settings.staged_bytes_max // 8)
 
-    def check_index(self, need: int) -> None:
-        """Raise `OverloadedError` unless restored blocks with `need` bytes of index memory fit.
+    @property
+    def restorable_index_bytes(self) -> int:
+        """Index memory that restored blocks may still take.
 
         Their cold copies do not count. They did not up to release 0.3, whose disks must open whole.
         """
         copies = len(self._store.copies) * COPY_INDEX_BYTES
-        if self.index_bytes_total - copies + need > self._settings.index_bytes_max:
-            raise self._index_full()
+        return self._settings.index_bytes_max - self.index_bytes_total + copies
 
     def unstage(self, namespace: Namespace, staged: Iterable[int]) -> None:
         """Stop counting runs as staged, because a visible block now owns them."""
@@ -494,10 +496,10 @@ class Reservations:
         return self._retention.victims(namespace)
 
     def _recycle(self, victim: int, size: int, count_max: int) -> list[int]:
-        """See `BlockStore.recycle`."""
+        """See `Evictor.recycle`."""
         self._check_evictions(victim)
         count_max = min(count_max, self._settings.evictions_max - self._evicted)
-        runs = self._store.recycle(victim, size, count_max)
+        runs = self._evictor.recycle(victim, size, count_max)
         self._evicted += len(runs)
         return runs
 

@@ -19,7 +19,8 @@ def make_table() -> tuple[BlockTable, AdaptiveTtl, Namespace, int]:
     """Return a table with one block, stored at 0 ms."""
     rows = BlockTable()
     namespace = Namespace(RECORD, 1)
-    row = rows.open(1, key_of("a"), key_of(""), 0, 0)
+    (row,) = rows.open(1, [0], [0])
+    rows.key[row] = key_of("a")
     rows.stored_ms[row] = 0
     return rows, AdaptiveTtl(rows), namespace, row
 
@@ -33,7 +34,8 @@ def test_lifetime_lies_between_the_ttls_and_is_fixed_until_the_next_use() -> Non
     rows, spans, namespace, row = make_table()
     first = spans.ends_ms(namespace, row)
     assert IDLE_MS < first < TTL_MS
-    other = rows.open(1, key_of("b"), key_of(""), 0, 0)
+    (other,) = rows.open(1, [0], [0])
+    rows.key[other] = key_of("b")
     rows.stored_ms[other] = 0
     for pause_ms in range(5_000, 45_000, 5_000):
         spans.ends_ms(namespace, other)

@@ -17,7 +17,7 @@ def make_leases(now_ms: int = NOW_MS) -> tuple[Leases, BlockTable, Clock]:
     rows, clock = BlockTable(), Clock(0)
     clock.advance(now_ms)
     for _ in range(4):
-        rows.open(0, b"", b"", 0, 0)
+        rows.open(0, [0], [0])
     return Leases(rows, clock), rows, clock
 
 

@@ -127,18 +127,20 @@ def test_blocks_that_were_used_together_are_evicted_in_one_step(
         if has_copies:
             assert engine.handle(SetCold(SPACE, key_of(word), group, handle), 1)[0]
     blocks = engine._state.store
-    with mock.patch.object(blocks, "recycle", wraps=blocks.recycle) as recycle:
+    with mock.patch.object(blocks, "evict_chain", wraps=blocks.evict_chain) as evict:
         store(engine, [item(word) for word in words("c" * count)])
-    assert recycle.call_count == 1
+    assert evict.call_count == 1
     assert [resident(engine, letter * 4) for letter in "abc"] == [4 - count, 4, count]
     assert lookup(engine, "chat", "aaaa").present == (4 if has_copies else 4 - count)
 
 
-@pytest.mark.parametrize("reason", ["used", "pinned", "shared"])
+@pytest.mark.parametrize("reason", ["used", "pinned", "shared", "read"])
 def test_a_prefix_with_its_own_use_is_not_evicted_with_its_descendants(reason: str) -> None:
     engine = with_prompts("aaaa", "bbbb", *(["aac"] if reason == "shared" else []))
     if reason == "used":
         lookup(engine, "chat", "aa")
+    if reason == "read":  # by a peer, which leaves its usage equal to that of its descendants
+        engine.snapshot(SPACE, key_of("aa"), 1)
     if reason == "pinned":
         engine.handle(Pin(SPACE, DIGEST, (key_of("aa"),), True), 1)
     store(engine, [item(word) for word in words("dddd")])

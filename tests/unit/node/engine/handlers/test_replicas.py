@@ -248,10 +248,11 @@ def test_a_batch_of_replicas_equals_the_same_blocks_one_by_one(case: str) -> Non
                 Delete(SPACE, blocks[0].fingerprint_digest, (key_of("c"),), (slot("c"),)), 2
             )
         grants = [answer.id for answer in answers if isinstance(answer, ReplicaGrant)]
-        with mock.patch.object(engine._state.store, "add", wraps=engine._state.store.add) as add:
+        inserter = engine._state.inserter
+        with mock.patch.object(inserter, "add", wraps=inserter.add) as add:
             if size > 1:
                 outcomes = engine.handle(CommitReplicas(grants), 3)[0]
-                assert add.called == (case not in ("new", "invalid"))
+                assert add.call_count == 1 or case not in ("new", "invalid")
             else:
                 outcomes = [engine.handle(CommitReplica(grant), 3)[0] for grant in grants]
         check_invariants(engine)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.errors import ArenaFullError, InternalError, InvalidArgumentError, OverloadedError
+from kvorum.core.errors import ArenaFullError, InternalError, InvalidArgumentError
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     AbortPromote,
@@ -278,8 +278,7 @@ def test_index_limit_also_bounds_cold_blocks() -> None:
     assert isinstance(snapshot, Snapshot)
     full = engine_of(2, index_bytes_max=index_bytes(1))
     put(full, "chat", "p")
-    with pytest.raises(OverloadedError):
-        restore_one(full, snapshot.block, 99, 0)
+    assert not restore_one(full, snapshot.block, 99, 0)
 
 
 def _put_effects(engine: Engine, word: str) -> list[Effect]:

@@ -19,11 +19,11 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.events.cluster import SetMirroredSlots
-from kvorum.node.engine.index.parts import index_bytes, packed
+from kvorum.node.engine.index.parts import index_bytes
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of
-from tests.unit.node.engine.steps import define, lookup, put, restore_one
+from tests.unit.node.engine.steps import cold_rows, define, lookup, put, restore_one
 
 SPACE = NamespaceId("t", "chat")
 WORDS = ["a", "ab", "abc", "abd", "b", "bc", "bcd", "c", "cd", "x"]
@@ -53,24 +53,7 @@ BLOCKS = _stored()
 
 
 def rows_of(blocks: list[ReplicaBlock], first: int = 1) -> ColdRows:
-    """Return blocks of one namespace as the tier offers them."""
-    return ColdRows(
-        SPACE,
-        blocks[0].fingerprint_digest,
-        blocks[0].created,
-        [one.key for one in blocks],
-        [one.parent for one in blocks],
-        [one.index for one in blocks],
-        [one.slot for one in blocks],
-        [one.group for one in blocks],
-        [one.clock for one in blocks],
-        [one.stored_ms for one in blocks],
-        [one.overwrite for one in blocks],
-        [one.frame_sizes for one in blocks],
-        [tuple(map(packed, one.frame_crc32c)) for one in blocks],
-        [one.codecs or (0,) for one in blocks],
-        list(range(first, first + len(blocks))),
-    )
+    return cold_rows(blocks, range(first, first + len(blocks)))
 
 
 def restore(engine: Engine, rows: ColdRows, now_ms: int = 0) -> list[bool]:

@@ -1,36 +1,61 @@
-"""MissHistory: the miss reasons of removed blocks, and how long they are kept."""
+"""Insertion and removal under random stores, replicas, restores, reads, pins and cold copies."""
 
 from __future__ import annotations
 
-from kvorum.node.engine.events import Miss
-from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.store import MissHistory
-from tests.unit.node.engine.prompts import key_of, record
+import pytest
 
-SPACE = Namespace(record("chat"), 1)
-OTHER = Namespace(record("other"), 2)
-
-
-def test_miss_history_keeps_the_latest_reason_and_forgets_the_oldest_blocks() -> None:
-    history = MissHistory(2)
-    history.record(SPACE, [key_of("a")], Miss.EVICTED)
-    history.record(SPACE, [key_of("b")], Miss.EXPIRED)
-    history.record(SPACE, [key_of("a")], Miss.CHECKSUM)
-    history.record(SPACE, [key_of("c")], Miss.INVALIDATED)
-    reasons = [history.reason(SPACE, key_of(word)) for word in "abc"]
-    assert reasons == [Miss.CHECKSUM, Miss.NEVER_STORED, Miss.INVALIDATED]
-    assert len(history) == 2
+from kvorum.node.engine import events
+from tests.unit.node.engine.blocks import blocks_of
+from tests.unit.node.engine.invariants import check_invariants
+from tests.unit.node.engine.prompts import PAGE, key_of, record, slot, words
+from tests.unit.node.engine.workload import SPACE, Workload
 
 
-def test_miss_reason_is_per_namespace_and_can_be_forgotten() -> None:
-    history = MissHistory(10)
-    history.record(SPACE, [key_of("a")], Miss.EVICTED)
-    assert history.reason(OTHER, key_of("a")) is Miss.NEVER_STORED
-    history.forget(SPACE, [key_of("a")])
-    assert history.reason(SPACE, key_of("a")) is Miss.NEVER_STORED
+@pytest.mark.parametrize("seed", range(6))
+def test_batch_has_the_same_result_as_its_blocks_one_by_one(seed: int) -> None:
+    batched = Workload(seed, pages=400)
+    single = Workload(seed, pages=400, is_batched=False)
+    for _ in range(60):
+        step = batched.step()
+        single.step()
+        assert batched.describe() == single.describe(), step
+    check_invariants(batched.engine)
 
 
-def test_miss_history_of_size_zero_records_nothing() -> None:
-    history = MissHistory(0)
-    history.record(SPACE, [key_of("a")], Miss.EVICTED)
-    assert len(history) == 0
+@pytest.mark.parametrize("seed", range(8))
+def test_full_arena_keeps_the_invariants_and_leaks_nothing(seed: int) -> None:
+    workload = Workload(seed, pages=12)
+    for _ in range(100):
+        workload.step()
+        check_invariants(workload.engine)
+    workload.apply(events.ApplyNamespace(record("chat", revision=2, deleted=True)))
+    workload.apply(events.Tick())
+    for grant_id in workload.reads:
+        workload.apply(events.EndRead(grant_id))
+    status = workload.engine.status()
+    assert (status.used_bytes, status.index_bytes, workload.disk) == (0, 0, {})
+
+
+@pytest.mark.parametrize("source", ["store", "replicate", "restore"])
+def test_block_from_any_source_gets_its_waiting_pin(source: str) -> None:
+    workload = Workload(0, pages=64)
+    mark = events.PinMark(key_of("aa"), slot("aa"), 1, True, PAGE, 0)
+    workload.apply(events.MergePins(SPACE, record("chat").created, (mark,)))
+    for name in reversed(words("aa")):
+        getattr(workload, source)([name])
+    assert blocks_of(workload.engine, SPACE)[key_of("aa")].pinned
+    check_invariants(workload.engine)
+
+
+def test_disk_and_migration_agree_on_the_cold_blocks_in_use() -> None:
+    workload = Workload(0, pages=64)
+    for name in ("a", "aa", "aaa", "b", "c"):
+        workload.restore([name])
+    workload.pin(["aa"])
+    workload.apply(events.Touch(SPACE, workload.digest, (key_of("b"),), 0))
+    kept = {
+        workload.disk[handle]
+        for handle in workload.apply(events.tiers.ListInUse(0, list(workload.disk)))
+    }
+    page = workload.apply(events.ListBlocks(SPACE, tuple(map(slot, "abc")), 0, in_use_only=True))
+    assert kept == {block.key for block in page.blocks} == set(map(key_of, ["a", "aa", "b"]))

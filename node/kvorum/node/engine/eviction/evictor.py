@@ -1,0 +1,104 @@
+"""Evicts blocks that the policy did not name: a victim's ancestors, and prefixes on disk."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+import numpy as np
+
+from kvorum.node.engine.context import EngineContext
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.store import BlockStore
+from kvorum.node.engine.index.table import (
+    CANDIDATE,
+    COLD,
+    DISPLACED,
+    HAS_COPY,
+    LINKED,
+    LIVE,
+    LOCATED,
+    NO_ROW,
+    OVERWRITE,
+    REACHABLE,
+    TRACKED,
+)
+
+_SPILL_BLOCKS_MAX: Final = 1_024
+_TRACKED_BLOCK: Final = LIVE | TRACKED | REACHABLE
+_IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED
+"""Flags that do not matter to `Evictor.recycle`."""
+
+
+class Evictor:
+    """Chooses the blocks; `BlockStore` removes them."""
+
+    def __init__(self, context: EngineContext, store: BlockStore) -> None:
+        self._rows = context.rows
+        self._parts = context.parts
+        self._counters = context.counters
+        self._store = store
+
+    def recycle(self, victim: int, size: int, count_max: int) -> list[int]:
+        """Evict up to `count_max` blocks of `size` granules; return their runs, still allocated.
+
+        A full cache mostly replaces blocks with blocks of the same size, so their memory need not
+        be freed and found again. Besides `victim`, this takes the ancestors that were last used
+        together with it, which the policy would return next. It takes nothing unless evicting
+        `victim` yields exactly one run of that size.
+        """
+        chain = self._used_together(victim, size, count_max)
+        if not chain:
+            return []
+        runs = self._store.evict_chain(chain)
+        self._parts.allocator.reuse(runs)
+        return runs
+
+    def _used_together(self, victim: int, size: int, count_max: int) -> list[int]:
+        """Return the blocks that `recycle` may take, from `victim` upwards."""
+        rows, runs = self._rows, self._parts.runs
+        flags, run = rows.flags[victim] & ~_IGNORED, rows.run[victim]
+        is_plain = flags & ~HAS_COPY == _TRACKED_BLOCK and runs.next[run] == NO_ROW
+        if not is_plain or runs.size[run] != size:
+            return []
+        is_dropped = not flags & HAS_COPY
+        if is_dropped and rows.child[victim] != NO_ROW:
+            return []  # its cold descendants are dropped too
+        chain, row = [victim], victim
+        usage = rows.stamp[row], rows.hits[row], rows.leased[row]
+        while len(chain) < count_max and (parent := rows.parent_row[row]) != NO_ROW:
+            if rows.hot[parent] > 1 or rows.holds[parent] or rows.readers[parent]:
+                break
+            if rows.flags[parent] & ~_IGNORED != flags or runs.size[rows.run[parent]] != size:
+                break
+            if (rows.stamp[parent], rows.hits[parent], rows.leased[parent]) != usage:
+                break
+            has_siblings = rows.next[row] != NO_ROW or rows.prev[row] != NO_ROW
+            if rows.pins[parent] or (is_dropped and has_siblings):
+                break
+            chain.append(row := parent)
+        return chain
+
+    def spill(self, size_bytes: int, namespaces: Collection[Namespace] = ()) -> bool:
+        """Offload about `size_bytes` of blocks that have a copy but are no eviction candidates.
+
+        These are the prefixes of blocks that cannot leave, such as the written part of a prompt
+        that is larger than the arena. It scans the whole table, so it is the last resort. Returns
+        whether there was such a block.
+        """
+        table = self._rows
+        if len(self._store.copies) == self._store.copies.cold_blocks:
+            return False
+        rows = np.flatnonzero(table.all_flags & (COLD | HAS_COPY) == HAS_COPY)
+        rows = rows[(table.all_readers[rows] == 0) & (table.all_pins[rows] == 0)]
+        rows = rows[~np.isin(rows, list(self._store.unread))]
+        if namespaces:
+            rows = rows[np.isin(table.all_ns_id[rows], [one.number for one in namespaces])]
+        # Deepest first, which has the fewest descendants.
+        for row in rows[np.argsort(table.all_index[rows])[::-1][:_SPILL_BLOCKS_MAX]].tolist():
+            size_bytes -= self._store.arena_bytes(row)
+            self._counters.chilled_blocks += 1
+            self._store.offload_inner(row)
+            if size_bytes <= 0:
+                break
+        return bool(len(rows))
