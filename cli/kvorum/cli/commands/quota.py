@@ -42,7 +42,8 @@ def set_one(*, tenant: str, quota_bytes: int, connection: Connection, as_json: b
     """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit.
 
     Strong data counts first, and strong writes beyond the limit fail with QUOTA. The eventual tier
-    gets the rest, and evicts the tenant's own blocks. To limit one namespace:
+    gets the rest, and evicts the tenant's own blocks. With a disk, the tenant gets the same share
+    of it as of the arena. To limit one namespace:
 
     \b
       kvorum namespace update NAME --tenant TENANT --quota SIZE

@@ -313,7 +313,7 @@ class Engine:
             events.AbortPromote: self._promotions.abort,
             events.RestoreColdBatch: self._cold_restore.restore,
             events.ForgetCold: self._cold_tier.forget,
-            SetColdCapacity: self._cold_tier.set_capacity,
+            SetColdCapacity: self._state.reservations.quotas.set_cold_capacity,
             ListInUse: self._cold_tier.list_in_use,
             MarkInUse: self._cold_tier.mark_in_use,
             events.BeginRecode: self._recode.begin,
@@ -373,6 +373,7 @@ class Engine:
             state.tombstones.expire,
             state.pins.expire,
             state.sweeper.reclaim,
+            state.disk_quotas.trim,
             self._clock_skew.step,
             self._filters.step,
         )
@@ -391,4 +392,5 @@ def _usage(namespace: Namespace) -> NamespaceUsage:
         namespace.staged_bytes,
         namespace.lookup_hits,
         namespace.lookup_misses,
+        namespace.disk_bytes,
     )

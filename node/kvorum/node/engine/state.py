@@ -28,6 +28,7 @@ from kvorum.node.engine.memory.staging import StagingArea
 from kvorum.node.engine.reuse_sampler import ReuseSampler
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import Counters
+from kvorum.node.engine.tiers.disk_quotas import DiskQuotas
 from kvorum.node.engine.tiers.read_buffers import ReadBuffers, UnreadBlocks
 
 
@@ -82,6 +83,7 @@ class State:
     access_buffer: AccessBuffer = field(init=False)
     sweeper: Sweeper = field(init=False)
     reservations: Reservations = field(init=False)
+    disk_quotas: DiskQuotas = field(init=False)
     staging: StagingArea = field(init=False)
     read_buffers: ReadBuffers = field(init=False)
     unread: UnreadBlocks = field(init=False)
@@ -123,6 +125,7 @@ class State:
         self.reservations = Reservations(
             settings, context, self.retention, self.store, self.sweeper
         )
+        self.disk_quotas = DiskQuotas(context, self.retention, self.store, self.reservations.quotas)
         self.staging = StagingArea(
             context, self.reservations, self.retention, settings.staged_ttl_ms
         )

@@ -134,6 +134,7 @@ class NamespaceUsage:
     staged_bytes: int
     lookup_hits: int
     lookup_misses: int
+    disk_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

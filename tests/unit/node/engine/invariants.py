@@ -113,6 +113,11 @@ def _check_copies(engine: Engine, blocks: list[Block]) -> None:
         assert not handle or copies.row(handle) == block.row
     assert len(copies) == sum(copies.handle(block.row) > 0 for block in blocks)
     state = engine._state
+    for namespace in state.namespaces.live():
+        copied = [row for row in namespace.rows.values() if copies.handle(row)]
+        assert sorted(namespace.copied_rows) == sorted(copied)
+        sizes = [state.parts.disk_bytes([state.rows.run[row]]) for row in copied]
+        assert namespace.disk_bytes == sum(sizes)
     users = Counter(grant.buffer for grant in engine._promotions._grants.values())
     users.update(entry.buffer for entry in state.unread.rows.values())
     users.update(buffer for grant in engine._reads._grants.values() for buffer in grant.buffers)

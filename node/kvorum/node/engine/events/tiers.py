@@ -78,8 +78,8 @@ class DemoteBlocks(Event[DemotionBatch]):
 class SetCold(Event[bool]):
     """Register a durable cold copy; eviction then frees only the block's arena bytes.
 
-    Reply: False if the block is gone, has another group or already has a copy; the tier must
-    then delete this one.
+    Reply: False if the block is gone, has another group, already has a copy or does not fit in a
+    quota; the tier must then delete this one.
     """
 
     namespace: NamespaceId

@@ -169,14 +169,20 @@ class AntiEntropyHandler:
         """Return how much repair may add; 0 near any limit that makes this node lose blocks."""
         if _is_full(self._reservations.index_bytes_total, self._index_bytes_max):
             return 0
+        quotas = self._reservations.quotas.of(namespace)
         usages = [
-            (sum(one.used_bytes for one in quota.namespaces), quota.limit_bytes)
-            for quota in self._reservations.quotas.of(namespace)
+            (sum(one.used_bytes for one in quota.namespaces), quota.limit_bytes) for quota in quotas
         ]
         usages.append((self._parts.allocator.used_bytes, self._capacity_bytes))
         in_memory = min(0 if _is_full(used, limit) else limit - used for used, limit in usages)
         # Blocks reach the disk through memory, so a round must not displace its own blocks.
         through_memory = min(limit for _, limit in usages) // _REPAIR_SHARES
+        for quota in quotas:
+            if limit := quota.disk_limit_bytes:
+                share_room = 0 if _is_full(quota.disk_bytes, limit) else limit - quota.disk_bytes
+                disk_room_bytes = min(disk_room_bytes, share_room)
+                if limit > quota.limit_bytes:  # free memory, as after a restart, then adds no room
+                    in_memory = min(in_memory, share_room)
         return max(in_memory, min(disk_room_bytes, through_memory))
 
     def sketch(self, event: GetSketch) -> bytes:

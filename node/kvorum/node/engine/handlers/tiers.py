@@ -26,10 +26,10 @@ from kvorum.node.engine.events import (
     SetCold,
     StageRecode,
 )
-from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
+from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, LIVE, NO_RECODE
+from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, NO_RECODE
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.write_order import WriteOrder
 
@@ -55,11 +55,7 @@ class ColdTierHandler:
         self._retention = state.retention
         self._reads = reads
         self._write_order = WriteOrder(state)
-        self._capacity_bytes = 0
-
-    def set_capacity(self, event: SetColdCapacity) -> None:
-        """Record the size of the cold tier."""
-        self._capacity_bytes = event.capacity_bytes
+        self._disk_quotas = state.disk_quotas
 
     def begin_demote(self, event: BeginDemote) -> DemotionBatch:
         """Open a read of the next blocks to demote."""
@@ -97,9 +93,9 @@ class ColdTierHandler:
         self._check_handle(event.handle)
         namespace = self._namespaces.find(event.namespace)
         row = None if namespace is None else self._store.find(namespace, event.key)
-        if row is None or self._rows.group[row] != event.group:
+        if namespace is None or row is None or self._rows.group[row] != event.group:
             return False
-        if self._copies.handle(row):
+        if self._copies.handle(row) or not self._disk_quotas.admit(namespace, row):
             return False
         self._copies.set(row, event.handle)
         self._retention.unpark(row)
@@ -115,8 +111,7 @@ class ColdTierHandler:
             self._copies.remove(row)
             if not self._rows.flags[row] & COLD:
                 if event.is_displaced:
-                    self._rows.flags[row] |= DISPLACED
-                    self._rows.hits[row] = 0
+                    self._copies.mark_displaced(row)
             elif event.is_corrupt:
                 self._corruption.drop_corrupt(row)
                 gone += 1

@@ -6,16 +6,23 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW, BlockTable
+from kvorum.core.columns import gather, scatter
+from kvorum.node.engine.context import EngineContext
+from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW
 
 _SLACK: Final = 64
 
 
 class ColdCopies:
-    """Maps rows to cold-copy handles, and keeps cold-only rows in the order of their eviction."""
+    """Maps rows to cold-copy handles, and keeps cold-only rows in the order of their eviction.
 
-    def __init__(self, rows: BlockTable) -> None:
-        self._rows = rows
+    Invariant: a block's size does not change while it has a copy.
+    """
+
+    def __init__(self, context: EngineContext) -> None:
+        self._rows = context.rows
+        self._parts = context.parts
+        self._namespaces = context.namespaces
         self._by_handle: dict[int, int] = {}
         self._by_row: dict[int, int] = {}
         self._cold_queue: deque[int] = deque()
@@ -38,23 +45,43 @@ class ColdCopies:
 
     def set(self, row: int, handle: int) -> None:
         """Register a block's copy."""
-        self._by_row[row] = handle
-        self._by_handle[handle] = row
+        self._register([row], [handle])
         self._rows.flags[row] = self._rows.flags[row] & ~DISPLACED | HAS_COPY
 
     def add_cold(self, rows: Sequence[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
-        self._by_row.update(zip(rows, handles, strict=True))
-        self._by_handle.update(zip(handles, rows, strict=True))
+        self._register(rows, handles)
         self._cold_queue.extend(rows)
         self.cold_blocks += len(rows)
 
+    def _register(self, rows: Sequence[int], handles: Sequence[int]) -> None:
+        self._by_row.update(zip(rows, handles, strict=True))
+        self._by_handle.update(zip(handles, rows, strict=True))
+        table = self._rows
+        namespace = self._namespaces.numbered(table.ns_id[rows[0]])
+        namespace.disk_bytes += self._parts.disk_bytes(gather(table.run, rows))
+        start = len(namespace.copied_rows)
+        scatter(table.copied_at, rows, range(start, start + len(rows)))
+        namespace.copied_rows.extend(rows)
+
     def remove(self, row: int) -> int:
         """Unregister a block's copy and return its handle."""
-        self._rows.flags[row] &= ~HAS_COPY
+        table = self._rows
+        table.flags[row] &= ~HAS_COPY
+        namespace = self._namespaces.numbered(table.ns_id[row])
+        namespace.disk_bytes -= self._parts.disk_bytes([table.run[row]])
+        last = namespace.copied_rows.pop()
+        if last != row:
+            table.copied_at[last] = table.copied_at[row]
+            namespace.copied_rows[table.copied_at[row]] = last
         handle = self._by_row.pop(row)
         del self._by_handle[handle]
         return handle
+
+    def mark_displaced(self, row: int) -> None:
+        """Keep a resident block for which the disk has no room unwritten until its next hit."""
+        self._rows.flags[row] |= DISPLACED
+        self._rows.hits[row] = 0
 
     def mark_cold(self, rows: Sequence[int]) -> None:
         """Mark blocks as cold-only."""

@@ -112,14 +112,18 @@ class Namespace:
         orphan_queue: evictable unreachable rows in eviction order; may hold stale entries.
         root: parent key of the most recent chain's first block, which most chains share.
         used_bytes: arena bytes of visible blocks.
+        copied_rows: the rows that have a cold copy, in no order.
+        disk_bytes: what those copies take in the cold tier.
         staged_bytes: arena bytes of writes in progress.
     """
 
     __slots__ = (
         "adaptive",
         "blocks_per_segment",
+        "copied_rows",
         "deleted",
         "digest",
+        "disk_bytes",
         "frame_sizes",
         "had_ttl",
         "has_fast_path",
@@ -159,6 +163,8 @@ class Namespace:
         self.orphan_queue: deque[int] = deque()
         self.root = b""
         self.used_bytes = 0
+        self.copied_rows = array("i")
+        self.disk_bytes = 0
         self.staged_bytes = 0
         self.lookup_hits = 0
         self.lookup_misses = 0

@@ -27,6 +27,9 @@ _FRAMES_MAX: Final = 65_536
 _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
+# The cold tier pads each record, with its header, to whole pages.
+_DISK_PAGE_BYTES: Final = 4_096
+_DISK_HEADER_BYTES: Final = 512
 _CRC_BYTES: Final = 4
 _CRC: Final = struct.Struct("<I")
 
@@ -190,6 +193,13 @@ class PartTable:
     def size_bytes(self, first: int) -> int:
         """Return the bytes of a block's parts together."""
         return sum(gather(self.runs.length, self.runs_of(first)))
+
+    def disk_bytes(self, firsts: Sequence[int]) -> int:
+        """Estimate what the copies of blocks of one namespace take in the cold tier."""
+        pages = 0
+        for length in gather(self.runs.length, self.runs_of_many(firsts)):
+            pages += (length + _DISK_HEADER_BYTES + _DISK_PAGE_BYTES - 1) // _DISK_PAGE_BYTES
+        return pages * _DISK_PAGE_BYTES
 
     def index_bytes(self, first: int) -> int:
         """Return the index memory of a block's parts."""

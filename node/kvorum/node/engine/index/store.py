@@ -71,7 +71,7 @@ class BlockStore:
         self._effects = effects
         self.expiry = RowTimerHeap()
         self._drains: dict[int, _Drain] = {}
-        self.copies = ColdCopies(context.rows)
+        self.copies = ColdCopies(context)
         self.unread: Collection[int] = ()
         self.blocks = 0
         self.draining_bytes = 0

@@ -50,7 +50,7 @@ COLD: Final = 256
 HAS_COPY: Final = 512
 """The block has a copy in the cold tier."""
 DISPLACED: Final = 4_096
-"""A full disk evicted the block's copy, so it is written again only after another hit."""
+"""A full disk or a quota evicted its copy, so it is written again only after another hit."""
 NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048
@@ -160,6 +160,7 @@ class BlockTable(ColumnTable):
         clock: HLC timestamp of the write.
         stored_ms: time of the original write, no later than local time.
         run: run of the first part.
+        copied_at: with `HAS_COPY`, the position in its namespace's `copied_rows`.
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
@@ -184,6 +185,7 @@ class BlockTable(ColumnTable):
         "clock": "Q",
         "stored_ms": "q",
         "run": "i",
+        "copied_at": "I",
     }
     objects = ("key", "parent")
 
@@ -210,6 +212,7 @@ class BlockTable(ColumnTable):
     clock: array[int]
     stored_ms: array[int]
     run: array[int]
+    copied_at: array[int]
     all_ns_id: NDArray[np.uint32]
     all_index: NDArray[np.uint32]
     all_slot: NDArray[np.uint16]

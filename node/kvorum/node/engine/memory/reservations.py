@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
@@ -22,15 +21,15 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import SetQuota
 from kvorum.node.engine.eviction.evictor import Evictor
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.cleanup import Sweeper
-from kvorum.node.engine.index.namespaces import Namespace, Namespaces
+from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.store import BlockStore
 from kvorum.node.engine.index.table import HAS_COPY, NO_ROW, ORPHANED, BlockTable
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.memory.compaction import Compactor
+from kvorum.node.engine.memory.quotas import Quotas
 from kvorum.node.engine.settings import COPY_INDEX_BYTES, EngineSettings
 
 # Victims without a cold copy that may be skipped in favour of one with a copy.
@@ -44,71 +43,6 @@ _EVICT_AHEAD_FACTOR: Final = 16
 _COPY_FACTOR: Final = 4
 # Holes of up to 1/32 of the arena are tolerated, because parts that fit one need no copying.
 _SLACK_SHIFT: Final = 5
-
-
-@dataclass(frozen=True, slots=True)
-class Quota:
-    """A byte limit on a namespace or tenant.
-
-    Attributes:
-        scope: "namespace" or "tenant".
-        field: the setting that defines the limit.
-        namespaces: the namespaces covered, in eviction order.
-    """
-
-    scope: str
-    field: str
-    limit_bytes: int
-    namespaces: tuple[Namespace, ...]
-
-    def has_room(self, need: int) -> bool:
-        """Whether `need` more bytes fit the quota."""
-        return self._held_bytes() + need <= self.limit_bytes
-
-    def could_fit(self, need: int) -> bool:
-        """Whether `need` more bytes would fit after evicting all visible blocks."""
-        staged = sum(one.staged_bytes for one in self.namespaces)
-        return staged + need <= self.limit_bytes
-
-    def error(self, need: int) -> QuotaError:
-        """Return the error for a rejected request of `need` bytes."""
-        return QuotaError(
-            f"{self.scope} quota exceeded: {self._held_bytes()} bytes in use, {need} more "
-            "requested",
-            field=self.field,
-            limit=f"{self.limit_bytes} bytes",
-        )
-
-    def _held_bytes(self) -> int:
-        return sum(one.used_bytes + one.staged_bytes for one in self.namespaces)
-
-
-class Quotas:
-    """The namespace and tenant quotas of one engine."""
-
-    def __init__(self, namespaces: Namespaces) -> None:
-        self._namespaces = namespaces
-        self._tenants: dict[str, int] = {}
-
-    def set(self, event: SetQuota) -> None:
-        """Set or clear a tenant's quota."""
-        self._tenants.pop(event.tenant, None)
-        if event.quota_bytes:
-            self._tenants[event.tenant] = event.quota_bytes
-
-    def of(self, namespace: Namespace) -> list[Quota]:
-        """Return the quotas that apply to a namespace, usually none."""
-        found = []
-        own, tenant = namespace.record.policy.quota_bytes, namespace.record.id.tenant
-        if own:
-            found.append(Quota("namespace", "namespace.policy.quota_bytes", own, (namespace,)))
-        if self._tenants and (limit := self._tenants.get(tenant)):
-            tenant_namespaces = [
-                one for one in self._namespaces.live() if one.record.id.tenant == tenant
-            ]
-            tenant_namespaces.sort(key=lambda one: one.used_bytes, reverse=True)
-            found.append(Quota("tenant", "tenant.quota_bytes", limit, tuple(tenant_namespaces)))
-        return found
 
 
 def copied_first(
@@ -168,7 +102,7 @@ class Reservations:
         self._evictor = Evictor(context, store)
         self._stamp = 0
         self._evicted = 0
-        self.quotas = Quotas(context.namespaces)
+        self.quotas = Quotas(context.namespaces, settings.capacity_bytes)
         self.staged_bytes = 0
         self.index_bytes = 0
 

@@ -25,6 +25,9 @@ def test_batch_has_the_same_result_as_its_blocks_one_by_one(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_full_arena_keeps_the_invariants_and_leaks_nothing(seed: int) -> None:
     workload = Workload(seed, pages=12)
+    if seed % 2:
+        workload.apply(events.SetQuota("t", 10 * PAGE))
+        workload.apply(events.tiers.SetColdCapacity(32 * PAGE * workload.parts))
     for _ in range(100):
         workload.step()
         check_invariants(workload.engine)
