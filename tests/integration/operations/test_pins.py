@@ -3,6 +3,7 @@
 Method: real node processes. After each operation the arenas are overwritten, and the prefixes read.
 """
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import count
 
@@ -102,6 +103,34 @@ def test_pins_outlive_a_rolling_restart(tmp_path, replicas):
             wait_healthy(cluster)
         wait_pinned(cluster, 4 * replicas)
         check_under_pressure(client, kept, [unpinned, stored(client)])
+
+
+@pytest.mark.parametrize("zones", [1, 2])
+def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
+    """With two nodes, the second misses the unpin and returns with its pin."""
+    with (
+        started(tmp_path, zones=zones, disk_bytes=32 << 20) as cluster,
+        connect(cluster, zones) as client,
+    ):
+        *kept, unpinned = pinned_prompts(client, range(3))
+        wait_pinned(cluster, 3 * zones)
+        for prompt in (*kept, unpinned):  # a replica may have got the first pin from its peer
+            client.pin(prompt.tokens)
+        eventually(
+            lambda: administer(cluster, lambda it: it.status()),
+            "all blocks on disk",
+            holds=lambda nodes: not any(one.counters.get("cold_unwritten_blocks") for one in nodes),
+        )
+        first, *others = names = [member.name for member in cluster.members]
+        for name in others:
+            cluster.kill(name)
+        client.unpin(unpinned.tokens)
+        cluster.kill(first)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(cluster.restart, names))
+        wait_healthy(cluster)
+        wait_pinned(cluster, 2 * zones)
+        check_under_pressure(client, kept, [unpinned])
 
 
 def stored(client):

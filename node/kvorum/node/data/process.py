@@ -10,10 +10,11 @@ import time
 from array import array
 from collections.abc import Awaitable, Collection, Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError
+from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.requests.calls import CallRelay
@@ -27,10 +28,11 @@ from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
+from kvorum.node.data.pin_log import PinLog
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.driver import Driver, start_offloader, with_offload_counts
+from kvorum.node.driver import Driver, ReplyT, start_offloader, with_offload_counts
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -42,6 +44,7 @@ from kvorum.node.engine.events import (
     Miss,
     NamespaceId,
     PersistTombstone,
+    Pin,
     Replicate,
     ReplicateTombstone,
     RestoreColdBatch,
@@ -145,6 +148,7 @@ class DataProcess:
         )
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._watermarks_restored = False
+        self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
         self._warm_tier = WarmTier(self._driver)
         self._warm_tier.compacts_raw = settings.compact_raw
         self._tuning = Tuning()
@@ -198,6 +202,8 @@ class DataProcess:
             await self._tiers.start()
         elif not self._settings.is_edge:
             DriveList(Path(self._settings.state_dir)).clear()
+        if self._pin_log is not None:
+            await self._pin_log.start()
         self._deletes.open(self._driver.clock.now_ms())
         self._warm_tier.start()
         self._scrubber.start()
@@ -214,6 +220,8 @@ class DataProcess:
             await self._bulk.close()
         await self._scrubber.close()
         await self._warm_tier.close()
+        if self._pin_log is not None:
+            await self._pin_log.close()
         if self._tiers is not None:
             await self._tiers.close()
         self._deletes.close()
@@ -237,6 +245,7 @@ class DataProcess:
             PullReplicas: self._puller.pull,
             WritePayloads: self._write_payloads,
             Delete: self._delete,
+            Pin: self._pin,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms, request.zone
             ),
@@ -405,6 +414,20 @@ class DataProcess:
             return gone
         return _after(self._sync_deletes(), gone)
 
+    def _build_pin_log(self, tiers: Tiers) -> PinLog:
+        promote = partial(tiers.promote, purpose=Purpose.WARM)
+        directory = Path(self._settings.state_dir)
+        pin_log = PinLog(directory, self._driver, promote, lambda: self._role.informed)
+        tiers.on_restored = pin_log.restore
+        return pin_log
+
+    def _pin(self, request: Pin) -> object:
+        """Pin or unpin immediately; with a cold tier, reply once that is durable."""
+        reply = self._driver.apply(request)
+        if self._pin_log is None or isinstance(reply, KvorumError):
+            return reply
+        return _after(self._pin_log.sync(SYNC_TIMEOUT_S), reply)
+
     def _apply_effect(self, effect: Effect) -> None:
         is_new_block = type(effect) is Replicate and not effect.overwrite
         if not is_new_block:
@@ -461,7 +484,7 @@ class DataProcess:
             await asyncio.sleep(_SWITCH_TICK_S if self._driver.engine.is_switching else TICK_S)
 
 
-async def _after(wait: Awaitable[None], reply: tuple[int, ...]) -> tuple[int, ...]:
+async def _after(wait: Awaitable[None], reply: ReplyT) -> ReplyT:
     await wait
     return reply
 

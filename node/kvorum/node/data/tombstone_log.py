@@ -87,7 +87,7 @@ class TombstoneLog:
 
     def take_restored(self, record: NamespaceRecord) -> list[Tombstone]:
         """Return a namespace's deletes from before the restart, oldest first; only once."""
-        return self._restored.pop(_namespace_digest(record), [])
+        return self._restored.pop(namespace_digest(record), [])
 
     def append(self, record: NamespaceRecord, one: Tombstone) -> None:
         """Append a delete; if that fails, `sync` persists a watermark instead."""
@@ -95,7 +95,7 @@ class TombstoneLog:
             if self._count >= self._records_max:
                 self._rotate()
             if self._named[0] is not record:  # consecutive deletes usually share a namespace
-                self._named = (record, _namespace_digest(record))
+                self._named = (record, namespace_digest(record))
             self._write(self._named[1], one)
         except OSError as error:
             _LOG.warning("cannot append to the tombstone log: %s", error)
@@ -216,6 +216,7 @@ def _merge(into: dict[int, int], times: Mapping[int, int]) -> None:
         into[slot] = max(hlc, into.get(slot, 0))
 
 
-def _namespace_digest(record: NamespaceRecord) -> bytes:
+def namespace_digest(record: NamespaceRecord) -> bytes:
+    """Return the 16 bytes that identify one creation of a namespace in a log."""
     identity = "\0".join((record.id.tenant, record.id.name, str(record.created)))
     return hashlib.sha3_256(identity.encode()).digest()[:16]

@@ -55,6 +55,7 @@ from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
@@ -294,6 +295,8 @@ class Engine:
             events.Pin: admin.pin,
             events.ListPins: pins.page,
             events.MergePins: pins.merge,
+            RestorePins: pins.restore,
+            TakePinChanges: lambda _: self._state.pins.take_changes(),
             events.Delete: admin.delete,
             events.Prune: admin.prune,
             events.ApplyTombstone: admin.apply_tombstone,

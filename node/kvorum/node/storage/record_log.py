@@ -9,11 +9,12 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from kvorum.core.checksum import crc32c
+from kvorum.node.storage.files import atomic_write
 
 CRC_BYTES: Final = 4
 
@@ -53,6 +54,14 @@ def read_log(path: Path, layout: struct.Struct) -> Iterator[tuple[Any, ...] | No
         end = start + layout.size
         body = data[start:end]
         yield layout.unpack(body) if data[end : end + CRC_BYTES] == _checksum(body) else None
+
+
+def replace_log(path: Path, layout: struct.Struct, records: Iterable[Sequence[object]]) -> None:
+    """Atomically and durably replace a log with one that holds `records`."""
+    with atomic_write(path, 0o600) as file:
+        for record in records:
+            body = layout.pack(*record)
+            file.write(body + _checksum(body))
 
 
 def _checksum(body: bytes) -> bytes:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from itertools import compress
@@ -89,6 +89,8 @@ class Tiers:
     Attributes:
         promoter: reads cold blocks.
         demoter: writes blocks to the drives.
+        on_restored: awaited once the blocks of some namespaces are in the index, and before a full
+            drive evicts any.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Tiers:
         self._drives = drives
         self.promoter = Promoter(driver, drives, settings)
         self.demoter = Demoter(driver, drives, settings)
+        self.on_restored: Callable[[Sequence[NamespaceRecord]], Awaitable[None]] | None = None
         self._warmer = Warmer(driver, self.promoter)
         self._working_set = WorkingSet(driver, drives, self.promoter)
         self._remote = remote
@@ -312,6 +315,8 @@ class Tiers:
                 self._remote.purge_soon(record.id)
         if is_first:
             await self._drives.restore(self._offer)
+            if self.on_restored is not None:
+                await self.on_restored(records)
             await self._working_set.start()
             self.demoter.knows_use = True
 

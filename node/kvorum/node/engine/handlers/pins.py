@@ -1,4 +1,4 @@
-"""Handles the exchange of pins between nodes; see `index.pins`."""
+"""Handles the exchange of pins between nodes, and their restore; see `index.pins`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from kvorum.core.validation import check_range
 from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.pins import RestorePins
 from kvorum.node.engine.state import State
 
 
 class PinHandler:
-    """Handles `ListPins` and `MergePins`."""
+    """Handles `ListPins`, `MergePins` and `RestorePins`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -48,6 +49,13 @@ class PinHandler:
             elif (unpinned := self._pins.unpinned_at(namespace, mark.key)) >= mark.clock:
                 found.unpinned[at] = unpinned
         return found._replace(lacking=self._within_quotas(namespace, event.marks, found.lacking))
+
+    def restore(self, event: RestorePins) -> tuple[bytes, ...]:
+        """Apply saved marks if they belong to this creation number of the namespace."""
+        namespace = self._namespaces.find(event.namespace)
+        if namespace is None or namespace.record.created != event.created:
+            return ()
+        return tuple(mark.key for mark in event.marks if self._pins.restore(namespace, mark))
 
     def _within_quotas(
         self, namespace: Namespace, marks: Sequence[PinMark], lacking: list[int]

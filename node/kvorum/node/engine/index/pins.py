@@ -17,14 +17,22 @@ import heapq
 import itertools
 from array import array
 from bisect import bisect_right
-from collections import OrderedDict
-from collections.abc import Collection, Iterable
+from collections import OrderedDict, defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import PINS_MAX, PinMark, PinPage
+from kvorum.node.engine.events import (
+    PINS_MAX,
+    Event,
+    NamespaceId,
+    NamespaceRecord,
+    PinMark,
+    PinPage,
+)
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import REACHABLE
@@ -35,6 +43,43 @@ WAITING_MAX: Final = 8_192
 WAITING_MS: Final = 600_000
 """How long a pin waits. A peer that still holds it sends it again."""
 _SLACK: Final = 64
+
+
+class MarkState(IntEnum):
+    """The state of a `SavedMark`. The numbers are stored, and the higher one wins a tie."""
+
+    PINNED = 1
+    UNPINNED = 2
+    DISCARDED = 3
+    """A pin whose block was dropped, or an unpin that is no longer remembered."""
+
+
+class SavedMark(NamedTuple):
+    """A mark as it is kept across a restart. A pin ends at Unix time `ends_ms`; 0 for never."""
+
+    key: bytes
+    slot: int
+    clock: int
+    state: int
+    ends_ms: int
+
+    def supersedes(self, other: SavedMark) -> bool:
+        """Whether this mark wins over another of the same block."""
+        return (self.clock, self.state) > (other.clock, other.state)
+
+
+@dataclass(frozen=True, slots=True)
+class TakePinChanges(Event["list[tuple[NamespaceRecord, list[SavedMark]]]"]):
+    """Return the marks that changed since the last such event. The first starts the recording."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePins(Event["tuple[bytes, ...]"]):
+    """Apply this node's marks from before a restart; return those keys that are now pinned."""
+
+    namespace: NamespaceId
+    created: int
+    marks: Sequence[SavedMark]
 
 
 class _Mark(NamedTuple):
@@ -83,6 +128,7 @@ class PinTable:
         self._expiries: list[tuple[int, int, _Mark]] = []  # heap, with superseded marks
         self._expiries_max = _SLACK
         self._serials = itertools.count(1)
+        self._changes: defaultdict[int, dict[bytes, SavedMark]] | None = None
         retention.on_unpin = lambda row: self._remove(self._rows.ns_id[row], self._rows.key[row])
 
     def end_of(self, ttl_ms: int) -> int:
@@ -148,6 +194,44 @@ class PinTable:
         if len(self._waiting) > WAITING_MAX:
             self._waiting.popitem(last=False)
         return 0 < mark.size_bytes <= self._retention.pinnable_bytes
+
+    def restore(self, namespace: Namespace, saved: SavedMark) -> bool:
+        """Apply a saved mark unless a later one is known; return whether its block is pinned.
+
+        The pin of an absent block is discarded. Watermarks do not apply to a saved pin, because
+        any unpin that this node received would have replaced it.
+        """
+        key, slot, hlc, state, ends_ms = saved
+        self._clock.advance_past(hlc)
+        row = namespace.rows.get(key)
+        if state != MarkState.PINNED or 0 < ends_ms <= self._clock.now_ms:
+            self.merge_unpin(namespace, PinMark(key, slot, hlc, pinned=False))
+        elif row is not None and self._rows.flags[row] & REACHABLE:
+            known = self._find(namespace.number, key)
+            if hlc > max(0 if known is None else known.clock, self.unpinned_at(namespace, key)):
+                self._pin_if_room(row, _Waiting(hlc, ends_ms, 0))
+        known = self._find(namespace.number, key)
+        self._record_change(namespace.number, known or saved)
+        return known is not None and known.pinned
+
+    def take_changes(self) -> list[tuple[NamespaceRecord, list[SavedMark]]]:
+        """See `TakePinChanges`. Deleted namespaces are left out."""
+        changes, self._changes = self._changes or {}, defaultdict(dict)
+        return [
+            (namespace.record, list(marks.values()))
+            for number, marks in changes.items()
+            if (namespace := self._namespaces.with_number(number)) is not None
+        ]
+
+    def _record_change(self, number: int, mark: _Mark | SavedMark) -> None:
+        """Record a block's mark, or that the block no longer has it."""
+        if self._changes is None:
+            return
+        state = MarkState.DISCARDED
+        if (known := self._find(number, mark.key)) is not None:
+            state = MarkState.PINNED if known.pinned else MarkState.UNPINNED
+        saved = SavedMark(mark.key, mark.slot, mark.clock, state, mark.ends_ms)
+        self._changes[number][mark.key] = saved
 
     def arrived(self, namespace: Namespace, row: int) -> None:
         """Apply the pins that wait for a new copy, or for the orphans that it made reachable."""
@@ -227,6 +311,7 @@ class PinTable:
         marks = self._marks.get(number) or self._marks.setdefault(number, _Marks())
         mark = marks.by_key[key] = _Mark(next(self._serials), key, slot, hlc, pinned, ends_ms)
         marks.log.append(mark)
+        self._record_change(number, mark)
         if ends_ms:
             self._schedule(number, mark)
         if not pinned:
@@ -260,8 +345,9 @@ class PinTable:
 
     def _remove(self, number: int, key: bytes) -> None:
         marks = self._marks.get(number)
-        if marks is None or marks.by_key.pop(key, None) is None:
+        if marks is None or (mark := marks.by_key.pop(key, None)) is None:
             return
+        self._record_change(number, mark)
         self._unpins.pop((number, key), None)
         if not marks.by_key:
             del self._marks[number]

@@ -1,0 +1,246 @@
+"""Keeps the pins and unpins of a node with a cold tier across a restart.
+
+The file `pins` is a log of marks, in which the last record of a block counts. It is rewritten when
+most records are superseded. Records are little-endian:
+    namespace 16 | key 64 | slot 2 | HLC timestamp 8 | state 1 | expiry, Unix ms 8 | CRC-32C 4
+The namespace is a digest, as in the tombstone log. Unpins are kept too, because another node may
+return with the pin that they ended.
+
+The marks are restored after the blocks, so a pin never brings back a block.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import struct
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.node.data.tombstone_log import namespace_digest
+from kvorum.node.driver import Driver
+from kvorum.node.engine.events import PINS_MAX, ListPrefixes, NamespaceId, NamespaceRecord
+from kvorum.node.engine.index.pins import MarkState, RestorePins, SavedMark, TakePinChanges
+from kvorum.node.storage.files import errno_name, sync_path
+from kvorum.node.storage.group_commit import GroupCommit
+from kvorum.node.storage.record_log import RecordLog, read_log, replace_log
+
+_LOG: Final = logging.getLogger(__name__)
+
+FILE: Final = "pins"
+SUPERSEDED_MIN: Final = 4_096
+"""Superseded records below which the file is not rewritten."""
+_BODY: Final = struct.Struct("<16s64sHQBQ")
+_SAVE_S: Final = 0.25
+_RETRY_S: Final = 5.0
+_WAITERS_MAX: Final = 4_096
+_LOAD_BLOCKS: Final = 16
+
+_Marks: TypeAlias = "defaultdict[bytes, dict[bytes, SavedMark]]"
+"""By namespace digest and key, in the order of change."""
+Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
+
+
+class PinLog:
+    """The pin log in a node's `state_dir`.
+
+    Args:
+        promote: reads cold blocks into the arena.
+        is_synced: whether the engine has all of the cluster's namespaces.
+    """
+
+    def __init__(
+        self, directory: Path, driver: Driver, promote: Promote, is_synced: Callable[[], bool]
+    ) -> None:
+        self._path = directory / FILE
+        self._driver = driver
+        self._promote = promote
+        self._is_synced = is_synced
+        self._marks: _Marks = defaultdict(dict)
+        self._unrestored: _Marks = defaultdict(dict)  # those that the engine has not seen yet
+        self._unwritten: _Marks = defaultdict(dict)
+        self._length: int | None = None  # records in the file; None if it must be rewritten
+        self._namespaces: tuple[NamespaceRecord, ...] = ()
+        self._unloaded: deque[ListPrefixes] = deque()
+        self._commits = GroupCommit[None, None](self._commit, items_max=_WAITERS_MAX)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Read the file, and start to record changes.
+
+        Raises:
+            InvalidArgumentError: the file cannot be read.
+        """
+        try:
+            self._marks = await asyncio.to_thread(_read, self._path)
+        except OSError as error:
+            raise InvalidArgumentError(
+                f"cannot read {self._path}: {error.strerror}", field="state_dir"
+            ) from error
+        self._unrestored.update({space: dict(marks) for space, marks in self._marks.items()})
+        self._collect()
+        self._tasks = [
+            asyncio.create_task(self._save_periodically(), name="pin-log"),
+            asyncio.create_task(self._load_restored(), name="pinned-blocks"),
+        ]
+
+    async def restore(self, records: Iterable[NamespaceRecord]) -> None:
+        """Apply the saved marks of namespaces whose cold blocks are now in the index."""
+        for record in records:
+            marks = self._unrestored.get(namespace_digest(record), {})
+            keys = list(marks)
+            for start in range(0, len(keys), PINS_MAX):
+                self._collect()
+                page = [marks.pop(key) for key in keys[start : start + PINS_MAX] if key in marks]
+                pinned = self._driver.apply(RestorePins(record.id, record.created, page))
+                self._unloaded.append(ListPrefixes(record.id, pinned))
+                await asyncio.sleep(0)
+
+    async def sync(self, timeout_s: float) -> None:
+        """Wait until all changes so far are durable.
+
+        Raises:
+            DeadlineError: the write timed out.
+            UnavailableError: the disk failed, or too many requests are waiting for it.
+        """
+        if self._commits.queued >= _WAITERS_MAX:
+            raise UnavailableError(
+                f"{_WAITERS_MAX} requests are waiting for the pin log", field="state_dir"
+            )
+        try:
+            await asyncio.wait_for(self._commits.submit(None), timeout_s)
+        except TimeoutError:
+            raise DeadlineError(
+                "timed out syncing the pin log", field="state_dir", limit=f"{timeout_s} s"
+            ) from None
+
+    async def close(self) -> None:
+        """Stop, and save the last changes."""
+        if not self._tasks:
+            return  # the file was not read
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+        await self._try_sync()
+
+    async def _save_periodically(self) -> None:
+        """Save what no client waits for: marks from peers, expiries and dropped blocks."""
+        while True:
+            await asyncio.sleep(_SAVE_S)
+            self._collect()
+            self._forget_deleted_namespaces()
+            if (self._unwritten or self._length is None) and not await self._try_sync():
+                await asyncio.sleep(_RETRY_S)
+
+    async def _try_sync(self) -> bool:
+        try:
+            await self.sync(_RETRY_S)
+        except KvorumError as error:
+            _LOG.warning("pins are not saved: %s", error)
+            return False
+        return True
+
+    async def _load_restored(self) -> None:
+        """Read pinned blocks back into the arena, where they count toward `pinned_max` again."""
+        while any(self._unrestored.values()) or self._unloaded:
+            if not self._unloaded:
+                await asyncio.sleep(_SAVE_S)
+                continue
+            event = self._unloaded.popleft()
+            with contextlib.suppress(KvorumError):  # the namespace was deleted
+                keys = [block.key for block in self._driver.apply(event)]
+                for start in range(0, len(keys), _LOAD_BLOCKS):
+                    await self._promote(event.namespace, keys[start : start + _LOAD_BLOCKS])
+            await asyncio.sleep(0)
+
+    def _collect(self) -> None:
+        for record, changes in self._driver.apply(TakePinChanges()):
+            space = namespace_digest(record)
+            marks, unrestored = self._marks[space], self._unrestored[space]
+            for mark in changes:
+                saved = unrestored.get(mark.key)
+                if saved is not None and not mark.supersedes(saved):
+                    continue  # a peer's stale mark, which `restore` corrects
+                unrestored.pop(mark.key, None)
+                if marks.get(mark.key) != mark:
+                    _update(marks, mark)
+                    self._unwritten[space][mark.key] = mark
+
+    def _forget_deleted_namespaces(self) -> None:
+        if not self._marks or not self._is_synced():
+            return
+        records = self._driver.engine.namespaces()
+        if records == self._namespaces:
+            return
+        self._namespaces = records
+        live = {namespace_digest(record) for record in records if not record.deleted}
+        for space in self._marks.keys() - live:
+            del self._marks[space]
+            self._unrestored.pop(space, None)
+            self._length = None
+
+    async def _commit(self, waiters: list[None]) -> list[None]:
+        self._collect()
+        changes, self._unwritten = self._unwritten, defaultdict(dict)
+        # After a failure the file's end is unknown, and the kernel may have dropped its pages.
+        length, self._length = self._length, None
+        live, namespaces = _count(self._marks), self._namespaces
+        try:
+            if length is None or length > 2 * live + SUPERSEDED_MIN:
+                snapshot = {space: dict(marks) for space, marks in self._marks.items()}
+                await asyncio.to_thread(replace_log, self._path, _BODY, _records(snapshot))
+                length = live
+            elif changes:
+                await asyncio.to_thread(_append, self._path, _records(changes))
+                length += _count(changes)
+        except OSError as error:
+            raise UnavailableError(
+                f"cannot write the pin log: {errno_name(error)}", field="state_dir"
+            ) from error
+        if namespaces is self._namespaces:  # otherwise one may have been deleted meanwhile
+            self._length = length
+        return waiters
+
+
+def _update(marks: dict[bytes, SavedMark], mark: SavedMark) -> None:
+    marks.pop(mark.key, None)
+    if mark.state != MarkState.DISCARDED:
+        marks[mark.key] = mark
+
+
+def _count(marks: _Marks) -> int:
+    return sum(map(len, marks.values()))
+
+
+def _records(marks: dict[bytes, dict[bytes, SavedMark]]) -> Iterable[Sequence[object]]:
+    return ((space, *mark) for space, by_key in marks.items() for mark in by_key.values())
+
+
+def _append(path: Path, records: Iterable[Sequence[object]]) -> None:
+    with contextlib.closing(RecordLog(path, _BODY)) as log:
+        log.append(*records)
+    sync_path(path)
+
+
+def _read(path: Path) -> _Marks:
+    """A corrupt record before the end could be any unpin, so it ends the pins before it."""
+    try:
+        records = list(read_log(path, _BODY))
+    except FileNotFoundError:
+        records = []
+    while records and records[-1] is None:  # a torn append, which was not acknowledged
+        records.pop()
+    last_corrupt = max((at for at, record in enumerate(records) if record is None), default=-1)
+    if last_corrupt >= 0:
+        _LOG.warning("corrupt pin log: discarding the pins up to record %d", last_corrupt)
+    marks: _Marks = defaultdict(dict)
+    for at, record in enumerate(records):
+        if record is not None:
+            mark = SavedMark(*record[1:])
+            if at > last_corrupt or mark.state != MarkState.PINNED:
+                _update(marks[record[0]], mark)
+    return marks
