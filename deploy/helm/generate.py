@@ -260,6 +260,7 @@ def schema() -> Schema:
             location=_text(r"|(s3a?|gs|az|azure|abfss?)://\S+"),
             volumeClaim=_text(f"|{dns_name}"),
             keep=_integer(1, 10_000),
+            activeDeadlineSeconds=_integer(1, 30 * 86_400),
             restoreFrom=_text("|[0-9]{8}T[0-9]{6}Z"),
             extraArgs={"type": "array", "items": _text()},
             **pod,

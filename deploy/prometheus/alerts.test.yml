@@ -483,3 +483,38 @@ tests:
       - expr: count(ALERTS{alertname="KvorumLosingMoney", alertstate="firing"})
         eval_time: 4h
         exp_samples: [{value: 1}]
+
+  - name: KvorumBackupOverdue
+    interval: 5m
+    input_series:
+      - series: kube_cronjob_created{namespace="failing", cronjob="kvorum-backup"}
+        values: 0x340
+      - series: kube_cronjob_status_last_successful_time{namespace="failing", cronjob="kvorum-backup"}
+        values: 600x340
+      - series: kube_cronjob_status_last_schedule_time{namespace="failing", cronjob="kvorum-backup"}
+        values: 86400x340
+      - series: kube_cronjob_next_schedule_time{namespace="failing", cronjob="kvorum-backup"}
+        values: 604800x340
+      - series: kube_cronjob_created{namespace="never", cronjob="kvorum-backup"}
+        values: 0x340
+      - series: kube_cronjob_status_last_schedule_time{namespace="never", cronjob="kvorum-backup"}
+        values: 86400x340
+      - series: kube_cronjob_next_schedule_time{namespace="never", cronjob="kvorum-backup"}
+        values: 604800x340
+      - series: kube_cronjob_created{namespace="weekly", cronjob="kvorum-backup"}
+        values: 0x340
+      - series: kube_cronjob_status_last_successful_time{namespace="weekly", cronjob="kvorum-backup"}
+        values: 600x340
+      - series: kube_cronjob_status_last_schedule_time{namespace="weekly", cronjob="kvorum-backup"}
+        values: 300x340
+      - series: kube_cronjob_next_schedule_time{namespace="weekly", cronjob="kvorum-backup"}
+        values: 604800x340
+      - series: kube_cronjob_created{namespace="other", cronjob="database-backup"}
+        values: 0x340
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumBackupOverdue"})
+        eval_time: 25h
+        exp_samples: []
+      - expr: count by (namespace) (ALERTS{alertname="KvorumBackupOverdue", alertstate="firing"})
+        eval_time: 28h
+        exp_samples: [{labels: '{namespace="failing"}', value: 1}, {labels: '{namespace="never"}', value: 1}]

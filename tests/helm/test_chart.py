@@ -410,3 +410,19 @@ def test_backup_jobs_use_one_location():
     for wrong in ({"backup.location": ""}, {"backup.volumeClaim": "backups"}):
         with pytest.raises(HelmError, match="exactly one of"):
             render(values | wrong)
+
+
+@pytest.mark.parametrize(("value", "backup_s"), [(None, 21_600), (2_000_000, 2_000_000)])
+def test_every_job_has_a_deadline(value, backup_s):
+    values = {"backup.enabled": True, "backup.volumeClaim": "backups", "chaos.enabled": True}
+    objects = render(values | {"backup.activeDeadlineSeconds": value})
+    assert {
+        key.rpartition("-")[2]: one["spec"]["jobTemplate"]["spec"]["activeDeadlineSeconds"]
+        for key, one in objects.items()
+        if one["kind"].endswith("Job")
+    } == {"backup": backup_s, "restore": 4 * backup_s, "chaos": 10_800}
+
+
+def test_the_backup_alert_follows_an_overridden_name():
+    objects = render({"fullnameOverride": "cache", "monitoring.prometheusRule.enabled": True})
+    assert 'cronjob=~"cache-backup"' in str(objects["PrometheusRule/cache"])

@@ -188,6 +188,8 @@ backup:
   location: ""
   volumeClaim: ""
   keep: 7
+  # A backup fails after this time, so that the next one can start. A restore gets four times as long.
+  activeDeadlineSeconds: 21600
   # The backup to restore, such as 20260131T030000Z. The default is the newest.
   restoreFrom: ""
   # Further flags of `kvorum backup`, such as [--throttle, 1GiB].

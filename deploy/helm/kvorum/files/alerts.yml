@@ -270,3 +270,20 @@ groups:
         annotations:
           summary: "Traffic between the zones of {{ $labels.cluster }} costs {{ $value | humanize }} per hour more than the GPU time saved."
           runbook_url: docs/guides/runbooks.md#kvorumlosingmoney
+
+      # From kube-state-metrics. `unless` exempts a longer schedule whose last run succeeded.
+      - alert: KvorumBackupOverdue
+        expr: |
+          time() - max by (cluster, namespace, cronjob) (
+            kube_cronjob_status_last_successful_time{cronjob=~".*kvorum.*-backup"}
+            or kube_cronjob_created{cronjob=~".*kvorum.*-backup"}
+          ) > 26 * 3600
+          unless on (cluster, namespace, cronjob) (
+            kube_cronjob_next_schedule_time > time()
+            unless kube_cronjob_status_last_schedule_time > (kube_cronjob_status_last_successful_time or kube_cronjob_created)
+          )
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.cronjob }} has not succeeded for {{ $value | humanizeDuration }}."
+          runbook_url: docs/guides/runbooks.md#kvorumbackupoverdue

@@ -42,6 +42,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A pod that cannot pull its image or mount its claim never fails by itself.
+      activeDeadlineSeconds: {{ $backup.activeDeadlineSeconds | default 21600 | mul (eq $job "restore" | ternary 4 1) }}
       template:
         metadata:
           {{- include "kvorum.podMetadata" $pod | nindent 10 }}

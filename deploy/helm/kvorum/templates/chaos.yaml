@@ -23,6 +23,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 0
+      # Longer than the longest run. A pod that starts days late must not kill a zone.
+      activeDeadlineSeconds: 10800
       template:
         metadata:
           {{- include "kvorum.podMetadata" $pod | nindent 10 }}

@@ -28,7 +28,11 @@ spec:
 {{- end }}
 {{- with .Values.monitoring.prometheusRule }}
 {{- if .enabled }}
-{{- $rules := $.Files.Get "files/alerts.yml" | fromYaml }}
+{{- $text := $.Files.Get "files/alerts.yml" }}
+{{- if not (contains "kvorum" $name) }}
+{{- $text = replace ".*kvorum.*-backup" (printf "%s-backup" $name) $text }}
+{{- end }}
+{{- $rules := fromYaml $text }}
 {{- $url := .runbookUrl }}
 {{- range $rules.groups }}
 {{- range .rules }}
