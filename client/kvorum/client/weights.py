@@ -13,6 +13,7 @@ import torch
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import FingerprintError
+from kvorum.system import cgroups
 
 _PARALLEL_BYTES_MIN: Final = 1 << 20
 _COPY_BYTES_MAX: Final = 16 << 20
@@ -81,7 +82,7 @@ def checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, Hashable]:
         for key, tensor in unique.items()
         if tensor.is_cpu and tensor.nbytes >= _PARALLEL_BYTES_MIN
     }
-    with ThreadPoolExecutor(torch.get_num_threads()) as pool:
+    with ThreadPoolExecutor(min(torch.get_num_threads(), cgroups.usable_cpus())) as pool:
         sums = dict(zip(large, pool.map(_checksum, large.values()), strict=True))
     sums |= {key: _checksum(tensor) for key, tensor in unique.items() if key not in sums}
     return {name: (one.dtype, one.shape, sums[id(one)]) for name, one in tensors.items()}

@@ -5,10 +5,8 @@ The node's check at startup, the Helm chart and `kvorum plan` take their numbers
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,6 +17,7 @@ from kvorum.node.engine.settings import (
     READ_BUFFER_BYTES_MAX,
     default_cold_index_bytes,
 )
+from kvorum.system import cgroups
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20
@@ -119,7 +118,7 @@ def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:
     Raises:
         InvalidArgumentError: the arena and the processes cannot fit.
     """
-    limit = min((config.memory_limit or math.inf, *cgroup_limits(root)))
+    limit = min((config.memory_limit or math.inf, *cgroups.memory_limits(root)))
     bound, arena = bound_bytes(config), config.capacity_bytes
     if config.memory_limit:
         bound = max(bound + RESIDENT_BYTES, config.memory_limit)
@@ -133,19 +132,3 @@ def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:
         )
     if bound > limit:
         _LOG.warning("node may exceed its memory limit of %d MiB: %s", limit // _MIB, hint)
-
-
-def cgroup_limits(root: Path = Path("/")) -> Iterator[int]:
-    """Yield the memory limits of this process's cgroup and of its visible ancestors."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for _, controllers, path in (line.split(":", 2) for line in lines):
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        name = "memory.limit_in_bytes" if controllers else "memory.max"  # version 1 or 2
-        own = Path(path.lstrip("/"))
-        for group in (own, *own.parents):
-            with contextlib.suppress(OSError, ValueError):  # "max" means no limit
-                yield int((root / "sys/fs/cgroup" / controllers / group / name).read_text())

@@ -7,7 +7,6 @@ batching, futures, limits, cancellation and closing, on a bounded thread pool.
 from __future__ import annotations
 
 import abc
-import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -23,6 +22,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.validation import check_range
 from kvorum.offload.protocol import Algorithm, Capabilities, Octets
+from kvorum.system import cgroups
 
 ResultT = TypeVar("ResultT")
 
@@ -53,7 +53,7 @@ class ItemEngine(abc.ABC):
                 field="pending_items_max",
                 limit="at least 1",
             )
-        self._workers = workers or min(os.cpu_count() or 1, 4)
+        self._workers = workers or min(cgroups.usable_cpus(), 4)
         self._pool = ThreadPoolExecutor(self._workers, thread_name_prefix="kvorum-offload")
         self._pending = 0
         self._pending_max = pending_items_max

@@ -11,8 +11,7 @@ from typing import Final, Literal, NamedTuple
 from kvorum import native
 from kvorum.cli.output import format_size
 from kvorum.core.conditions import LOCKED_MEMORY_HINT
-from kvorum.node.memory_budget import cgroup_limits
-from kvorum.system import native_module
+from kvorum.system import cgroups, native_module
 from kvorum.system.tls_files import TlsMaterial
 
 _EXPIRY_WARNING_S: Final = 14 * 86_400
@@ -83,7 +82,7 @@ def limits(nodes: int) -> Iterator[Finding]:
         passes=files >= needed,
         remedy="raise it with `ulimit -n`, or LimitNOFILE in systemd",
     )
-    memory = min(*cgroup_limits(), _limit(resource.RLIMIT_AS), math.inf)
+    memory = min(*cgroups.memory_limits(), _limit(resource.RLIMIT_AS), math.inf)
     yield finding(
         "memory",
         _describe(memory),

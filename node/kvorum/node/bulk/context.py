@@ -24,6 +24,7 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import EndRead, NamespaceId
+from kvorum.system import cgroups
 from kvorum.v1.bulk import Opcode
 
 _now: Final = time.monotonic
@@ -111,7 +112,8 @@ class ServerContext:
         limit = min(PINNED_BYTES_MAX, self.driver.engine.settings.capacity_bytes // 8)
         self.pins = SendfilePins(self._uncharge, limit, self._end)
         self.tenants = TenantConnections(self.settings.connections_max)
-        self.poller = BusyPoller(self.loop.call_soon, self.settings.poll_s)
+        poll_s = self.settings.poll_s if cgroups.allows_polling() else 0.0
+        self.poller = BusyPoller(self.loop.call_soon, poll_s)
 
     def run_turn(self, work: Callable[[], None]) -> None:
         """Run one event-loop callback, and sample its CPU time."""

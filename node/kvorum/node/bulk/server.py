@@ -38,6 +38,7 @@ from kvorum.node.driver import Driver
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime import descriptor_limit
 from kvorum.node.tls.checks import node_files
+from kvorum.system import cgroups
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1.bulk import ARENA_HEAD_BYTES, Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
@@ -191,8 +192,8 @@ class BulkServer:
         """
         settings = self._settings
         loop = asyncio.get_running_loop()
-        cpus, arena = len(os.sched_getaffinity(0)), self._arena
-        threads = min(settings.io_threads, cpus) if cpus > 1 else 0
+        cpus, arena = cgroups.spare_cpus(), self._arena
+        threads = min(settings.io_threads, cpus)
         self._context = ServerContext(
             loop=loop,
             driver=self._driver,
@@ -202,7 +203,7 @@ class BulkServer:
             settings=settings,
             reactor=Reactor(arena.view(0, arena.capacity), arena.file, ARENA_HEAD_BYTES, threads),
             board=self._board() if settings.unix or settings.one_sided_transport else None,
-            copy_pool=copy_pool(cpus),
+            copy_pool=copy_pool(cpus or 1),
             cold_tier=self.cold_tier,
             granted=GrantLimit(settings.grant_limit(self._driver.engine.settings.capacity_bytes)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),

@@ -26,6 +26,7 @@ from kvorum.client.transport.rpc import (
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.placement import Member
+from kvorum.system import cgroups
 from kvorum.v1 import bulk_pb2
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
@@ -175,7 +176,7 @@ class BulkTransport:
         for key, member in members.items():
             if key not in self._pools:
                 connections_max = self._settings.bulk_channels_per_node
-                poll_s = self._settings.poll_s
+                poll_s = self._settings.poll_s if cgroups.allows_polling() else 0.0
                 self._pools[key] = ConnectionPool(
                     member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
                 )

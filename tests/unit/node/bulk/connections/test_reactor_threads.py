@@ -13,6 +13,7 @@ import pytest
 
 from kvorum import native
 from kvorum.core.errors import ChecksumError
+from kvorum.system import cgroups
 from kvorum.v1 import bulk
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
@@ -22,7 +23,7 @@ DATA = random.Random(14).randbytes(12 * MIB)
 
 
 pytestmark = pytest.mark.skipif(
-    not native.ENABLED or len(os.sched_getaffinity(0)) < 2, reason="needs the C module and two CPUs"
+    not native.ENABLED or not cgroups.spare_cpus(), reason="needs the C module and two CPUs"
 )
 
 
@@ -82,16 +83,18 @@ async def test_stalled_clients_occupy_no_thread_and_are_dropped(opcode, copies):
         assert context.reactor.offloaded == 0
 
 
-async def test_all_threads_are_started_before_they_would_write_to_the_arena():
+@pytest.mark.parametrize("limit", [float("inf"), 1.5])
+async def test_all_threads_are_started_before_they_would_write_to_the_arena(monkeypatch, limit):
     def native_threads():
         names = [path.read_text() for path in Path("/proc/self/task").glob("*/comm")]
         return names.count("kvorum-io\n")
 
-    before, cpus = native_threads(), len(os.sched_getaffinity(0))
+    monkeypatch.setattr(cgroups, "cpu_limit", lambda: limit)
+    before, cpus = native_threads(), len(os.sched_getaffinity(0)) if limit > 2 else 0
     async with running():
         assert native_threads() - before == min(16, cpus)
         names = [thread.name.partition("_")[0] for thread in threading.enumerate()]
-        assert names.count("kvorum-copy") == min(4, cpus)
+        assert names.count("kvorum-copy") == min(4, cpus or 1)
 
 
 async def test_a_process_that_was_restricted_to_one_cpu_uses_no_thread():
