@@ -130,7 +130,13 @@ def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
             list(pool.map(cluster.restart, names))
         wait_healthy(cluster)
         wait_pinned(cluster, 2 * zones)
-        check_under_pressure(client, kept, [unpinned])
+        store_others(client, 100)
+        check_under_pressure(client, kept, [])
+        wait_pinned(cluster, 2 * zones)
+        if others:
+            cluster.kill(first)
+        assert not any(stat.pinned for stat in client.stat(unpinned.tokens))
+        assert all(stat.pinned for prompt in kept for stat in client.stat(prompt.tokens))
 
 
 def stored(client):
