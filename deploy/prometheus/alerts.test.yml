@@ -216,6 +216,42 @@ tests:
         eval_time: 12m
         exp_samples: [{value: 1}]
 
+  - name: KvorumDriveOutOfUse
+    interval: 1m
+    input_series:
+      - series: kvorum_cold_drive_condition{cluster="c",member="a-0",zone="a",shard="0",directory="/a",condition="low_space"}
+        values: 1x100
+      - series: kvorum_cold_drive_condition{cluster="c",member="a-0",zone="a",shard="0",directory="/b",condition="hung"}
+        values: _x21 1x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumDriveOutOfUse", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumDriveOutOfUse", alertstate="firing"})
+        eval_time: 32m
+        exp_samples: [{value: 1}]
+
+  - name: KvorumDiskAlmostFull beside a full cold tier
+    interval: 1m
+    input_series:
+      - series: kvorum_filesystem_free_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="state_dir"}
+        values: 5x100
+      - series: kvorum_filesystem_size_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="state_dir"}
+        values: 100x100
+      - series: kvorum_filesystem_free_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="cold_dir"}
+        values: 5x100
+      - series: kvorum_filesystem_size_bytes{cluster="c",member="a-0",zone="a",shard="0",directory="cold_dir"}
+        values: 100x100
+      - series: kvorum_cold_beside_state_bytes{cluster="c",member="a-0",zone="a",shard="0"}
+        values: 60x20 2x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 32m
+        exp_samples: [{value: 1}]
+
   - name: KvorumDiskAlmostFull
     interval: 1m
     input_series:

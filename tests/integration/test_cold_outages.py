@@ -23,7 +23,7 @@ from kvorum.node.engine.events import ApplyNamespace, Cold, NamespaceRecord, Pol
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers
 from kvorum.node.tiers.remote.write_behind import RemoteTier
-from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
+from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.node.tiers.stores import open_store
 from tests.integration.cold_servers import running_redis, running_s3
 from tests.integration.support.settling import eventually_async
@@ -66,8 +66,7 @@ async def node(folder: Path, url: str) -> AsyncIterator[TieredDriver]:
     """A node's engine and tiers with that store behind them."""
     time_, arena = Time(), Arena(8 * MIB)
     driver = ReadThroughDriver(Engine(EngineSettings(capacity_bytes=8 * MIB)), arena, Clock(time_))
-    segments = SegmentSettings(directory=folder, bytes_max=64 * MIB)
-    drives = Drives([segments], driver.clock.now_ms, driver.apply)
+    drives = Drives([folder], 64 * MIB, driver.clock.now_ms, driver.apply, state_dir=folder)
     remote = RemoteTier(driver, drives, open_store(url, BOUNDS), BOUNDS, folder)
     tiers = Tiers(driver, drives, EAGER, remote)
     driver.on_effect = tiers.apply_effect

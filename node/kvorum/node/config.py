@@ -289,9 +289,13 @@ class NodeConfig:
         if not self.cold_dir:
             return ()
         given = str(self.cold_dir)  # programs also pass a `Path`
+        listed = tuple(filter(None, map(str.strip, given.split(","))))
+        # Absolute paths are not looked up, because that could wait for a hung drive.
+        if len(listed) > 1 and all(map(os.path.isabs, listed)):
+            return listed
         if "," not in given or os.path.isdir(given):  # noqa: PTH112  # never raises
             return (given,)
-        return tuple(filter(None, map(str.strip, given.split(","))))
+        return listed
 
     @property
     def read_buffer_bytes(self) -> int:

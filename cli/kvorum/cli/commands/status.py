@@ -31,7 +31,7 @@ from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.admin.edges import EdgeInfo
 from kvorum.core.conditions import active_conditions
-from kvorum.core.disk_status import disk_status
+from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.core.zone_prices import GB, ZonePrices
@@ -48,10 +48,6 @@ _STYLES: Final = {
     "draining": "yellow",
     "degraded": "yellow",
     "down": "bold red",
-}
-_DISKS: Final = {
-    "strong_disk_failed": "the payload disk",
-    "cold_failed_drives": "a drive of the cold tier",
 }
 _LEFT: Final = frozenset(
     {"node", "zone", "address", "state", "namespace", "behind", "group", "leader", "trouble"}
@@ -166,9 +162,9 @@ def _problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tu
         name = node.info.name
         if state_of(node) != "up":
             yield Health.DEGRADED, f"node {name} is {state_of(node)}"
-        elif disks := [disk for counter, disk in _DISKS.items() if node.counters.get(counter)]:
-            yield from ((Health.DEGRADED, f"{disk} of {name} failed") for disk in disks)
-        elif conditions := active_conditions(node.counters):
+        elif node.counters.get("strong_disk_failed"):
+            yield Health.DEGRADED, f"the payload disk of {name} failed"
+        elif conditions := drive_faults(node.counters) + active_conditions(node.counters):
             yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
         elif not node.counters.get("ready", 1):  # older releases do not report it
             yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
@@ -238,6 +234,7 @@ def _node(node: NodeStatus, latency: NodeLatency | None) -> dict[str, Any]:
         "staged_bytes": node.staged_bytes,
         **{name: value for name, value in _sums([node]).items() if "nodes" not in name},
         "disk": disk_status(node.counters),
+        "unerased": erasure_status(node.counters),
         "misses": dict(node.misses),
         "counters": dict(node.counters),
         "hot_slots": {str(slot): reads for slot, reads in sorted(node.hot_slots.items())},
@@ -383,8 +380,34 @@ def tables(report: dict[str, Any]) -> list[Table]:
         ),
         [_cost_row(report["cost"])] if report["cost"] else [],
     )
-    found = (problems, nodes, disks, edges, zones, shards, groups, namespaces, cost)
+    found = (
+        problems,
+        nodes,
+        disks,
+        *_disk_notes(report["nodes"]),
+        edges,
+        zones,
+        shards,
+        groups,
+        namespaces,
+        cost,
+    )
     return [table for table in found if table.rows]
+
+
+def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:
+    conditions = [
+        (node["name"], one["directory"], one["text"])
+        for node in nodes
+        if node.get("disk")
+        for one in node["disk"]["conditions"]
+    ]
+    unerased = [(node["name"], node["unerased"]) for node in nodes if node.get("unerased")]
+    heads = ("node", "directory", "condition")
+    return (
+        Table("Drives", heads, conditions, heads),
+        Table("Not erased yet", ("node", "data"), unerased, ("node", "data")),
+    )
 
 
 def _disk_row(name: str, disk: dict[str, Any]) -> tuple[str, ...]:

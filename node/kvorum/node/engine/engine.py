@@ -127,6 +127,17 @@ class Engine:
         return self._state.store.blocks - len(self._state.store.copies)
 
     @property
+    def is_purging(self) -> bool:
+        """Whether blocks of deleted namespaces wait to be dropped."""
+        return self._state.sweeper.is_purging
+
+    def cold_handle(self, name: NamespaceId, key: bytes) -> int:
+        """Return the handle of a block's cold copy; 0 if it has none."""
+        namespace = self._state.namespaces.find(name)
+        row = None if namespace is None else namespace.rows.get(key)
+        return 0 if row is None else self._state.store.copies.handle(row)
+
+    @property
     def unwritten_share(self) -> float:
         """The share of the arena that has no cold copy, if all blocks had the same size."""
         self.catch_up()

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from kvorum.core.conditions import CONDITIONS
+from kvorum.core.disk_status import drive_conditions
 from kvorum.core.errors import ErrorCode
 from kvorum.core.histogram import Histogram
 from kvorum.core.tuning import EVICTIONS
@@ -237,9 +238,32 @@ _RESOURCES: Final = (
     _counter("strong_capacity_bytes", "The effective payload_max.", "strong_payload_bytes_max"),
     _counter("strong_disk_failed", "1 if the strong tier's disk failed.", "strong_disk_failed"),
     _counter(
-        "cold_capacity_bytes", "The share of cold_max on working drives.", "cold_capacity_bytes"
+        "cold_capacity_bytes",
+        "The share of cold_max that fits on working drives.",
+        "cold_capacity_bytes",
     ),
-    _counter("cold_failed_drives", "Drives of cold_dir that are out of use.", "cold_failed_drives"),
+    _counter(
+        "cold_failed_drives",
+        "Drives of cold_dir that are out of use until a restart.",
+        "cold_failed_drives",
+    ),
+    _metric(
+        "cold_drive_condition",
+        "1 while a drive is out of use (hung, slow, read_only, absent, errors), or in use with a "
+        "limitation (low_space, tmpfs, page_cache).",
+        "directory condition",
+        lambda now: dict.fromkeys(drive_conditions(now.status.counters), 1),
+    ),
+    _counter(
+        "cold_beside_state_bytes",
+        "Space of the cold tier on the file system of state_dir, which it releases as needed.",
+        "cold_beside_state_bytes",
+    ),
+    _counter(
+        "cold_erase_lag_seconds",
+        "Blocks that were deleted longer ago have left the working drives and the remote store.",
+        "cold_erase_lag_s",
+    ),
     _counter("cold_unwritten_blocks", "Blocks that the cold tier lacks.", "cold_unwritten_blocks"),
     _counter("cold_over_budget", "1 while cold_daily_max allows no write.", "cold_over_budget"),
     _counters(
@@ -258,9 +282,8 @@ _RESOURCES: Final = (
     ),
     _counter(
         "cold_disk_errors_total",
-        "Failed I/O of the cold tier.",
+        "Failed I/O of the cold tier, other than for lack of space.",
         "cold_disk_errors",
-        "cold_space_errors",
     ),
     _counters(
         "bulk_network_bytes_total",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import shutil
 import time
@@ -72,9 +71,7 @@ class MetricsEndpoint:
         expiry_s: Callable[[], Mapping[str, float]],
     ) -> None:
         self.routes = {"/metrics": Route(self._serve, Access.METRICS)}
-        self._directories = {"state_dir": str(config.state_folder)}
-        for number, directory in enumerate(config.cold_dirs):
-            self._directories[f"cold_dir_{number}" if number else "cold_dir"] = directory
+        self._state_folder = config.state_folder
         self._node = node
         self._membership = membership
         self._monitor = monitor
@@ -114,7 +111,7 @@ class MetricsEndpoint:
             },
             epoch=cluster_map.epoch,
             slots=cluster_map.slots.counts().get(status.shard, 0),
-            disk_bytes=disk_bytes,
+            disk_bytes=disk_bytes | _cold_disk_bytes(status.counters),
             expiry_s=self._expiry_s(),
         )
 
@@ -134,18 +131,27 @@ class MetricsEndpoint:
         return counts
 
     async def _disk_bytes(self) -> dict[str, tuple[int, int]]:
-        """Measure the file systems. A hung one fails no scrape and blocks only one thread."""
+        """Measure `state_dir`. A hung disk fails no scrape and blocks only one thread."""
         if self._measuring is None or self._measuring.done():
-            self._measuring = asyncio.get_running_loop().run_in_executor(None, self._measure_disks)
+            self._measuring = asyncio.get_running_loop().run_in_executor(None, self._measure_disk)
         measuring = self._measuring
         await asyncio.wait([measuring], timeout=_DISK_S)
         return measuring.result() if measuring.done() else {}
 
-    def _measure_disks(self) -> dict[str, tuple[int, int]]:
-        found = {}
-        for setting, path in self._directories.items():
-            with contextlib.suppress(OSError):  # also for an empty path
-                usage = shutil.disk_usage(path)
-                # As in `df`, blocks that are reserved for root are neither used nor free.
-                found[setting] = usage.used + usage.free, usage.free
-        return found
+    def _measure_disk(self) -> dict[str, tuple[int, int]]:
+        try:
+            usage = shutil.disk_usage(self._state_folder)
+        except OSError:
+            return {}
+        # As in `df`, blocks that are reserved for root are neither used nor free.
+        return {"state_dir": (usage.used + usage.free, usage.free)}
+
+
+def _cold_disk_bytes(counters: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+    """Return the size and free space that the drives' own threads have measured."""
+    found = {}
+    for number in range(counters.get("cold_drives", 0)):
+        if size_bytes := counters.get(f"cold_filesystem_{number}_size_bytes"):
+            free_bytes = counters[f"cold_filesystem_{number}_free_bytes"]
+            found[f"cold_dir_{number}" if number else "cold_dir"] = size_bytes, free_bytes
+    return found

@@ -13,7 +13,7 @@ from importlib import resources
 from typing import Any, Final, TypeAlias
 
 from kvorum.core.conditions import active_conditions
-from kvorum.core.disk_status import disk_status
+from kvorum.core.disk_status import disk_status, drive_faults
 from kvorum.core.errors import KvorumError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
@@ -176,6 +176,8 @@ def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -
         state = "not ready"
     elif status.counters.get("cold_failed_drives"):
         state = "drive failed"
+    elif drive_faults(status.counters):
+        state = "drive suspended"
     elif active_conditions(status.counters):
         state = "at a limit"
     return {

@@ -5,6 +5,7 @@ Failures surface as `OSError`. Each store translates them into its own error typ
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,6 +19,8 @@ NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Errors that mean a full disk or quota rather than a failing disk."""
 
 _CRC_BYTES: Final = 4
+_PUNCH_HOLE_KEEP_SIZE: Final = 0x3
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _IOVECS_MAX: Final = 512
 _WRITE_BUFFER_BYTES: Final = 1 << 20
 
@@ -50,6 +53,20 @@ def read_all(fd: int, views: Sequence[memoryview], offset: int) -> None:
             raise EOFError(f"expected {missing} more bytes at offset {offset}")
         offset += count
         remaining = _advance(remaining, count)
+
+
+def punch_hole(fd: int, offset: int, size_bytes: int) -> bool:
+    """Release a range of a file, which then reads as zeros; return False if that is unsupported."""
+    if not hasattr(_LIBC, "fallocate"):
+        return False
+    span = ctypes.c_int64(offset), ctypes.c_int64(size_bytes)
+    if _LIBC.fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, *span) == 0:
+        return True
+    code = ctypes.get_errno()
+    # Splitting an extent can need space, which overwriting it does not.
+    if code in (errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOSPC, errno.EINTR):
+        return False
+    raise OSError(code, os.strerror(code))
 
 
 def sync_path(path: Path) -> None:

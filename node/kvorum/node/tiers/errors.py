@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
+
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.storage.files import NO_SPACE_ERRNOS, errno_name
 
@@ -18,11 +21,37 @@ class ColdDiskError(ColdStoreError):
     """The disk failed or lost data."""
 
 
+class DriveUnavailableError(ColdStoreError):
+    """The drive is out of use, which says nothing about the record.
+
+    Attributes:
+        returned: see `AbandonedError`.
+    """
+
+    returned: asyncio.Future[None] | None = None
+
+
+class AbandonedError(OSError):
+    """The caller was released because the drive is out of use.
+
+    Attributes:
+        returned: if the call had started, completes once it no longer uses its arguments.
+    """
+
+    def __init__(self, returned: asyncio.Future[None] | None = None) -> None:
+        super().__init__(errno.ETIMEDOUT, "the drive is out of use")
+        self.returned = returned
+
+
 class DirectoryInUseError(InvalidArgumentError):
     """Another process has locked a directory of `cold_dir`."""
 
 
 def disk_error(error: OSError, action: str) -> ColdStoreError:
     """Translate an `OSError` raised during `action`."""
+    if isinstance(error, AbandonedError):
+        unavailable = DriveUnavailableError(f"cannot {action}: {error.strerror}", field="cold_dir")
+        unavailable.returned = error.returned
+        return unavailable
     kind = ColdSpaceError if error.errno in NO_SPACE_ERRNOS else ColdDiskError
     return kind(f"cannot {action}: {errno_name(error)}", field="cold_dir")

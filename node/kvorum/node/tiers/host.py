@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
-from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
 
 from kvorum.core.block_states import MISS_REASONS
-from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentError, KvorumError
+from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
@@ -31,7 +32,6 @@ from kvorum.node.engine.events import (
     DropCold,
     Effect,
     Event,
-    ForgetCold,
     Lookup,
     LookupReply,
     Miss,
@@ -46,13 +46,14 @@ from kvorum.node.engine.events.tiers import Purpose, SetColdCapacity
 from kvorum.node.engine.handlers.reads import ColdCopy
 from kvorum.node.runtime import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
-from kvorum.node.tiers.cold.drives import Drives, divide_quota
+from kvorum.node.tiers.cold.drives import Drives
+from kvorum.node.tiers.cold.erasure import ErasureLag
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.warming import Warmer
 from kvorum.node.tiers.cold.working_set import WorkingSet
 from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.write_behind import RemoteTier
-from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings, TieringSettings
+from kvorum.node.tiers.settings import RemoteSettings, TieringSettings
 
 ReplyT = TypeVar("ReplyT")
 _RESTORABLE: Final = frozenset({Miss.NEVER_STORED, Miss.EVICTED})
@@ -61,7 +62,6 @@ _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 0.5
 _BACKLOG_SHARE_MAX: Final = 0.5
-_DRIVE_BYTES_MIN: Final = 4 << 20
 _REQUESTED_BYTES: Final = 16 << 20
 
 
@@ -111,17 +111,12 @@ class Tiers:
         self._remote = remote
         if remote is not None:
             self.demoter.on_copied = self._upload
-            drives.on_failed = partial(self._move_watermark, remote)
+        self._erasure = ErasureLag()
         self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
         self._offer: Callable[[ColdRows], list[bool]] | None = None
         self._records: tuple[NamespaceRecord, ...] | None = None
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-
-    @property
-    def directories(self) -> list[Path]:
-        """The directories of the drives that work."""
-        return [drive.directory for drive in self._drives.working]
 
     @property
     def is_behind(self) -> bool:
@@ -147,11 +142,11 @@ class Tiers:
         """Lock the directories and start; existing blocks wait for `begin_restore`.
 
         Raises:
-            InvalidArgumentError: no directory is usable, or another process uses one.
+            InvalidArgumentError: another process uses a directory, or the settings are wrong.
         """
         await self._drives.start()
         if self._remote is not None:
-            self._remote.start()
+            await self._remote.start()
         self.demoter.start()
         loop = asyncio.get_running_loop()
         self._task = loop.create_task(self._run(), name="tiers")
@@ -200,9 +195,8 @@ class Tiers:
             parts = [memoryview(bytearray(sum(sizes))) for sizes in block.frame_sizes]
             (answer,) = await self._drives.read([(handle, block, parts)])
             if answer is not None:
-                is_corrupt = isinstance(answer, ChecksumError)
-                self._driver.apply(ForgetCold([handle], is_corrupt=is_corrupt))
-                wrong += is_corrupt
+                self._drives.report_unread(handle, answer)
+                wrong += isinstance(answer, ChecksumError)
         return wrong
 
     def apply_effect(self, effect: Effect) -> None:
@@ -239,7 +233,7 @@ class Tiers:
         syncing.result()
 
     async def _sync(self) -> None:
-        await self._drives.sync()
+        await self._drives.sync(self._settings.settle_s_max / 2)
         if self._remote is not None:
             await self._remote.watermark.sync()
 
@@ -248,6 +242,7 @@ class Tiers:
         return {
             **self._drives.status(),
             "restoring": int(self._drives.is_restoring),
+            "erase_lag_s": math.ceil(self._update_erase_lag()),
             "unwritten_blocks": self._driver.engine.unwritten_blocks,
             "over_budget": int(self.demoter.is_over_budget),
             "warmed_blocks": self._warmer.warmed_blocks + self._working_set.loaded_blocks,
@@ -266,6 +261,7 @@ class Tiers:
         A round that has begun is completed. Blocks that are not copied are lost with the arena.
         """
         self._closing.set()
+        self._drives.is_stopping = True
         self._warmer.set_enabled(is_enabled=False)
         if self._task is not None:
             if self._drives.is_restoring:
@@ -279,9 +275,15 @@ class Tiers:
             await self._remote.close()
         await self._drives.close()
 
-    def _move_watermark(self, remote: RemoteTier) -> None:
-        if self.directories and remote.watermark.directory not in self.directories:
-            remote.watermark.move(self.directories[0])
+    def _update_erase_lag(self) -> float:
+        """Return for how long deleted blocks may have stayed on the drives or remotely."""
+        is_purging = self._drives.is_restoring or self._driver.engine.is_purging
+        if self._remote is not None:
+            is_queued = self._records == self._driver.engine.namespaces()
+            is_purging = is_purging or self._remote.is_purging or not is_queued
+        return self._erasure.update(
+            self._drives.erase_lag_s, time.monotonic(), is_purging=is_purging
+        )
 
     def _upload(self, block: ReplicaBlock, handle: int) -> None:
         """A mirror's upload could follow the owner's delete and undo it."""
@@ -292,6 +294,7 @@ class Tiers:
         idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
             self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
+            self._update_erase_lag()
             await self._restore_known()
             try:
                 # A requested demotion must not be cancelled, but a restore is at shutdown.
@@ -327,7 +330,7 @@ def build_tiers(  # the node's settings
     cold_dirs: Sequence[str],
     cold_bytes_max: int,
     cold_store: str = "",
-    state_dir: Path | None = None,
+    state_dir: Path,
     settings: TieringSettings | None = None,
 ) -> Tiers | None:
     """Return a node's tiers, or None if it has no `cold_dirs`.
@@ -340,17 +343,10 @@ def build_tiers(  # the node's settings
     """
     if not cold_dirs:
         return None
-    directories, settings = list(map(Path, cold_dirs)), settings or TieringSettings()
-    sizes = divide_quota(directories, cold_bytes_max)
-    if min(sizes) < _DRIVE_BYTES_MIN:
-        raise InvalidArgumentError(
-            f"cold_max of {cold_bytes_max} bytes leaves {min(sizes)} for a drive",
-            field="cold_max",
-            limit=f"at least {_DRIVE_BYTES_MIN >> 20} MiB for each directory of cold_dir",
-        )
-    quotas = zip(directories, sizes, strict=True)
+    settings = settings or TieringSettings()
     drives = Drives(
-        [SegmentSettings(directory=directory, bytes_max=size) for directory, size in quotas],
+        list(map(Path, cold_dirs)),
+        cold_bytes_max,
         driver.clock.now_ms,
         driver.apply,
         state_dir=state_dir,
@@ -367,5 +363,5 @@ def build_tiers(  # the node's settings
         return max(block.stored_ms + record.policy.ttl_ms - driver.clock.now_ms(), 1)
 
     store = open_store(cold_store, bounds, lifetime_ms)
-    remote = RemoteTier(driver, drives, store, bounds, directories[0])
+    remote = RemoteTier(driver, drives, store, bounds, state_dir)
     return Tiers(driver, drives, settings, remote)

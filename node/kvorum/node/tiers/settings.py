@@ -20,6 +20,9 @@ from kvorum.core.settings import (
 _MIB: Final = 1 << 20
 GRANULE_BYTES: Final = 4_096
 """Alignment of records and of direct I/O."""
+DRIVE_BYTES_MIN: Final = 4 * _MIB
+DRIVE_THREADS: Final = 12
+"""I/O threads per drive, started on demand; each has a 1 MiB buffer."""
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
 """Segments that the quota must fit: one active, one being compacted and two retained."""
@@ -31,7 +34,7 @@ class SegmentSettings:
 
     Attributes:
         directory: location of the segment files, exclusive to one node; created if absent.
-        bytes_max: hard limit on the total file size.
+        bytes_max: hard limit on the space that the files occupy.
         segment_bytes: size at which a file is closed. 0 means 1/16 of `bytes_max`, between 1 and 64
             MiB, or more if that would exceed 2,048 files. A larger block gets its own file.
         index_bytes_max: index size at which a file is closed, which matters for small blocks.
@@ -39,7 +42,6 @@ class SegmentSettings:
         batch_records_max: records per group commit.
         batch_delay_s: how long a write waits for others to share its `fdatasync`.
         queue_bytes_max: payload that may be queued for writing.
-        threads: I/O threads, started on demand; each has a 1 MiB buffer.
         compact_below: live fraction below which a segment is compacted.
         compact_bytes_s: compaction rate in bytes per second; 0 disables compaction.
         is_direct: whether to use `O_DIRECT` where the file system supports it.
@@ -53,7 +55,6 @@ class SegmentSettings:
     batch_records_max: int = setting(256, INTEGER, 1)
     batch_delay_s: float = setting(0.002, DURATION, 0)
     queue_bytes_max: int = setting(128 * _MIB, SIZE, above=0)
-    threads: int = setting(12, INTEGER, 1)
     compact_below: float = setting(0.5, NUMBER, 0, 0.9)
     compact_bytes_s: int = setting(64 * _MIB, SIZE_PER_S, 0)
     is_direct: bool = True
@@ -89,7 +90,7 @@ class TieringSettings:
         reads_max: reads per drive beyond which none is started ahead of its reader.
         read_bytes_max: the same in bytes.
         promote_s_max: how long a read waits for memory and for the drive.
-        settle_s_max: how long a delete waits for its tombstones to be synced.
+        settle_s_max: how long a delete waits to be durable; half of it for the drives.
         drain_s: time spent demoting the blocks that the node's drain has left.
     """
 

@@ -21,6 +21,8 @@ def states(*counters):
     [
         ({"replication_stopped_peers": 1}, "not replicating"),
         ({"cold_drives": 2, "cold_failed_drives": 1}, "drive failed"),
+        ({"cold_drives": 1, "cold_drive:slow:/a:b": 1}, "drive suspended"),
+        ({"cold_drives": 1, "cold_drive:low_space:/a": 1}, "up"),
     ],
 )
 def test_node_with_a_fault_is_not_shown_as_up(counters, state):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import mmap
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +13,9 @@ from typing import Any
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
+from kvorum.node.tiers.cold.io import LOCK_FILE
 from kvorum.node.tiers.cold.store import SegmentStore
+from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.settings import SegmentSettings
 
 MIB = 1 << 20
@@ -75,6 +76,19 @@ async def read_one(
         raise answer
 
 
+class StoreWithThreads(SegmentStore):
+    """A store without a `Drive`, which would own its directory and threads."""
+
+    def __init__(self, settings, now_ms, on_lost):
+        settings.directory.mkdir(parents=True, exist_ok=True)
+        (settings.directory / LOCK_FILE).touch()
+        super().__init__(settings, now_ms, on_lost, IoThreads(4))
+
+    async def close(self):
+        await super().close()
+        self._threads.close()
+
+
 @dataclass(slots=True)
 class OpenStore:
     """A segment store, with the blocks that it restored at startup and the handles lost since."""
@@ -116,7 +130,7 @@ async def open_cold_store(
         offered.update((handle, one) for handle, one, is_taken in pairs if is_taken)
         return answers
 
-    store = SegmentStore(SegmentSettings(directory=directory, **given), lambda: 1, lost.extend)
+    store = StoreWithThreads(SegmentSettings(directory=directory, **given), lambda: 1, lost.extend)
     await store.start()
     await store.restore(offer)
     return OpenStore(store, offered, lost)
@@ -126,4 +140,6 @@ def crash(opened: OpenStore) -> None:
     """Release the directory as a killed process does, without any further write."""
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         task.cancel()
-    os.close(opened.store._lock_fd)
+    opened.store._threads.close()
+    for thread in opened.store._threads._threads:
+        thread.join()

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
-from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.remote.base import ColdName, ColdValue
 from kvorum.node.tiers.settings import SegmentSettings
+from tests.unit.node.tiers.blocks import StoreWithThreads
 
 
 class LocalStore:
@@ -21,7 +21,7 @@ class LocalStore:
     """
 
     def __init__(self, settings: SegmentSettings) -> None:
-        self._store = SegmentStore(settings, lambda: 0, self._lose)
+        self._store = StoreWithThreads(settings, lambda: 0, self._lose)
         self._found: dict[ColdName, tuple[int, ReplicaBlock]] = {}
         self._names: dict[int, ColdName] = {}
 

@@ -26,13 +26,8 @@ from kvorum.node.tiers.host import build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
-from tests.unit.node.tiers.blocks import OpenStore, payload
-from tests.unit.node.tiers.blocks import crash as crash_store
-from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, begin_restore, key, open_tiered
-
-
-def crash(tiered: TieredDriver) -> None:
-    crash_store(OpenStore(tiered.tiers._drives.all[0].store))
+from tests.unit.node.tiers.blocks import payload
+from tests.unit.node.tiers.tiered_driver import SIZE, begin_restore, key, open_tiered
 
 
 async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) -> None:
@@ -93,7 +88,8 @@ async def test_restart_restores_blocks_except_deleted_ones(tmp_path: Path, how: 
     if how == "close":
         await tiered.tiers.close()
     else:
-        crash(tiered)
+        await tiered.tiers.sync()
+        tiered.crash()
     again = await open_tiered(tmp_path)
     await eventually_async(lambda: again.tiers.status()["restored_records"] == 40)
     for number in range(60):
@@ -130,7 +126,6 @@ async def test_delete_is_durable_after_sync(
     await eventually_async(lambda: not tiered.tiers.needs_sync)
     assert any(name.endswith(".dead") for name in synced)
     assert str(tmp_path) in synced  # the tombstones' file may be new
-    await tiered.tiers.sync()
     await tiered.tiers.close()
 
 
@@ -212,7 +207,7 @@ async def test_blocks_of_a_recreated_namespace_are_not_restored(tmp_path: Path) 
     """Goal: a namespace recreated while the node was down does not get its old blocks back."""
     tiered = await open_tiered(tmp_path)
     await tiered.fill(range(20))
-    crash(tiered)
+    tiered.crash()
     again = await open_tiered(tmp_path, created=3)
     await eventually_async(lambda: again.tiers.status()["refused_records"] == 20)
     assert not any(map(again.is_present, range(20)))
@@ -229,7 +224,7 @@ async def test_restore_is_delayed_so_that_newer_namespace_records_apply_first(
     """
     tiered = await open_tiered(tmp_path)
     await tiered.fill(range(20))
-    crash(tiered)
+    tiered.crash()
     again = await open_tiered(tmp_path, restores=False)
     await asyncio.sleep(0.1)
     assert not any(map(again.is_present, range(20)))
@@ -298,8 +293,10 @@ async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> Non
 
 async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    assert build_tiers(tiered.driver, cold_dirs=[], cold_bytes_max=0) is None
+    assert build_tiers(tiered.driver, cold_dirs=[], cold_bytes_max=0, state_dir=tmp_path) is None
     with pytest.raises(InvalidArgumentError) as caught:
-        build_tiers(tiered.driver, cold_dirs=[str(tmp_path)], cold_bytes_max=MIB - 1)
+        build_tiers(
+            tiered.driver, cold_dirs=[str(tmp_path)], cold_bytes_max=MIB - 1, state_dir=tmp_path
+        )
     assert caught.value.field == "cold_max"
     await tiered.tiers.close()

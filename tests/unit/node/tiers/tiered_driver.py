@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.core.checksum import frame_checksums
+from kvorum.core.disk_status import drive_conditions
 from kvorum.core.keys import slot_of
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
@@ -20,6 +21,7 @@ from kvorum.node.engine.events import (
     Cold,
     CommitWriteBatch,
     Condition,
+    Delete,
     EndRead,
     Lookup,
     Miss,
@@ -37,7 +39,7 @@ from kvorum.node.tiers.settings import TieringSettings
 from kvorum.offload import Offloader
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
-from tests.unit.node.tiers.blocks import payload
+from tests.unit.node.tiers.blocks import OpenStore, crash, payload
 
 SIZE = 100_000
 EAGER = TieringSettings(period_s=0.005)
@@ -102,6 +104,23 @@ class TieredDriver:
         event = Lookup(SPACE, OPAQUE.digest(), keys, (True,) * len(keys), lease_ms)
         return self.driver.apply(event).present
 
+    def delete(self, *numbers):
+        keys = tuple(map(key, numbers))
+        self.driver.apply(Delete(SPACE, OPAQUE.digest(), keys, tuple(map(slot_of, keys))))
+
+    def crash(self):
+        """Stop as a killed process does."""
+        for drive in self.tiers._drives.all:
+            crash(OpenStore(drive.store))
+            if drive._lock is not None:
+                drive._lock.release()
+
+    def conditions(self):
+        """Return the names of the drives with their conditions, as the status has them."""
+        counters = {f"cold_{name}": count for name, count in self.tiers.status().items()}
+        named = [(Path(path).name, condition) for path, condition in drive_conditions(counters)]
+        return [one for one in named if one[1] not in ("tmpfs", "page_cache")]
+
     def count(self, name):
         """Return a counter of the tiers or of the engine."""
         return (self.driver.engine.status().counters | self.tiers.status())[name]
@@ -148,11 +167,15 @@ async def open_tiered(
         cold_dirs=list(map(str, directories)),
         cold_bytes_max=cold_bytes_max,
         settings=settings,
-        **fields,
+        **{"state_dir": directories[0], **fields},
     )
     assert tiers is not None
     driver.on_effect = tiers.apply_effect
-    await tiers.start()
+    try:
+        await tiers.start()
+    except BaseException:
+        await tiers.close()
+        raise
     record = NamespaceRecord(SPACE, OPAQUE, policy or Policy(2), created, created=created)
     driver.apply(ApplyNamespace(record))
     if restores:

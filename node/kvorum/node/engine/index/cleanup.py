@@ -28,6 +28,11 @@ class Sweeper:
         self._deleted: deque[Namespace] = deque()
         self._rechecks: dict[Namespace, Iterator[int]] = {}
 
+    @property
+    def is_purging(self) -> bool:
+        """Whether `reclaim` has work left."""
+        return bool(self._deleted)
+
     def add_deleted(self, namespace: Namespace) -> None:
         """Queue a deleted namespace, whose memory `reclaim` frees later."""
         self._rechecks.pop(namespace, None)

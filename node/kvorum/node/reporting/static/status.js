@@ -7,7 +7,7 @@ const RECENT_SAMPLES = 12; // one minute
 const GAP_S = 7.5; // samples further apart are not joined
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
-  up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn",
+  up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
   "not replicating": "warn", down: "bad",
 };
 
@@ -193,6 +193,7 @@ function disks(nodes) {
   return [
     el("h2", "", "Disks ", el("small", "", "read and written since each node started")),
     el("div", "scroll", table(heads, rows, "")),
+    ...nodes.flatMap(({ name, disk }) => disk.conditions.map((one) => el("p", "", `${name}: ${one.directory} ${one.text}.`))),
   ];
 }
 

@@ -10,16 +10,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.tiers.cold.catalog import Segment, SegmentRetention
+from kvorum.node.tiers.cold.catalog import Segment
 from kvorum.node.tiers.cold.format import pack_record
-from kvorum.node.tiers.cold.io import FileSource, IoThreads, RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.io import FileSource, RecordLocation, SegmentDirectory
 from kvorum.node.tiers.cold.recovery import read_segment
+from kvorum.node.tiers.cold.retention import SegmentRetention
+from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.cold.writer import WriteJob, WriteQueue
+from kvorum.node.tiers.errors import AbandonedError
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
 InUse: TypeAlias = "Callable[[Sequence[int], int], Sequence[int]]"
@@ -40,13 +43,11 @@ class Compactor:
         retention: SegmentRetention,
         queue: WriteQueue,
         threads: IoThreads,
-        sync: Callable[[], Awaitable[None]],
     ) -> None:
         self._settings = settings
         self._retention = retention
         self._queue = queue
         self._threads = threads
-        self._sync = sync
         self._moving = asyncio.Lock()
         self._is_urgent = False
         self._closing = asyncio.Event()
@@ -87,6 +88,7 @@ class Compactor:
         self._is_urgent = True
         try:
             async with self._moving:
+                await self._compact_until_room()
                 await self._evict_until_room(in_use, now_ms)
         finally:
             self._is_urgent = False
@@ -100,13 +102,24 @@ class Compactor:
     def room_bytes(self) -> int:
         """What can be written without an eviction; 0 if less than an eviction may have freed."""
         free_bytes = self._free_bytes
-        return free_bytes if free_bytes > self._settings.bytes_max // 10 else 0
+        return free_bytes if free_bytes > self._retention.space.limit_bytes // 10 else 0
 
     @property
     def _free_bytes(self) -> int:
-        settings = self._settings
-        spare_bytes = min(2 * settings.segment_bytes, settings.bytes_max // 4)
-        return settings.bytes_max - spare_bytes - self._retention.catalog.file_bytes
+        space = self._retention.space
+        spare_bytes = min(2 * space.segment_bytes, space.limit_bytes // 4)
+        return space.limit_bytes - spare_bytes - self._retention.catalog.file_bytes
+
+    async def _compact_until_room(self) -> None:
+        """Compact the files that are mostly dead records, which were too small to leave holes."""
+        catalog = self._retention.catalog
+        for segment in list(catalog.closed()):
+            live_bytes = segment.live_granules * GRANULE_BYTES
+            if segment.pending or segment.number not in catalog.segments:
+                continue
+            if self.is_full and live_bytes < self._movable_bytes(segment):
+                await self._move(segment.number, catalog.live(segment))
+                self._retention.remove_if_empty(segment.number)
 
     async def _evict_until_room(self, in_use: InUse, now_ms: int) -> None:
         catalog = self._retention.catalog
@@ -115,7 +128,7 @@ class Compactor:
         spares_left = min(_SPARED_MAX, len(catalog.segments))
         while self.is_full and (victim := catalog.least_valuable()) is not None:
             wanted = in_use(catalog.live(victim), since_ms)
-            kept = self._first_half(victim, wanted)
+            kept = self._movable(victim, wanted)
             if len(kept) < len(wanted) and spares_left:
                 spares_left -= 1
                 newest_ms = max(one.used_ms for one in catalog.segments.values())
@@ -127,10 +140,19 @@ class Compactor:
             if self._closing.is_set():
                 return
             self._retention.remove_segment(victim.number, is_displaced=True)
+            await asyncio.sleep(0)
 
-    def _first_half(self, segment: Segment, sequences: Sequence[int]) -> Sequence[int]:
-        """Return the leading records that fit in half of a file's size."""
-        left = segment.file_bytes // GRANULE_BYTES // 2
+    def _movable_bytes(self, segment: Segment) -> int:
+        """Return how much of a file may be copied: half, if the file system has that much free."""
+        space = self._retention.space
+        free_bytes = space.limit_bytes + space.reserve_bytes - self._retention.catalog.file_bytes
+        if not space.is_reduced:
+            return segment.file_bytes // 2
+        return min(segment.file_bytes // 2, free_bytes, space.limit_bytes)
+
+    def _movable(self, segment: Segment, sequences: Sequence[int]) -> Sequence[int]:
+        """Return the leading records that fit in `_movable_bytes`."""
+        left = self._movable_bytes(segment) // GRANULE_BYTES
         for count, place in enumerate(map(self._retention.catalog.find, sequences)):
             left -= 0 if place is None else place.granules
             if left < 0:
@@ -138,7 +160,7 @@ class Compactor:
         return sequences
 
     async def _run(self) -> None:
-        while not self._closing.is_set():
+        while not self._closing.is_set() and not self._threads.is_closed:
             await self.compact()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_PERIOD_S):
@@ -149,7 +171,9 @@ class Compactor:
         self._retention.compacting = number
         try:
             copied = await self._copy_all(number, set(sequences))
-            await self._sync()
+            await self._retention.removals.sync()
+        except AbandonedError:
+            return 0
         finally:
             self._retention.compacting = 0
         return copied
@@ -157,7 +181,6 @@ class Compactor:
     async def _copy_all(self, number: int, sequences: set[int]) -> int:
         jobs = await self._threads.run(_jobs, self._retention.disk, number, sequences)
         for sequence in sequences - {job.record.sequence for job in jobs}:
-            self._retention.counters.corrupt_records += 1
             self._retention.drop_unreadable(sequence)
         limiter = RateLimiter(self._settings.compact_bytes_s)
         copied, batch, size = 0, list[WriteJob](), 0
@@ -165,7 +188,7 @@ class Compactor:
             batch.append(job)
             size += job.size
             if size >= _BATCH_BYTES or job is jobs[-1]:
-                if self._closing.is_set():
+                if self._closing.is_set() or self._threads.is_closed:
                     break
                 await self._copy(batch)
                 copied += size
@@ -177,7 +200,6 @@ class Compactor:
     async def _copy(self, jobs: Sequence[WriteJob]) -> None:
         for job, outcome in zip(jobs, await self._queue.write(jobs), strict=True):
             if isinstance(outcome, ChecksumError):
-                self._retention.counters.corrupt_records += 1
                 self._retention.drop_unreadable(job.record.sequence)
 
 

@@ -24,7 +24,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.tiers import ListInUse
 from kvorum.node.runtime import wait_for_event
-from kvorum.node.tiers.cold.drives import Drive, Drives
+from kvorum.node.tiers.cold.drive import Drive
+from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.settings import TieringSettings
 
@@ -102,8 +103,8 @@ class Demoter:
 
     @property
     def is_writing(self) -> bool:
-        """Whether any drive has a round in progress."""
-        return bool(self._writers)
+        """Whether any drive in use has a round in progress."""
+        return any(drive.health.fault is None for drive in self._writers)
 
     def start(self) -> None:
         """Start to look for unwritten blocks."""
@@ -115,7 +116,7 @@ class Demoter:
         Its result is False if the writers stop without such a round.
         """
         self._start_writers()
-        if not self._writers:
+        if not self.is_writing:
             return None
         if self._round_ended is None:
             self._round_ended = asyncio.get_running_loop().create_future()
@@ -124,9 +125,14 @@ class Demoter:
     async def flush(self, timeout_s: float) -> None:
         """Write the remaining blocks for up to `timeout_s`, those in use first."""
         self._is_final = True
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
         self._start_writers()
-        if self._writers:
-            await asyncio.wait(self._writers.values(), timeout=max(timeout_s, 0.0))
+        while self.is_writing and (left_s := deadline_s - loop.time()) > 0:
+            _, running = await asyncio.wait(self._writers.values(), timeout=min(left_s, _RETRY_S))
+            if running and not self.is_writing:  # the others take over from a suspended drive
+                self._start_writers()
+                await asyncio.sleep(0)
 
     async def close(self) -> None:
         """Stop once the running rounds have ended."""
@@ -152,16 +158,17 @@ class Demoter:
             if self._driver.engine.unwritten_blocks != backlog or loop.time() >= retry_s:
                 backlog = self._driver.engine.unwritten_blocks
                 retry_s = loop.time() + _RETRY_S
-                self._drives.fail_stalled()
                 self._start_writers()
             await wait_for_event(self._closing, min(self._settings.period_s, _RETRY_S))
 
     def _start_writers(self) -> None:
-        if not self._driver.engine.unwritten_blocks or self._closing.is_set():
+        if self._closing.is_set():
             return
         loop = asyncio.get_running_loop()
-        for drive in self._drives.writable(loop.time()):
-            if drive not in self._writers:
+        has_backlog = self._driver.engine.unwritten_blocks > 0
+        writable = self._drives.writable(loop.time()) if has_backlog else []
+        for drive in self._drives.working:
+            if drive not in self._writers and (drive in writable or self._must_evict(drive)):
                 self._writers[drive] = loop.create_task(self._write(drive), name="cold-writer")
 
     async def _write(self, drive: Drive) -> None:
@@ -175,7 +182,7 @@ class Demoter:
             drive.paused_until_s = asyncio.get_running_loop().time() + _FAILED_S
         finally:
             del self._writers[drive]
-            if not self._writers:
+            if not self.is_writing:
                 self._end_round(has_copied=False)
 
     def _end_round(self, *, has_copied: bool) -> None:
@@ -185,25 +192,32 @@ class Demoter:
 
     async def _round(self, drive: Drive) -> bool:
         """Copy the next blocks of a drive's slots; return whether there were any."""
+        if self._must_evict(drive):
+            await drive.store.reclaim(partial(self._in_use, drive))
         budget_bytes = self._budget_bytes()
         slots = self._drives.slots_of(drive, asyncio.get_running_loop().time())
         if budget_bytes <= 0 or slots is None:
             return False
-        may_evict = self.knows_use or self._is_final
-        if drive.store.is_full and not may_evict:
+        if drive.store.is_full and not (self.knows_use or self._is_final):
             return False
         share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
         size = int(min(self._settings.demote_bytes_max, share, budget_bytes))
-        size = min(size, drive.store.settings.segment_bytes)  # which `reclaim` keeps free
+        size = min(size, drive.store.space.segment_bytes)  # which `reclaim` keeps free
         largest = drive.store.block_bytes_max
         batch = self._driver.apply(BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final))
         if not batch.grant_id:
             return False
         await self._copy(batch)
         self._end_round(has_copied=True)
-        if may_evict:
-            await drive.store.reclaim(partial(self._in_use, drive))
         return True
+
+    def _must_evict(self, drive: Drive) -> bool:
+        store = drive.store
+        if drive.health.fault is not None or not store.is_full:
+            return False
+        # The reserve cannot wait for the restore, which may itself need space in `state_dir`.
+        uses_reserve = store.catalog.file_bytes > store.space.limit_bytes
+        return self.knows_use or self._is_final or uses_reserve
 
     def _in_use(self, drive: Drive, sequences: Sequence[int], since_ms: int) -> list[int]:
         handles = self._driver.apply(ListInUse(since_ms, drive.handles(sequences)))

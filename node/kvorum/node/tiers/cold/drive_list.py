@@ -1,4 +1,4 @@
-"""Records which drives hold current data.
+"""Records which drives hold current data, and where they were mounted.
 
 A drive that has failed, or that was absent at a start, receives no tombstones. Its blocks may have
 been deleted or overwritten since, so it must be emptied before it is used again. Every drive has a
@@ -8,8 +8,9 @@ Without that file, as after an upgrade, all drives count as current.
 
 from __future__ import annotations
 
+import json
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -18,15 +19,17 @@ from kvorum.system.paths import exists
 
 _LIST_MAGIC: Final = b"KVD1"
 _ID_MAGIC: Final = b"KVI1"
+_MOUNTS_MAGIC: Final = b"KVM1"
 _ID_BYTES: Final = 16
-_ID_FILE: Final = "drive.id"
+ID_FILE: Final = "drive.id"
 
 
 class DriveList:
-    """The file `cold_drives` in `state_dir`. All methods block and may raise `OSError`."""
+    """`cold_drives` and `cold_mounts` in `state_dir`. Methods block and may raise `OSError`."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "cold_drives"
+        self._mounts_path = state_dir / "cold_mounts"
 
     def read(self) -> list[bytes] | None:
         """Return the ids; None if there is no list."""
@@ -34,11 +37,6 @@ class DriveList:
             return None
         body = read_checksummed(self._path, _LIST_MAGIC) or b""
         return [body[at : at + _ID_BYTES] for at in range(0, len(body), _ID_BYTES)]
-
-    def is_current(self, directory: Path) -> bool:
-        """Return whether the blocks in a drive's directory may be restored."""
-        listed = self.read()
-        return listed is None or read_checksummed(directory / _ID_FILE, _ID_MAGIC) in listed
 
     def save(self, ids: Iterable[bytes]) -> None:
         """Durably replace the list."""
@@ -50,13 +48,37 @@ class DriveList:
         if exists(self._path):
             self.save(())
 
+    def read_mounts(self) -> dict[str, str]:
+        """Return the `FileSystem.inner_path` that each directory had when it was last used."""
+        mounts: dict[str, str] = json.loads(
+            read_checksummed(self._mounts_path, _MOUNTS_MAGIC) or "{}"
+        )
+        return mounts
 
-def drive_id(directory: Path) -> bytes:
-    """Return a drive's id, which is created at its first use. Blocks; may raise `OSError`."""
-    path = directory / _ID_FILE
-    known = read_checksummed(path, _ID_MAGIC)
-    if known is not None:
-        return known
+    def save_mounts(self, mounts: Mapping[str, str]) -> None:
+        """Durably replace what `read_mounts` returns."""
+        write_checksummed(self._mounts_path, _MOUNTS_MAGIC, json.dumps(mounts).encode())
+
+
+def is_below_mount_point(inner_path: str, earlier_path: str) -> bool:
+    """Return whether a directory is now on the file system that holds its drive's mount point.
+
+    For a drive at /mnt/a, the inner path /kvorum becomes /mnt/a/kvorum. That also holds in a
+    container, to which the empty mount point is passed as a mount.
+    """
+    return inner_path != earlier_path and inner_path.endswith(earlier_path.rstrip("/"))
+
+
+def read_id(directory: Path) -> bytes | None:
+    """Return a drive's id: None without its file, and empty if that is empty or corrupt."""
+    path = directory / ID_FILE
+    if not exists(path):
+        return None
+    return read_checksummed(path, _ID_MAGIC) or b""
+
+
+def create_id(directory: Path) -> bytes:
+    """Give a drive a new id."""
     made = secrets.token_bytes(_ID_BYTES)
-    write_checksummed(path, _ID_MAGIC, made)
+    write_checksummed(directory / ID_FILE, _ID_MAGIC, made)
     return made

@@ -7,11 +7,11 @@ from the blocks of the others. A *handle* is the drive's number and the record's
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -19,12 +19,16 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import numpy as np
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.disk_status import drive_counter
+from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.node.engine.events import ColdRows, ForgetCold, ReplicaBlock
 from kvorum.node.storage.files import errno_name
-from kvorum.node.tiers.cold.drive_list import DriveList, drive_id
-from kvorum.node.tiers.cold.store import Offer, SegmentStore
-from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError
+from kvorum.node.tiers.cold import health
+from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
+from kvorum.node.tiers.cold.drive_list import DriveList
+from kvorum.node.tiers.cold.startup import check_share, open_drives
+from kvorum.node.tiers.cold.store import Offer
+from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings
 
 if TYPE_CHECKING:
@@ -32,98 +36,65 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger(__name__)
 
-STALLED_S: Final = 60.0
-"""How long one read or write may take before its drive counts as failed."""
-_SEQUENCE_BITS: Final = 64
-_SEQUENCE_MASK: Final = (1 << _SEQUENCE_BITS) - 1
-_FORGET_BLOCKS: Final = 256
-"""Blocks of a failed drive that are dropped per event-loop turn."""
+_WATCH_S: Final = 0.25
 
 _Write: TypeAlias = "tuple[ReplicaBlock, Sequence[memoryview]]"
 _Read: TypeAlias = "tuple[int, ReplicaBlock, Sequence[memoryview]]"
-
-
-@dataclass(slots=True, eq=False)
-class Drive:
-    """One directory of `cold_dir`.
-
-    Attributes:
-        number: its position in `cold_dir`.
-        failure: why it is out of use until the node restarts; empty while it works.
-        paused_until_s: after a failed write, other drives take its slots until this time.
-    """
-
-    number: int
-    store: SegmentStore
-    id: bytes = b""
-    failure: str = ""
-    paused_until_s: float = 0.0
-
-    @property
-    def directory(self) -> Path:
-        """Its directory."""
-        return self.store.settings.directory
-
-    def handles(self, sequences: Sequence[int]) -> list[int]:
-        """Return the handles of this drive's records."""
-        base = self.number << _SEQUENCE_BITS
-        return [base | one for one in sequences] if base else list(sequences)
-
-    @staticmethod
-    def sequences(handles: Sequence[int]) -> list[int]:
-        """Invert `handles`."""
-        return [one & _SEQUENCE_MASK for one in handles]
 
 
 class Drives:
     """The segment stores of a node, used as one. `forget` receives the records that are lost.
 
     Attributes:
-        on_failed: called after a drive has failed.
+        is_stopping: whether the node is stopping, and so cannot wait for a suspended drive.
+
+    Raises:
+        InvalidArgumentError: `bytes_max` is too small.
     """
 
     def __init__(
         self,
-        settings: Sequence[SegmentSettings],
+        directories: Sequence[Path],
+        bytes_max: int,
         now_ms: Callable[[], int],
         forget: Callable[[ForgetCold], object],
         *,
-        state_dir: Path | None = None,
+        state_dir: Path,
         offloader: Offloader | None = None,
     ) -> None:
-        self.on_failed: Callable[[], None] = lambda: None
+        share_bytes = bytes_max // len(directories)
+        check_share(share_bytes, bytes_max)
+        settings = [SegmentSettings(directory=one, bytes_max=share_bytes) for one in directories]
+        self.all = [Drive(at, one, now_ms, forget, offloader) for at, one in enumerate(settings)]
+        self.is_stopping = False
+        self._bytes_max = bytes_max
         self._forget = forget
-        self._list = None if state_dir is None else DriveList(state_dir)
-        self.all = [
-            Drive(number, SegmentStore(one, now_ms, partial(self._lost, number), offloader))
-            for number, one in enumerate(settings)
-        ]
-        for drive in self.all:
-            drive.store.retention.on_displaced = partial(
-                self._lost, drive.number, is_displaced=True
-            )
-            drive.store.retention.on_failed = partial(self._fail, drive)
+        self._state_dir = state_dir
+        self._is_started = False
+        self._listed: list[Drive] | None = None  # None while the saved list is unknown
+        self._saving = asyncio.Lock()
         self._slots: dict[Drive, bytes] = {}
-        self._forgetting: set[asyncio.Task[None]] = set()
+        self._watcher: asyncio.Task[None] | None = None
+        self._saver: asyncio.Task[None] | None = None
 
     def __contains__(self, handle: int) -> bool:
-        drive = self._drive(handle)
-        return not drive.failure and handle & _SEQUENCE_MASK in drive.store.catalog
+        drive = self.drive_of(handle)
+        return not drive.health.has_failed and handle & SEQUENCE_MASK in drive.store.catalog
 
     @property
     def working(self) -> list[Drive]:
         """The drives that have not failed."""
-        return [drive for drive in self.all if not drive.failure]
+        return [drive for drive in self.all if not drive.health.has_failed]
 
     @property
     def room_bytes(self) -> int:
         """What can be written without an eviction."""
-        return sum(drive.store.room_bytes for drive in self.working)
+        return sum(drive.store.room_bytes for drive in self.all if drive.health.fault is None)
 
     @property
     def capacity_bytes(self) -> int:
         """The size limit of the drives that have not failed."""
-        return sum(drive.store.settings.bytes_max for drive in self.working)
+        return sum(drive.store.space.limit_bytes for drive in self.working)
 
     @property
     def usable(self) -> int:
@@ -140,41 +111,47 @@ class Drives:
         """Whether a drive has files from before the restart that were not offered yet."""
         return any(drive.store.is_restoring for drive in self.working)
 
+    @property
+    def erase_lag_s(self) -> float:
+        """The largest `Eraser.lag_s` of the drives that have not failed."""
+        return max((drive.store.eraser.lag_s for drive in self.working), default=0.0)
+
     async def start(self) -> None:
-        """Start the drives; one that is unusable is left out.
+        """Start the drives; one that is unusable is left out, even if it is the only one.
 
         Raises:
-            InvalidArgumentError: no drive is usable, or another process uses one.
+            InvalidArgumentError: another process uses a directory, or the settings are wrong.
         """
-        started = await asyncio.gather(*map(self._start, self.all))
-        errors = [error for error in started if error is not None]
-        for error in errors:
-            if isinstance(error, DirectoryInUseError) or not self.working:
-                raise error
-        for drive in self.all:
-            if drive.failure:
-                _LOG.error("drive is unusable: directory=%s: %s", drive.directory, drive.failure)
+        self._watcher = asyncio.get_running_loop().create_task(self._watch(), name="cold-health")
         try:
-            self._warn_of_missing()
-            self._save_list()
+            await open_drives(self.all, self._bytes_max, self._state_dir)
         except OSError as error:
             raise InvalidArgumentError(
                 f"cannot record the cold tier's drives: {error.strerror}", field="state_dir"
             ) from error
+        self._listed = self._current()
+        self._is_started = True
 
     async def restore(self, offer: Offer) -> None:
         """See `SegmentStore.restore`."""
 
-        def offer_of(drive: Drive, rows: ColdRows) -> Sequence[bool] | None:
-            if drive.failure:
-                return None
+        def offer_of(drive: Drive, rows: ColdRows) -> Sequence[bool]:
+            if drive.health.has_failed:
+                raise AbandonedError
             return offer(rows._replace(handles=drive.handles(rows.handles)))
 
-        await asyncio.gather(*(one.store.restore(partial(offer_of, one)) for one in self.working))
+        async def restore_one(drive: Drive) -> None:
+            with contextlib.suppress(AbandonedError):
+                await drive.store.restore(partial(offer_of, drive))
+
+        await asyncio.gather(*map(restore_one, self.working))
 
     def writable(self, now_s: float) -> list[Drive]:
         """Return the drives that take new blocks."""
-        return [drive for drive in self.working if drive.paused_until_s <= now_s]
+        in_use = (drive for drive in self.all if drive.health.fault is None)
+        return [
+            one for one in in_use if one.paused_until_s <= now_s and one.store.space.limit_bytes
+        ]
 
     def slots_of(self, drive: Drive, now_s: float) -> bytes | None:
         """Return one byte per slot, nonzero for those of `drive`; None if it takes no blocks."""
@@ -191,6 +168,8 @@ class Drives:
             slots = self.slots_of(drive, now_s)
             own = [at for at, (block, _) in enumerate(items) if slots and slots[block.slot]]
             own = [at for at in own if not isinstance(answers[at], int)]
+            if not own:
+                continue
             written = await drive.store.write([items[at] for at in own])
             for at, answer in zip(own, written, strict=True):
                 answers[at] = drive.handles([answer])[0] if isinstance(answer, int) else answer
@@ -201,11 +180,11 @@ class Drives:
         answers: list[KvorumError | None] = [_failed()] * len(items)
         by_drive = defaultdict[Drive, list[int]](list)
         for at, (handle, _, _) in enumerate(items):
-            by_drive[self._drive(handle)].append(at)
+            by_drive[self.drive_of(handle)].append(at)
         for drive, own in by_drive.items():
-            if drive.failure:
+            if not drive.health.is_responsive:
                 continue
-            reads = [(items[at][0] & _SEQUENCE_MASK, *items[at][1:]) for at in own]
+            reads = [(items[at][0] & SEQUENCE_MASK, *items[at][1:]) for at in own]
             for at, answer in zip(own, await drive.store.read(reads), strict=True):
                 answers[at] = answer
         return answers
@@ -214,39 +193,63 @@ class Drives:
         """Return the sequence numbers of `handles` for each working drive, in order."""
         found: list[list[int]] = [[] for _ in self.all]
         for handle in handles:
-            found[handle >> _SEQUENCE_BITS].append(handle & _SEQUENCE_MASK)
+            found[handle >> SEQUENCE_BITS].append(handle & SEQUENCE_MASK)
         return {drive: found[drive.number] for drive in self.working}
 
     def drop(self, handle: int) -> None:
         """See `SegmentStore.drop`."""
-        drive = self._drive(handle)
-        if not drive.failure:
-            drive.store.drop(handle & _SEQUENCE_MASK)
+        drive = self.drive_of(handle)
+        if not drive.health.has_failed:
+            drive.store.drop(handle & SEQUENCE_MASK)
 
-    def report_lost(self, handle: int) -> None:
-        """Unregister a record that a read has dropped."""
-        self._forget(ForgetCold([handle]))
+    def report_unread(self, handle: int, error: KvorumError) -> None:
+        """Unregister a record after a failed read, unless its drive is only suspended."""
+        if handle not in self:
+            self._forget(ForgetCold([handle], is_corrupt=isinstance(error, ChecksumError)))
+
+    def drive_of(self, handle: int) -> Drive:
+        """Return the drive that has a record."""
+        return self.all[handle >> SEQUENCE_BITS]
 
     @property
     def needs_sync(self) -> bool:
         """Whether a power loss could resurrect a dropped record."""
-        return any(drive.store.needs_sync for drive in self.working)
+        pending = (drive.store.retention.removals.pending for drive in self.working)
+        return any(pending) or self._listed != self._current()
 
-    async def sync(self) -> None:
-        """Wait until all drops so far are durable."""
-        await asyncio.gather(*(drive.store.sync() for drive in self.working))
+    async def sync(self, timeout_s: float) -> None:
+        """Wait until no drop so far can be undone by a restart.
 
-    def fail_stalled(self) -> None:
-        """Fail the drives that have stopped responding; call periodically."""
-        for drive in self.working:
-            if drive.store.stalled_s > STALLED_S:
-                self._fail(drive, f"no response for {STALLED_S:.0f} s")
+        A drive that is more than `timeout_s` behind is taken off the `DriveList` until it catches
+        up. It then delays no delete, and loses its blocks only if the node stops meanwhile.
+
+        Raises:
+            ColdDiskError: the list cannot be saved.
+        """
+
+        async def sync_one(drive: Drive) -> None:
+            removals = drive.store.retention.removals
+            if (pending := removals.pending) is not None:
+                await asyncio.wait([pending], timeout=max(timeout_s - removals.lag_s, 0.0))
+                if not pending.done():
+                    drive.owed = removals.pending
+
+        await asyncio.gather(*map(sync_one, self.working))
+        await self._save_list()
 
     def status(self) -> dict[str, int]:
         """Return the gauges of the working drives and the counters of all."""
         totals = Counter[str]()
         for drive in self.all:
             totals.update(asdict(drive.store.counters))
+            for condition in drive.conditions():
+                totals[drive_counter(condition, str(drive.directory))] = 1
+        for drive in self.working:
+            totals[f"filesystem_{drive.number}_size_bytes"] = drive.store.space.size_bytes
+            totals[f"filesystem_{drive.number}_free_bytes"] = drive.store.space.free_bytes
+            totals["unerased_bytes"] += drive.store.retention.unerased_bytes
+            if drive.holds_state:
+                totals["beside_state_bytes"] += drive.store.catalog.file_bytes
         catalogs = [drive.store.catalog for drive in self.working]
         return {
             "drives": len(self.all),
@@ -261,83 +264,63 @@ class Drives:
         }
 
     async def close(self) -> None:
-        """Close all stores."""
-        for task in self._forgetting:
-            task.cancel()
-        await asyncio.gather(*(drive.store.close() for drive in self.all))
+        """Close all drives."""
+        self.is_stopping = True
+        await asyncio.gather(*(drive.close() for drive in self.all))
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.wait([self._watcher])
+        if self._is_started:
+            await self._try_save_list()
 
-    def _drive(self, handle: int) -> Drive:
-        return self.all[handle >> _SEQUENCE_BITS]
+    async def _watch(self) -> None:
+        """Advance the drives' health by ticks, so that a pause of the process fails no drive."""
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            for drive in self.working:
+                drive.health.advance(_WATCH_S, self._fail_s(drive))
+                if not drive.health.is_responsive:  # expiry and overwrites call no `sync`
+                    drive.owed = drive.store.retention.removals.pending
+            is_saving = self._saver is not None and not self._saver.done()
+            if self._is_started and not is_saving and self._listed != self._current():
+                loop = asyncio.get_running_loop()
+                self._saver = loop.create_task(self._try_save_list(), name="cold-drive-list")
 
-    async def _start(self, drive: Drive) -> InvalidArgumentError | None:
-        directory = drive.directory
-        try:
-            drive.store.lock()
-            is_current = self._list is None or self._list.is_current(directory)
-            if not is_current and (removed := await asyncio.to_thread(drive.store.remove_files)):
-                message = "emptied a drive that missed deletes: directory=%s files=%d"
-                _LOG.warning(message, drive.directory, removed)
-            drive.id = drive_id(directory)
-            await drive.store.start()
-        except OSError as error:
-            drive.failure = errno_name(error)
-            return InvalidArgumentError(
-                f"cannot use the cold tier directory {directory}: {error.strerror}",
-                field="cold_dir",
-                hint="it must be writable",
-            )
-        except InvalidArgumentError as error:
-            drive.failure = error.message
-            return error
-        return None
+    def _fail_s(self, drive: Drive) -> float:
+        """Return how long a drive may stay suspended."""
+        if self.is_stopping and not drive.health.is_responsive:
+            return 0.0
+        if not self._is_started or drive.store.is_restoring:
+            return health.FAIL_AT_START_S
+        return health.FAIL_S
 
-    def _warn_of_missing(self) -> None:
-        """An unmounted drive looks like a new one, on the file system below its mount point."""
-        listed = () if self._list is None else self._list.read() or ()
-        missing = set(listed) - {drive.id for drive in self.all}
-        for drive in self.working:
-            if missing and drive.id not in listed:
-                message = "a drive in use is gone, and this one is new; is it mounted? directory=%s"
-                _LOG.warning(message, drive.directory)
+    def _current(self) -> list[Drive]:
+        return [drive for drive in self.all if drive.is_current]
 
-    def _save_list(self) -> None:
-        if self._list is not None:
-            self._list.save(drive.id for drive in self.working)
+    async def _try_save_list(self) -> None:
+        with contextlib.suppress(ColdDiskError):  # deletes fail until a later attempt succeeds
+            await self._save_list()
 
-    def _lost(self, number: int, sequences: Sequence[int], *, is_displaced: bool = False) -> None:
-        self._forget(ForgetCold(self.all[number].handles(sequences), is_displaced=is_displaced))
-
-    def _fail(self, drive: Drive, why: str) -> None:
-        """Take a drive out of use; the record of that is durable before any delete is."""
-        if drive.failure:
-            return
-        drive.failure = why
-        _LOG.error(
-            "drive failed: directory=%s blocks=%d: %s",
-            drive.directory,
-            len(drive.store.catalog),
-            why,
-        )
-        try:
-            self._save_list()
-        except OSError as error:
-            _LOG.error("cannot record the failed drive: directory=%s: %s", drive.directory, error)
-        task = asyncio.get_running_loop().create_task(self._forget_all(drive), name="cold-failure")
-        self._forgetting.add(task)
-        task.add_done_callback(self._forgetting.discard)
-        self.on_failed()
-
-    async def _forget_all(self, drive: Drive) -> None:
-        catalog = drive.store.catalog
-        for segment in list(catalog.segments.values()):
-            live = catalog.live(segment)
-            for start in range(0, len(live), _FORGET_BLOCKS):
-                self._lost(drive.number, live[start : start + _FORGET_BLOCKS])
-                await asyncio.sleep(0)
+    async def _save_list(self) -> None:
+        async with self._saving:
+            current = self._current()
+            if current == self._listed:
+                return
+            is_retry = self._listed is None
+            self._listed = None
+            ids = [drive.id for drive in current if drive.id]
+            try:
+                await asyncio.to_thread(DriveList(self._state_dir).save, ids)
+            except OSError as error:
+                message = f"cannot record the cold tier's drives: {errno_name(error)}"
+                if not is_retry:
+                    _LOG.error("%s", message)
+                raise ColdDiskError(message, field="state_dir") from error
+            self._listed = current
 
 
 def _failed() -> KvorumError:
-    return ColdDiskError("the drive has failed", field="cold_dir")
+    return DriveUnavailableError("the drive is out of use", field="cold_dir")
 
 
 def _assign_slots(drives: Collection[Drive]) -> dict[Drive, bytes]:
@@ -351,23 +334,3 @@ def _assign_slots(drives: Collection[Drive]) -> dict[Drive, bytes]:
     ]
     best = np.argmin(scores, axis=0)
     return {drive: (best == at).tobytes() for at, drive in enumerate(drives)}
-
-
-def divide_quota(directories: Sequence[Path], bytes_max: int) -> list[int]:
-    """Divide `cold_max` among directories by the sizes of their file systems."""
-    found: dict[Path, tuple[int, int]] = {}
-    for directory in directories:
-        try:
-            existing = next(one for one in (directory, *directory.parents) if one.exists())
-            system = os.statvfs(existing)
-            found[directory] = existing.stat().st_dev, system.f_blocks * system.f_frsize
-        except OSError:
-            continue
-    sharers = Counter(device for device, _ in found.values())
-    sizes = {path: size // sharers[device] for path, (device, size) in found.items() if size}
-    average = sum(sizes.values()) // len(sizes) if sizes else 1
-    weights = [sizes.get(directory, average) for directory in directories]
-    if len(sizes) == len(directories) and bytes_max > sum(weights):
-        message = "cold_max exceeds the drives, so blocks in use may be evicted: %d > %d bytes"
-        _LOG.warning(message, bytes_max, sum(weights))
-    return [bytes_max * weight // sum(weights) for weight in weights]

@@ -1,4 +1,4 @@
-"""Blocking segment file I/O that bypasses the page cache, and the threads that run it.
+"""Blocking segment file I/O that bypasses the page cache. It runs in a drive's `IoThreads`.
 
 With `O_DIRECT`, bytes move between file and arena without a copy. Without it, files are dropped
 from the page cache after each use.
@@ -6,16 +6,16 @@ from the page cache after each use.
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
+import errno
 import mmap
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import numpy as np
 
@@ -23,8 +23,9 @@ from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import ReplicaBlock
-from kvorum.node.storage.files import read_all, sync_path, write_all
-from kvorum.node.tiers.cold.format import Record, padded, read_header
+from kvorum.node.storage.files import NO_SPACE_ERRNOS, punch_hole, read_all, sync_path, write_all
+from kvorum.node.tiers.cold.format import Record, header_length, padded, read_header
+from kvorum.node.tiers.cold.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
@@ -37,55 +38,79 @@ _MEMORY_ALIGNMENT: Final = 512
 """Alignment of direct I/O buffers: arena blocks are 512-byte aligned, not page aligned."""
 _CHECK_BYTES: Final = 1 << 20
 _local: Final = threading.local()
-T = TypeVar("T")
+LOCK_FILE: Final = "lock"
+_PROBE_FILE: Final = "direct.probe"
+_STAT_BLOCK_BYTES: Final = 512
+_SYNC_BYTES: Final = 1 << 20
+"""A sync may take as long as a transfer of this size."""
 
 
 def supports_direct_io(directory: Path) -> bool:
     """Probe whether `O_DIRECT` works in a directory with arena-aligned memory."""
-    if not _DIRECT:
-        return False
-    path = directory / "direct.probe"
     try:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | _DIRECT, 0o600)
-    except OSError:
-        return False
-    try:
-        memory = memoryview(mmap.mmap(-1, 2 * GRANULE_BYTES))[_MEMORY_ALIGNMENT:][:GRANULE_BYTES]
-        return os.pwritev(fd, [memory], 0) == GRANULE_BYTES
-    except OSError:
-        return False
-    finally:
-        os.close(fd)
-        path.unlink()
+        SegmentDirectory(directory, is_direct=True).probe(GRANULE_BYTES)
+    except OSError as error:
+        if error.errno in NO_SPACE_ERRNOS | {errno.EINVAL, errno.EOPNOTSUPP, errno.EFAULT}:
+            return False
+        raise
+    return bool(_DIRECT)
 
 
 class SegmentDirectory:
-    """Opens the segment files of one directory, with `O_DIRECT` if `is_direct`."""
+    """The files of one directory, opened with `O_DIRECT` if `is_direct`. Methods raise `OSError`.
+
+    No segment stays open between calls, so a drive that has failed can be unmounted.
+    """
 
     def __init__(self, directory: Path, *, is_direct: bool) -> None:
         self.directory = directory
         self.is_direct = is_direct
-        self._flags = os.O_CLOEXEC | (_DIRECT if is_direct else 0)
+
+    @property
+    def _flags(self) -> int:
+        return os.O_CLOEXEC | (_DIRECT if self.is_direct else 0)
 
     def path(self, number: int) -> Path:
         """Return the path of a segment."""
         return self.directory / f"{number:012x}.seg"
 
-    def open(self, number: int, *, is_writer: bool = False) -> int:
-        """Open a segment; a writer creates the file and syncs the directory. Raises `OSError`."""
-        if not is_writer:
-            return os.open(self.path(number), os.O_RDONLY | self._flags)
-        fd = os.open(self.path(number), os.O_RDWR | os.O_CREAT | self._flags, 0o600)
+    def tombstone_path(self, number: int) -> Path:
+        """Return the path of a segment's tombstone file."""
+        return self.directory / f"{number:012x}.dead"
+
+    def check_present(self) -> None:
+        """Raise if the drive was unmounted, which may leave an empty directory of the same name."""
+        (self.directory / LOCK_FILE).stat()
+
+    def create(self, number: int) -> None:
+        """Durably create an empty segment."""
+        self.check_present()
+        os.close(os.open(self.path(number), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        sync_path(self.directory)
+
+    def open(self, number: int) -> int:
+        """Open a segment for reading."""
+        return os.open(self.path(number), os.O_RDONLY | self._flags)
+
+    @contextlib.contextmanager
+    def writing(self, number: int) -> Iterator[int]:
+        """Open a segment for reading and writing."""
+        fd = os.open(self.path(number), os.O_RDWR | self._flags)
         try:
-            sync_path(self.directory)
-        except OSError:
+            yield fd
+        finally:
             os.close(fd)
-            raise
-        return fd
+
+    def unlink(self, number: int) -> None:
+        """Remove a segment, and only then its tombstones."""
+        self.path(number).unlink(missing_ok=True)
+        self.tombstone_path(number).unlink(missing_ok=True)
+        report_progress()
 
     def sync(self, fd: int) -> None:
         """Sync a file and drop it from the page cache."""
-        os.fdatasync(fd)
+        with transfer(_SYNC_BYTES):
+            os.fdatasync(fd)
         self.release(fd)
 
     def release(self, fd: int) -> None:
@@ -93,11 +118,43 @@ class SegmentDirectory:
         if not self.is_direct:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
+    def measure(self) -> tuple[int, int]:
+        """Return the file system's size and free bytes; raise if it is absent or read-only."""
+        self.check_present()
+        usage = os.statvfs(self.directory)
+        if usage.f_flag & os.ST_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        # As in `df`, blocks that are reserved for root are neither used nor free.
+        blocks = usage.f_blocks - usage.f_bfree + usage.f_bavail
+        return blocks * usage.f_frsize, usage.f_bavail * usage.f_frsize
+
+    def probe(self, size_bytes: int) -> None:
+        """Write, sync, read and remove a file of whole granules."""
+        path = self.directory / _PROBE_FILE
+        memory = memoryview(mmap.mmap(-1, _MEMORY_ALIGNMENT + size_bytes))[_MEMORY_ALIGNMENT:]
+        try:
+            fd = os.open(path, os.O_RDWR | os.O_CREAT | self._flags, 0o600)
+            try:
+                write_exactly(fd, [memory], 0)
+                self.sync(fd)
+                os.preadv(fd, [memory], 0)
+            finally:
+                os.close(fd)
+        finally:
+            path.unlink(missing_ok=True)
+
+
+def write_exactly(fd: int, views: Sequence[memoryview], offset: int) -> None:
+    """Write `views` to a segment file."""
+    with transfer(sum(view.nbytes for view in views)):
+        write_all(fd, views, offset)
+
 
 def read_exactly(fd: int, views: Sequence[memoryview], offset: int) -> None:
     """Fill `views` from a segment file, raising `ColdDiskError` if it is truncated."""
     try:
-        read_all(fd, views, offset)
+        with transfer(sum(view.nbytes for view in views)):
+            read_all(fd, views, offset)
     except EOFError as error:
         raise ColdDiskError(f"truncated segment file: {error}", field="cold_dir") from error
 
@@ -187,7 +244,7 @@ class AlignedWriter:
     def flush(self) -> None:
         """Write the buffered data."""
         self._end_run()
-        write_all(self._fd, self._views, self._start)
+        write_exactly(self._fd, self._views, self._start)
         self._views, self._used, self._run, self._start = [], 0, 0, self.offset
 
     def rewind(self, offset: int) -> None:
@@ -419,34 +476,38 @@ def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
         copy(piece, run[: piece.nbytes])
 
 
-class IoThreads:
-    """The I/O thread pool of one drive; callers bound its queue."""
+def erase_records(disk: SegmentDirectory, number: int, places: Sequence[RecordLocation]) -> int:
+    """Durably erase the payload of records; return the bytes of all holes in their file."""
+    with disk.writing(number) as fd:
+        before = os.fstat(fd)
+        for place in places:
+            _erase(fd, place)
+        with contextlib.suppress(PermissionError):  # only the file's owner may set its times
+            os.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))  # they order the evictions
+        disk.sync(fd)
+        return hole_bytes(os.fstat(fd))
 
-    def __init__(self, count: int) -> None:
-        self._pool = ThreadPoolExecutor(count, thread_name_prefix="cold")
-        self._pending = 0
-        self._progress_s = 0.0
 
-    @property
-    def stalled_s(self) -> float:
-        """For how long calls have been pending without any of them completing."""
-        return time.monotonic() - self._progress_s if self._pending else 0.0
+def hole_bytes(status: os.stat_result) -> int:
+    """Return how much of a file's length occupies no space."""
+    return max(status.st_size - status.st_blocks * _STAT_BLOCK_BYTES, 0)
 
-    async def run(self, call: Callable[..., T], *args: object) -> T:
-        """Run `call` in a thread; once started, it completes even if the caller is cancelled."""
-        if not self._pending:
-            self._progress_s = time.monotonic()
-        self._pending += 1
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
-        finally:
-            self._pending -= 1
-            self._progress_s = time.monotonic()
 
-    def close_file(self, fd: int) -> None:
-        """Close a removed file in a thread, because that frees its gigabytes."""
-        self._pool.submit(os.close, fd)
-
-    async def close(self) -> None:
-        """Wait for running calls and stop the threads."""
-        await asyncio.to_thread(self._pool.shutdown, wait=True)
+def _erase(fd: int, place: RecordLocation) -> None:
+    start = place.granule * GRANULE_BYTES
+    end = start + place.granules * GRANULE_BYTES
+    first = scratch_buffer()[:GRANULE_BYTES]
+    try:
+        read_exactly(fd, [first], start)
+        header_bytes = header_length(first)
+    except (ChecksumError, ColdDiskError):  # a corrupt header is of no use
+        header_bytes = 0
+    if place.granules == 1:
+        first[header_bytes:] = bytes(first[header_bytes:].nbytes)
+        write_exactly(fd, [first], start)
+        return
+    start += padded(header_bytes)
+    if start < end and not punch_hole(fd, start, end - start):
+        zeros = memoryview(mmap.mmap(-1, SCRATCH_BYTES))
+        for offset in range(start, end, SCRATCH_BYTES):
+            write_exactly(fd, [zeros[: end - offset]], offset)

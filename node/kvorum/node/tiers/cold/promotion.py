@@ -9,9 +9,10 @@ because memory cannot be released while a thread is writing to it.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
@@ -20,12 +21,13 @@ from kvorum.node.engine.events import (
     AbortPromote,
     BeginPromote,
     CommitPromote,
-    ForgetCold,
     NamespaceId,
     PromoteGrant,
 )
 from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
+from kvorum.node.tiers.errors import DriveUnavailableError
 from kvorum.node.tiers.settings import TieringSettings
 
 # A thread's share of small blocks, which saves handoffs.
@@ -36,6 +38,8 @@ _RETRY_S: Final = 0.004
 _STREAM_S: Final = 10.0
 """How long a stream lasts without a request for one of its blocks."""
 _QUEUED_MAX: Final = 65_536
+_STREAMS_MAX: Final = 256
+"""Streams that are searched for one whose drive is not busy."""
 
 
 @dataclass(slots=True)
@@ -69,8 +73,8 @@ class Promoter:
         self._drives = drives
         self._settings = settings
         self._running: dict[tuple[NamespaceId, bytes], asyncio.Task[None]] = {}
-        self._running_bytes = 0
-        self._running_reads = 0
+        self._running_bytes = Counter[Drive]()
+        self._running_reads = Counter[Drive]()
         self._queued: dict[tuple[NamespaceId, bytes], _Stream] = {}
         self._looked_up: deque[_Stream] = deque()
         self._requested: deque[_Stream] = deque()
@@ -149,25 +153,42 @@ class Promoter:
             self._next_turn.cancel()
             self._next_turn = None
         now_s = asyncio.get_running_loop().time()
-        while (streams := self._requested or self._looked_up) and self._may_read_ahead():
-            stream = streams[0]
-            if stream.keys and now_s < stream.until_s:
-                if not self._start_read(
-                    stream.namespace, stream.keys, stream.purpose, is_ahead=True
-                ):
-                    self._continue_after(_RETRY_S)
-                    return
-                continue
-            streams.popleft()
-            for key in stream.keys:
-                self._queued.pop((stream.namespace, key), None)
+        while (stream := self._next_stream(now_s)) is not None:
+            if not stream.keys or now_s >= stream.until_s:
+                self._end(stream)
+            elif not self._start_read(stream.namespace, stream.keys, stream.purpose, is_ahead=True):
+                self._continue_after(_RETRY_S)
+                return
 
-    def _may_read_ahead(self) -> bool:
-        """More reads than keep the drives busy would only delay the block that is needed next."""
-        drives, settings = max(self._drives.usable, 1), self._settings
-        if self._is_closed or self._running_reads >= drives * settings.reads_max:
-            return False
-        return self._running_reads < 2 or self._running_bytes < drives * settings.read_bytes_max
+    def _next_stream(self, now_s: float) -> _Stream | None:
+        """Return the first stream that does not wait for a busy drive."""
+        busy = set(filter(self._is_busy, self._running_reads))
+        if self._is_closed or len(busy) == len(self._drives.all):
+            return None
+        for stream in islice(chain(self._requested, self._looked_up), _STREAMS_MAX):
+            if not busy or not stream.keys or now_s >= stream.until_s:
+                return stream
+            if self._drive_of(stream.namespace, stream.keys[0]) not in busy:
+                return stream
+        return None
+
+    def _end(self, stream: _Stream) -> None:
+        streams = self._looked_up if stream.purpose is Purpose.LOOKUP else self._requested
+        streams.remove(stream)
+        for key in stream.keys:
+            self._queued.pop((stream.namespace, key), None)
+
+    def _is_busy(self, drive: Drive) -> bool:
+        """More reads than keep a drive busy would only delay the block that is needed next."""
+        reads, settings = self._running_reads[drive], self._settings
+        if reads >= settings.reads_max:
+            return True
+        return reads >= 2 and self._running_bytes[drive] >= settings.read_bytes_max
+
+    def _drive_of(self, namespace: NamespaceId, key: bytes) -> Drive | None:
+        """Return the drive of a block's copy, if it has one."""
+        handle = self._driver.engine.cold_handle(namespace, key)
+        return self._drives.drive_of(handle) if handle else None
 
     def _start_read(
         self, namespace: NamespaceId, keys: deque[bytes], purpose: Purpose, *, is_ahead: bool
@@ -175,12 +196,16 @@ class Promoter:
         """Take keys for one thread and start to read them; return False if memory ran out."""
         grants: list[PromoteGrant] = []
         size, has_memory = 0, True
+        drive = self._drive_of(namespace, keys[0]) if keys else None
+        is_readable = drive is not None and drive.health.is_responsive
         while keys and size < _READ_BYTES and len(grants) < _READ_BLOCKS:
+            if self._drive_of(namespace, keys[0]) is not drive:
+                break
             name, grant = (namespace, keys[0]), None
             # A stream skips the blocks that a caller has read meanwhile.
             is_wanted = name not in self._running and (name in self._queued or not is_ahead)
             try:
-                if is_wanted:
+                if is_wanted and is_readable:
                     grant = self._driver.apply(BeginPromote(*name, purpose, is_ahead))
             except (NamespaceNotFoundError, TooLargeError):  # waiting would not help
                 self.counters.refused += 1
@@ -192,17 +217,19 @@ class Promoter:
             if grant is not None:
                 grants.append(grant)
                 size += sum(extent.size for extent in grant.extents)
-        if grants:
+        if grants and drive is not None:
             self.counters.read_ahead_blocks += len(grants) if is_ahead else 0
-            self._running_reads += 1
-            self._running_bytes += size
+            self._running_reads[drive] += 1
+            self._running_bytes[drive] += size
             loop = asyncio.get_running_loop()
-            task = loop.create_task(self._fill(namespace, grants, size), name="cold-promotion")
+            task = loop.create_task(
+                self._fill(drive, namespace, grants, size), name="cold-promotion"
+            )
             self._running.update({(namespace, grant.block.key): task for grant in grants})
         return has_memory
 
     async def _fill(
-        self, namespace: NamespaceId, grants: Sequence[PromoteGrant], size: int
+        self, drive: Drive, namespace: NamespaceId, grants: Sequence[PromoteGrant], size: int
     ) -> None:
         answers: Sequence[KvorumError | None] = [KvorumError("read did not complete")] * len(grants)
         try:
@@ -213,8 +240,8 @@ class Promoter:
                 ]
             )
         finally:
-            self._running_reads -= 1
-            self._running_bytes -= size
+            self._running_reads[drive] -= 1
+            self._running_bytes[drive] -= size
             for grant, answer in zip(grants, answers, strict=True):
                 self._running.pop((namespace, grant.block.key), None)
                 self._finish(grant, answer)
@@ -226,9 +253,13 @@ class Promoter:
                 self.counters.promoted_blocks += 1
                 self.counters.promoted_bytes += sum(one.size for one in grant.extents)
             return
-        self._driver.apply(AbortPromote(grant.id))
-        self._drives.drop(grant.handle)
+        abort = AbortPromote(grant.id)
+        if isinstance(answer, DriveUnavailableError) and answer.returned is not None:
+            # A hung read still writes to its memory if the drive responds again.
+            answer.returned.add_done_callback(lambda _: self._driver.apply(abort))
+        else:
+            self._driver.apply(abort)
         is_corrupt = isinstance(answer, ChecksumError)
         self.counters.corrupt += is_corrupt
         self.counters.failed += not is_corrupt
-        self._driver.apply(ForgetCold([grant.handle], is_corrupt=is_corrupt))
+        self._drives.report_unread(grant.handle, answer)

@@ -1,4 +1,4 @@
-"""Crash recovery of segment files, and the tombstones that keep dropped records dead.
+"""Opens a drive's directory and recovers its segment files. All functions block.
 
 For a closed file only the index is read. A file without an index is scanned record by record with
 all checksums verified, and truncated after the last complete record. The scan never searches within
@@ -7,20 +7,19 @@ payload, which could imitate a header.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import mmap
 import os
 import re
 import stat
-import struct
-from collections import OrderedDict
-from collections.abc import Collection
+import weakref
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.storage.files import write_all
-from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, read_log
+from kvorum.node.storage.files import sync_path
 from kvorum.node.tiers.cold.format import (
     IndexRows,
     Record,
@@ -35,111 +34,121 @@ from kvorum.node.tiers.cold.format import (
     rows_of,
 )
 from kvorum.node.tiers.cold.io import (
+    LOCK_FILE,
     ReadRequest,
     RecordLocation,
     SegmentDirectory,
+    erase_records,
+    hole_bytes,
     read_exactly,
     read_records,
     scratch_buffer,
+    write_exactly,
 )
-from kvorum.node.tiers.errors import ColdDiskError
+from kvorum.node.tiers.cold.removals import ERASED, TOMBSTONE_BYTES, read_tombstones
+from kvorum.node.tiers.cold.threads import report_progress
+from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
-_TOMBSTONE: Final = struct.Struct("<QI")  # sequence number, low 32 bits of the segment number
-TOMBSTONE_BYTES: Final = _TOMBSTONE.size + CRC_BYTES
-_OPEN_MAX: Final = 32
 # a sequence number holds 31 bits of segment number
 _NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")
 
 
-class SegmentTombstones:
-    """One tombstone file per segment, removed together with it.
+class DirectoryLock:
+    """Creates and locks a directory until `release`, or until it is garbage collected.
 
-    A tombstone is one 16-byte write made when the copy is dropped, so it survives a process crash.
-    The sync follows within milliseconds, and deletes are not acknowledged before it.
+    Raises:
+        DirectoryInUseError: another process holds the lock.
+        OSError: the directory is unusable.
     """
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._open: OrderedDict[int, RecordLog] = OrderedDict()
-        self._dirty: set[int] = set()
-
-    @property
-    def dirty(self) -> bool:
-        """Whether a tombstone is not durable yet."""
-        return bool(self._dirty)
-
-    def path(self, segment: int) -> Path:
-        """Return the path of a segment's tombstone file."""
-        return self._directory / f"{segment:012x}.dead"
-
-    def append_tombstone(self, segment: int, sequence: int) -> None:
-        """Append a tombstone; raise `OSError` on a failed or short write."""
-        self._log(segment).append((sequence, segment & 0xFFFFFFFF))
-        self._dirty.add(segment)
-
-    def take_dirty(self) -> list[Path]:
-        """Return the files that need a sync, and mark them clean."""
-        found = [self.path(segment) for segment in self._dirty]
-        self._dirty.clear()
-        return found
-
-    def read(self, segment: int) -> set[int]:
-        """Return the sequence numbers of a segment's dead records.
-
-        Raises:
-            ChecksumError: a tombstone is corrupt, so any record may be dead.
-            OSError: the file cannot be read.
-        """
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.release = weakref.finalize(self, _close_lock, fd)
+        self.release.atexit = False
         try:
-            records = list(read_log(self.path(segment), _TOMBSTONE))
-        except FileNotFoundError:
-            return set()
-        found = set()
-        for record in records:
-            if record is None:
-                raise ChecksumError(f"corrupt tombstone in segment {segment}", field="cold_dir")
-            sequence, owner = record
-            if owner != segment & 0xFFFFFFFF:
-                raise ChecksumError(
-                    f"tombstone segment mismatch: expected {segment}, got {owner}", field="cold_dir"
-                )
-            found.add(sequence)
-        return found
-
-    def remove_orphans(self, segments: Collection[int]) -> None:
-        """Remove the tombstone files of absent segments, whose numbers may be reused."""
-        for number in file_numbers(self._directory, ".dead"):
-            if number not in segments:
-                self.path(number).unlink()
-
-    def forget(self, segment: int) -> None:
-        """Close the tombstone file of a removed segment."""
-        self._dirty.discard(segment)
-        if segment in self._open:
-            self._open.pop(segment).close()
-
-    def close(self) -> None:
-        """Close all files."""
-        while self._open:
-            self._open.popitem()[1].close()
-
-    def _log(self, segment: int) -> RecordLog:
-        if segment not in self._open:
-            self._open[segment] = RecordLog(self.path(segment), _TOMBSTONE)
-            if len(self._open) > _OPEN_MAX:
-                self._open.popitem(last=False)[1].close()
-        self._open.move_to_end(segment)
-        return self._open[segment]
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            self.release()
+            if not isinstance(error, BlockingIOError):
+                raise
+            raise DirectoryInUseError(
+                f"cannot use the cold tier directory {directory}: {error.strerror}",
+                field="cold_dir",
+                hint="it must not be in use by another node",
+            ) from error
 
 
-def file_numbers(directory: Path, suffix: str) -> list[int]:
+def _close_lock(fd: int) -> None:
+    with contextlib.suppress(OSError):  # the descriptor is closed even then
+        os.close(fd)
+
+
+@dataclass(slots=True)
+class ExistingSegment:
+    """What is known of a segment file before its index is read.
+
+    Attributes:
+        length_bytes: with its tombstone file.
+        dead: the records that its tombstones drop, also their copies in other files.
+        erased: those of them whose payload is erased.
+        is_lost: whether its tombstones are unreadable, so that all its records are dead.
+    """
+
+    number: int
+    length_bytes: int
+    hole_bytes: int
+    modified_ms: int
+    dead: list[int] = field(default_factory=list)
+    erased: set[int] = field(default_factory=set)
+    is_lost: bool = False
+
+
+def existing_segments(disk: SegmentDirectory) -> list[ExistingSegment]:
+    """List the segments with their tombstones."""
+    numbers = _file_numbers(disk.directory, ".seg")
+    for orphan in _file_numbers(disk.directory, ".dead") - numbers:  # its number may be reused
+        disk.tombstone_path(orphan).unlink()
+    return [_existing(disk, number) for number in sorted(numbers, reverse=True)]
+
+
+def remove_segments(disk: SegmentDirectory) -> int:
+    """Durably remove all segments; return how many there were."""
+    numbers = _file_numbers(disk.directory, ".seg")
+    for number in numbers:
+        disk.unlink(number)
+    sync_path(disk.directory)
+    return len(numbers)
+
+
+def _file_numbers(directory: Path, suffix: str) -> set[int]:
     """Return the numbers of the store's files with `suffix`, ignoring foreign files."""
-    return [
-        int(path.stem, 16)
-        for path in directory.glob(f"*{suffix}")
-        if _NUMBER.fullmatch(path.stem) and stat.S_ISREG(path.lstat().st_mode)
-    ]
+    numbers = set()
+    for path in directory.iterdir():  # `glob` would hide an I/O error
+        is_own = path.suffix == suffix and _NUMBER.fullmatch(path.stem)
+        if is_own and stat.S_ISREG(path.lstat().st_mode):
+            numbers.add(int(path.stem, 16))
+        report_progress()
+    return numbers
+
+
+def _existing(disk: SegmentDirectory, number: int) -> ExistingSegment:
+    report_progress()
+    status = disk.path(number).stat()
+    modified_ms = status.st_mtime_ns // 1_000_000
+    found = ExistingSegment(number, status.st_size, hole_bytes(status), modified_ms)
+    try:
+        found.dead = read_tombstones(disk, number)
+    except (ChecksumError, OSError):
+        found.is_lost = True
+        for piece in read_segment(disk, number).pieces:
+            found.dead += piece.rows.handles
+        return found
+    found.length_bytes += len(found.dead) * TOMBSTONE_BYTES
+    marks = [at for at, sequence in enumerate(found.dead) if sequence == ERASED]
+    found.erased = set(found.dead[: max(marks, default=0)])
+    return found
 
 
 @dataclass(slots=True)
@@ -150,7 +159,8 @@ class RecoveredSegment:
         grown_bytes: size change from adding an index or truncating a torn tail.
         pieces: its records in file order.
         torn_bytes: bytes truncated.
-        corrupt: records skipped because their payload is corrupt.
+        corrupt: the records that were skipped because their payload is corrupt or erased.
+        error: why the file is unreadable.
     """
 
     number: int
@@ -158,52 +168,32 @@ class RecoveredSegment:
     grown_bytes: int = 0
     pieces: list[IndexRows] = field(default_factory=list)
     torn_bytes: int = 0
-    corrupt: int = 0
-
-
-def segment_numbers(directory: Path) -> list[int]:
-    """Return the segment numbers in a directory, newest first."""
-    return sorted(file_numbers(directory, ".seg"), reverse=True)
-
-
-def dead_sequences(
-    disk: SegmentDirectory, tombstones: SegmentTombstones, numbers: list[int]
-) -> set[int]:
-    """Return the sequence numbers of all records with a tombstone in any segment.
-
-    If a tombstone file is unreadable, all records of its segment count as dead, including copies
-    made by compaction.
-    """
-    dead: set[int] = set()
-    for number in numbers:
-        try:
-            dead |= tombstones.read(number)
-        except (ChecksumError, OSError):
-            for piece in read_segment(disk, number).pieces:
-                dead.update(piece.rows.handles)
-    return dead
+    corrupt: dict[int, RecordLocation] = field(default_factory=dict)
+    error: OSError | None = None
 
 
 def read_segment(disk: SegmentDirectory, number: int) -> RecoveredSegment:
     """Return a segment's intact records, repairing an unclosed file; none if it is unreadable."""
     found = RecoveredSegment(number)
     try:
-        fd = disk.open(number)
-    except OSError:
-        return found
+        _recover(disk, found)
+    except OSError as error:
+        found.pieces = []
+        found.error = error
+    return found
+
+
+def _recover(disk: SegmentDirectory, found: RecoveredSegment) -> None:
+    fd = disk.open(found.number)
     try:
-        length = os.fstat(fd).st_size
-        found.file_bytes = length
+        found.file_bytes = os.fstat(fd).st_size
         try:
-            found.pieces = _read_closed(fd, length)
+            found.pieces = _read_closed(fd, found.file_bytes)
         except (ChecksumError, ColdDiskError):
             _scan(disk, fd, found)
-    except OSError:
-        found.pieces = []
-    finally:
         disk.release(fd)
+    finally:
         os.close(fd)
-    return found
 
 
 def _read_closed(fd: int, length: int) -> list[IndexRows]:
@@ -234,11 +224,11 @@ def _scan(disk: SegmentDirectory, fd: int, found: RecoveredSegment) -> None:
         size = record.granules * GRANULE_BYTES
         if at + size > end:
             break
-        granule = at // GRANULE_BYTES
-        if _is_intact(disk, RecordLocation(found.number, granule, record.granules), record):
-            records.append((granule, record))
+        place = RecordLocation(found.number, at // GRANULE_BYTES, record.granules)
+        if _is_intact(disk, place, record):
+            records.append((place.granule, record))
         else:
-            found.corrupt += 1
+            found.corrupt[record.sequence] = place
         at += size
     found.torn_bytes = found.file_bytes - at
     found.pieces = rows_of(records)
@@ -269,22 +259,19 @@ def _close(
     disk: SegmentDirectory, found: RecoveredSegment, end: int, records: list[tuple[int, Record]]
 ) -> None:
     """Truncate a scanned file and append an index, so that it is scanned only once."""
-    try:
-        fd = disk.open(found.number, is_writer=True)
-    except OSError:
-        return  # it is scanned again at the next start
     before = found.file_bytes
+    headers = [
+        (granule, pack_record(record.block, record.sequence)[1]) for granule, record in records
+    ]
     try:
-        os.ftruncate(fd, end)
-        headers = [
-            (granule, pack_record(record.block, record.sequence)[1]) for granule, record in records
-        ]
-        found.file_bytes = write_footer(disk, fd, end, headers)
-    except OSError:
-        found.file_bytes = os.fstat(fd).st_size
-    finally:
-        found.grown_bytes = found.file_bytes - before
-        os.close(fd)
+        # The index omits these, so they could not be found again.
+        erase_records(disk, found.number, list(found.corrupt.values()))
+        with disk.writing(found.number) as fd:
+            os.ftruncate(fd, end)
+            found.file_bytes = write_footer(disk, fd, end, headers)
+    except OSError:  # it is scanned again at the next start
+        found.file_bytes = disk.path(found.number).stat().st_size
+    found.grown_bytes = found.file_bytes - before
 
 
 def write_footer(
@@ -296,6 +283,6 @@ def write_footer(
     memory = memoryview(mmap.mmap(-1, size + GRANULE_BYTES))
     memory[: len(index)] = index
     memory[size:] = pack_trailer(end, index, len(headers))
-    write_all(fd, [memory], end)
+    write_exactly(fd, [memory], end)
     disk.sync(fd)
     return end + size + GRANULE_BYTES

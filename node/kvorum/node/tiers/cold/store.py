@@ -1,65 +1,64 @@
 """The cold tier's log-structured block store on one drive.
 
-State belongs to the event loop; only I/O runs in threads. Here, a block's *handle* is its record's
-sequence number, which does not change when compaction moves the record.
+State belongs to the event loop; every file operation runs in the threads. Here, a block's *handle*
+is its record's sequence number, which does not change when compaction moves the record.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import fcntl
-import os
+import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, TooLargeError
+from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
-from kvorum.node.storage.files import sync_existing, sync_path
 from kvorum.node.tiers.cold.catalog import (
-    LOCK_FILE,
     Catalog,
     Segment,
     SegmentCounters,
-    SegmentRetention,
 )
 from kvorum.node.tiers.cold.compaction import Compactor, InUse
+from kvorum.node.tiers.cold.erasure import Eraser
 from kvorum.node.tiers.cold.format import IndexRows, pack_record
 from kvorum.node.tiers.cold.io import (
-    IoThreads,
     MemorySource,
     ReadRequest,
+    RecordLocation,
     SegmentDirectory,
     read_records,
     supports_direct_io,
 )
 from kvorum.node.tiers.cold.recovery import (
+    ExistingSegment,
     RecoveredSegment,
-    dead_sequences,
+    existing_segments,
     read_segment,
-    segment_numbers,
 )
+from kvorum.node.tiers.cold.retention import SegmentRetention
+from kvorum.node.tiers.cold.space import SpaceLimit
+from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
-from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError, disk_error
+from kvorum.node.tiers.errors import ColdDiskError, DriveUnavailableError, disk_error
 from kvorum.node.tiers.settings import SegmentSettings
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
 
 _ReadItem = tuple[int, tuple[int, ReplicaBlock, Sequence[memoryview]]]
-Offer = Callable[[ColdRows], "Sequence[bool] | None"]
-_SYNC_DELAY_S: Final = 0.01
+Offer = Callable[[ColdRows], Sequence[bool]]
+_ERASE_S_MAX: Final = 1.0
 _SEQUENCE_BITS: Final = 32
 
 
 class SegmentStore:
-    """Stores blocks in the segment files of one directory.
+    """Stores blocks in the segment files of one directory, which its caller has locked.
 
     `on_lost` receives the handles of records lost to the quota or to disk errors. `offloader`
     verifies the records that are written and read.
 
     Attributes:
-        is_restoring: whether files from before the restart wait for their first `restore`.
+        is_restoring: whether files from before the restart wait for `restore`.
     """
 
     def __init__(
@@ -67,21 +66,20 @@ class SegmentStore:
         settings: SegmentSettings,
         now_ms: Callable[[], int],
         on_lost: Callable[[Sequence[int]], None],
+        threads: IoThreads,
         offloader: Offloader | None = None,
     ) -> None:
         self.settings = settings
         self._offloader = offloader
         self._now_ms = now_ms
-        self._threads = IoThreads(settings.threads)
-        self.retention = SegmentRetention(settings, now_ms, on_lost)
-        self.retention.close_file = self._threads.close_file
+        self._threads = threads
+        self.retention = SegmentRetention(settings, now_ms, on_lost, threads)
+        self.eraser = Eraser(self.retention, threads)
         self._log = SegmentLog(settings, self.retention, self._threads)
         self._queue = WriteQueue(settings, self._log.append)
-        self._compactor = Compactor(settings, self.retention, self._queue, self._threads, self.sync)
-        self._sync_lock = asyncio.Lock()
-        self._sync_task: asyncio.Task[None] | None = None
+        self._compactor = Compactor(settings, self.retention, self._queue, self._threads)
+        self._erased: dict[int, set[int]] = {}
         self._next_sequence = 1
-        self._lock_fd = -1
         self.is_restoring = False
 
     @property
@@ -95,14 +93,19 @@ class SegmentStore:
         return self.retention.catalog
 
     @property
-    def is_direct(self) -> bool:
-        """Whether the page cache is bypassed."""
-        return self.retention.disk.is_direct
+    def disk(self) -> SegmentDirectory:
+        """The files; use them only in the threads."""
+        return self.retention.disk
+
+    @property
+    def space(self) -> SpaceLimit:
+        """How large the files may grow."""
+        return self.retention.space
 
     @property
     def block_bytes_max(self) -> int:
         """Size of the largest block that surely fits, with its header and padding."""
-        return self.settings.bytes_max // 5
+        return self.space.limit_bytes // 5
 
     @property
     def is_full(self) -> bool:
@@ -114,78 +117,48 @@ class SegmentStore:
         """See `Compactor.room_bytes`."""
         return self._compactor.room_bytes
 
-    @property
-    def stalled_s(self) -> float:
-        """See `IoThreads.stalled_s`."""
-        return self._threads.stalled_s
-
-    def lock(self) -> None:
-        """Create and lock the directory, unless it is locked already.
-
-        Raises:
-            InvalidArgumentError: it is unusable, or locked by another process.
-        """
-        if self._lock_fd >= 0:
-            return
-        directory = self.settings.directory
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-            self._lock_fd = os.open(directory / LOCK_FILE, flags, 0o600)
-            fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            is_locked = isinstance(error, BlockingIOError)
-            why = "it is not a directory" if isinstance(error, FileExistsError) else error.strerror
-            raise (DirectoryInUseError if is_locked else InvalidArgumentError)(
-                f"cannot use the cold tier directory {directory}: {why}",
-                field="cold_dir",
-                hint="it must be writable and not in use by another node",
-            ) from error
-
-    def remove_files(self) -> int:
-        """Durably remove all segments before `start`; return how many. May raise `OSError`."""
-        numbers = segment_numbers(self.settings.directory)
-        for number in numbers:
-            self.retention.disk.path(number).unlink()
-        sync_path(self.settings.directory)
-        return len(numbers)
-
     async def start(self) -> None:
-        """`lock` the directory and accept writes; existing records appear only with `restore`."""
-        self.lock()
-        directory = self.settings.directory
-        disk = SegmentDirectory(
-            directory, is_direct=self.settings.is_direct and supports_direct_io(directory)
-        )
-        self.retention.disk = disk
-        numbers = segment_numbers(directory)
-        self.retention.tombstones.remove_orphans(numbers)
-        for number in numbers:
-            self._add_existing(number)
-        self.is_restoring = bool(numbers)
-        if numbers:
-            dead = await self._threads.run(dead_sequences, disk, self.retention.tombstones, numbers)
-            self.retention.dead = dead | {0}  # non-empty, so that drops are recorded during restore
-        self._log.next_segment = max(numbers, default=0) + 1
+        """Accept writes; existing records appear only with `restore`. May raise `OSError`."""
+        if self.settings.is_direct:
+            self.disk.is_direct = await self._threads.run(supports_direct_io, self.disk.directory)
+        existing = await self._threads.run(existing_segments, self.disk)
+        if existing:
+            self.is_restoring = True
+            self.retention.dead = {0}  # non-empty, so that drops are recorded during restore
+        for found in existing:
+            self._add_existing(found)
+        self._log.next_segment = max((found.number for found in existing), default=0) + 1
         # Every process writes to a new file, so sequence numbers are unique. A number recurs only
         # if its file is gone and no later file exists to which its records could have moved.
         self._next_sequence = self._log.next_segment << _SEQUENCE_BITS
         self.retention.make_room(0)
+        await self.sync()
+        await self.measure()
         self._queue.start()
         self._compactor.start()
+        self.eraser.start()
+
+    async def measure(self) -> None:
+        """Fit `space` to the file system's free space. May raise `OSError`."""
+        before_bytes = self.retention.used_bytes
+        size_bytes, free_bytes = await self._threads.run(self.disk.measure)
+        used_bytes = max(before_bytes, self.retention.used_bytes)
+        self.space.update(size_bytes, free_bytes, used_bytes, time.monotonic())
 
     async def restore(self, offer: Offer) -> None:
         """Pass the records found at startup to `offer`, newest file first.
 
-        `offer` gets blocks of one namespace and returns which it accepts; the rest are dropped. If
-        it returns None, the next call rereads the file and offers them again.
+        `offer` gets blocks of one namespace and returns which it accepts; the rest are dropped.
+
+        Raises:
+            AbandonedError: the drive has failed.
         """
         waiting = [one for one in self.catalog.segments.values() if one.pending]
         for segment in sorted(waiting, key=lambda one: -one.number):
             found = await self._threads.run(read_segment, self.retention.disk, segment.number)
             await self._restore(segment, found, offer)
-        if not any(one.pending for one in self.catalog.segments.values()):
-            self.retention.dead = set()
+        self.retention.dead = set()
+        self._erased.clear()
         self.is_restoring = False
 
     async def write(
@@ -216,7 +189,7 @@ class SegmentStore:
     ) -> list[KvorumError | None]:
         """Read blocks by handle into one view per part; return None or an error for each.
 
-        A record that fails is dropped.
+        A record that fails is dropped, unless the error is `DriveUnavailableError`.
         """
         answers: list[KvorumError | None] = [None] * len(items)
         left = list(enumerate(items))
@@ -227,6 +200,8 @@ class SegmentStore:
                 self.counters.read_records += 1
                 self.counters.read_bytes += sum(map(sum, block.frame_sizes))
                 continue
+            if handle not in self.catalog or isinstance(answer, DriveUnavailableError):
+                continue
             if isinstance(answer, ChecksumError):
                 self.counters.corrupt_records += 1
             else:
@@ -235,64 +210,42 @@ class SegmentStore:
         return answers
 
     def drop(self, handle: int) -> None:
-        """Delete a record, writing its tombstone before returning."""
+        """Delete a record. It stays deleted across a restart once `sync` has returned."""
         self.retention.drop(handle)
-        if self.needs_sync and self._sync_task is None:
-            loop = asyncio.get_running_loop()
-            self._sync_task = loop.create_task(self._sync_soon(), name="cold-tombstones")
-
-    @property
-    def needs_sync(self) -> bool:
-        """Whether a power loss could resurrect a dropped record."""
-        return (
-            self.retention.tombstones.dirty or self.retention.unlinked or self._sync_lock.locked()
-        )
 
     async def sync(self) -> None:
-        """Wait until all drops so far are durable."""
-        async with self._sync_lock:
-            paths = self.retention.tombstones.take_dirty()
-            if not paths and not self.retention.unlinked:
-                return
-            self.retention.unlinked = False
-            try:
-                await self._threads.run(sync_existing, [*paths, self.settings.directory])
-            except OSError as error:
-                self.retention.count_error(disk_error(error, "sync tombstones"))
-                for path in paths:
-                    self.retention.remove_segment(int(path.stem, 16))
+        """Wait until all drops so far are durable, or the drive has failed."""
+        await self.retention.removals.sync()
 
     async def compact(self) -> int:
         """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
         return await self._compactor.compact()
 
     async def reclaim(self, in_use: InUse) -> None:
-        """See `Compactor.reclaim`."""
+        """Free the space of dead records, and then evict; see `Compactor.reclaim`."""
+        if self.is_full and self.retention.unerased_bytes >= self.space.segment_bytes:
+            await self.eraser.erase(_ERASE_S_MAX)
         await self._compactor.reclaim(in_use, self._now_ms())
+        if self.is_full:  # the limit has fallen below the active file
+            await self._log.seal()
 
     async def close(self) -> None:
-        """Finish queued writes, seal the active file and unlock the directory."""
+        """Finish queued writes and drops, and seal the active file."""
         await self._compactor.close()
+        await self.eraser.close()
         await self._queue.close()
-        if self._sync_task is not None:
-            await asyncio.shield(self._sync_task)
-        await self.sync()
         await self._log.seal()
-        await self._threads.close()
-        self.retention.tombstones.close()
-        if self._lock_fd >= 0:
-            os.close(self._lock_fd)
-            self._lock_fd = -1
+        await self.retention.removals.close()
 
-    def _add_existing(self, number: int) -> None:
-        segment = self.retention.open_segment(number)
-        self.retention.writing_to = 0
+    def _add_existing(self, found: ExistingSegment) -> None:
+        segment = self.catalog.open(found.number, found.modified_ms)
         segment.closed = segment.pending = True
-        with contextlib.suppress(FileNotFoundError):
-            status = self.retention.disk.path(number).stat()
-            segment.used_ms = status.st_mtime_ns // 1_000_000
-            self.catalog.grow(segment, status.st_size)
-            self.catalog.grow(segment, self.retention.tombstones.path(number).stat().st_size)
+        self.catalog.grow(segment, found.length_bytes)
+        self.catalog.set_holes(segment, found.hole_bytes)
+        self.retention.dead.update(found.dead)
+        self._erased[found.number] = found.erased
+        if found.is_lost:
+            self.retention.remove_segment(found.number)
 
     async def _restore(self, segment: Segment, found: RecoveredSegment, offer: Offer) -> None:
         number = segment.number
@@ -300,32 +253,30 @@ class SegmentStore:
             return  # evicted meanwhile
         self.catalog.grow(segment, found.grown_bytes)
         self.counters.torn_bytes += found.torn_bytes
-        self.counters.corrupt_records += found.corrupt
-        is_complete = True
+        self.counters.corrupt_records += len(set(found.corrupt) - self.retention.dead)
+        if found.error is not None:
+            self.retention.count_error(disk_error(found.error, "read a segment"))
         for piece in reversed(found.pieces):
-            is_complete &= self._offer(segment, piece, offer)
+            self._offer(segment, piece, offer)
             await asyncio.sleep(0)
             if number not in self.catalog.segments:
                 return
         # Not earlier: a partly restored segment could be removed or compacted with its records.
-        segment.pending = not is_complete
+        segment.pending = False
         self.retention.remove_if_empty(number)
 
-    def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> bool:
-        """Offer one namespace's records; return False if they must be offered again."""
+    def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> None:
+        """Offer one namespace's records, and drop those that are refused."""
         dead, catalog = self.retention.dead, self.catalog
         is_new = [one not in dead and one not in catalog for one in piece.rows.handles]
         if not all(is_new):
+            self._erase_leftovers(segment.number, piece.selected([not new for new in is_new]))
             piece = piece.selected(is_new)
         handles = piece.rows.handles
         if not handles:
-            return True
+            return
         catalog.restore(segment, handles, piece.starts, piece.granules)
         answers = offer(piece.rows)
-        if answers is None:
-            for handle in handles:
-                catalog.remove(handle)
-            return False
         taken = sum(answers)
         self.counters.restored_records += taken
         self.counters.refused_records += len(answers) - taken
@@ -333,7 +284,14 @@ class SegmentStore:
             for handle, is_taken in zip(handles, answers, strict=True):
                 if not is_taken:
                     self.drop(handle)
-        return True
+
+    def _erase_leftovers(self, number: int, piece: IndexRows) -> None:
+        """Queue the dead records and older copies that the previous process has not erased."""
+        records = zip(piece.rows.handles, piece.starts, piece.granules, strict=True)
+        for handle, start, granules in records:
+            place = RecordLocation(number, start, granules)
+            if handle not in self._erased[number]:
+                self.retention.erase(place)
 
     def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> WriteJob:
         sequence, self._next_sequence = self._next_sequence, self._next_sequence + 1
@@ -369,20 +327,20 @@ class SegmentStore:
         if not wanted:
             return []
         moved = []
-        outcomes = await self._threads.run(
-            read_records, self.retention.disk, wanted, self._offloader
-        )
+        try:
+            outcomes = await self._threads.run(
+                read_records, self.disk, wanted, self._offloader, is_read=True
+            )
+        except OSError as error:
+            for position, _ in issued:
+                answers[position] = disk_error(error, "read a record")
+            return []
         for (position, item), one, outcome in zip(issued, wanted, outcomes, strict=True):
-            if isinstance(outcome, OSError):
+            # The old place of a record that was moved or dropped may be erased or unlinked.
+            if outcome is not None and not is_last and self.catalog.find(item[0]) != one.place:
+                moved.append((position, item))
+            elif isinstance(outcome, OSError):
                 answers[position] = disk_error(outcome, "read a record")
-                if not is_last and self.catalog.find(item[0]) != one.place:
-                    answers[position] = None
-                    moved.append((position, item))
             else:
                 answers[position] = outcome
         return moved
-
-    async def _sync_soon(self) -> None:
-        await asyncio.sleep(_SYNC_DELAY_S)
-        self._sync_task = None
-        await self.sync()

@@ -18,7 +18,8 @@ from kvorum.node.driver import Driver
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, Purpose
 from kvorum.node.storage.files import read_checksummed, write_checksummed
-from kvorum.node.tiers.cold.drives import Drive, Drives
+from kvorum.node.tiers.cold.drive import Drive
+from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.promotion import Promoter
 
 _LOG: Final = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ class WorkingSet:
         """Mark the listed blocks as in use, and start to load them. Call after the restore."""
         if self._task is not None:
             return
-        lists = [await asyncio.to_thread(_read, drive) for drive in self._drives.working]
+        lists = await asyncio.gather(*map(_read, self._drives.working))
         handles = [one for rank in zip_longest(*lists) for one in rank if one is not None]
         blocks: list[_Block] = []
         for start in range(0, len(handles), _STEP_BLOCKS):
@@ -77,14 +78,8 @@ class WorkingSet:
 
     async def _save(self) -> None:
         handles = self._driver.apply(ListInUse(0))
-        for drive, sequences in self._drives.by_drive(handles).items():
-            body = array("Q", sequences).tobytes()
-            try:
-                await asyncio.to_thread(write_checksummed, _path(drive), _MAGIC, body)
-            except OSError as error:
-                _LOG.warning(
-                    "cannot save the blocks in use: directory=%s: %s", drive.directory, error
-                )
+        lists = self._drives.by_drive(handles)
+        await asyncio.gather(*(_write(drive, sequences) for drive, sequences in lists.items()))
 
     async def _load(self, blocks: Sequence[_Block]) -> None:
         for start in range(0, len(blocks), _STEP_BLOCKS):
@@ -115,9 +110,19 @@ def _path(drive: Drive) -> Path:
     return drive.directory / FILE
 
 
-def _read(drive: Drive) -> list[int]:
+async def _write(drive: Drive, sequences: Sequence[int]) -> None:
+    body = array("Q", sequences).tobytes()
+    try:
+        await drive.threads.run(drive.store.disk.check_present)
+        await drive.threads.run(write_checksummed, _path(drive), _MAGIC, body)
+    except OSError as error:
+        _LOG.warning("cannot save the blocks in use: directory=%s: %s", drive.directory, error)
+
+
+async def _read(drive: Drive) -> list[int]:
     """Return the handles that a drive lists; none if its file is missing or corrupt."""
     try:
-        return drive.handles(array("Q", read_checksummed(_path(drive), _MAGIC) or b""))
+        body = await drive.threads.run(read_checksummed, _path(drive), _MAGIC, is_read=True)
+        return drive.handles(array("Q", body or b""))
     except (OSError, ValueError):
         return []

@@ -5,23 +5,24 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
 from kvorum.node.storage.group_commit import GroupCommit
-from kvorum.node.tiers.cold.catalog import SegmentRetention
 from kvorum.node.tiers.cold.format import Record
 from kvorum.node.tiers.cold.io import (
     SCRATCH_BYTES,
     AlignedWriter,
     FileSource,
-    IoThreads,
     PayloadSource,
     RecordLocation,
     SegmentDirectory,
 )
 from kvorum.node.tiers.cold.recovery import write_footer
+from kvorum.node.tiers.cold.retention import SegmentRetention
+from kvorum.node.tiers.cold.threads import IoThreads, report_progress
 from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
@@ -58,7 +59,7 @@ class ActiveFile:
         self.index_bytes = 0
         self.counted = 0
         self._disk = disk
-        self._fd = disk.open(number, is_writer=True)
+        disk.create(number)
         self._scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES))
         self._headers: list[tuple[int, bytes]] = []
 
@@ -66,16 +67,13 @@ class ActiveFile:
         """Write and sync records; return each one's location or error.
 
         Raises:
-            OSError: the write failed; no record of the batch remains in the file.
+            OSError: the write failed; `truncate` removes what it has left.
         """
-        writer = AlignedWriter(self._fd, self.end, self._scratch)
-        try:
+        with self._disk.writing(self.number) as fd:
+            writer = AlignedWriter(fd, self.end, self._scratch)
             placed = [self._write(job, writer) for job in jobs]
             writer.flush()
-            self._disk.sync(self._fd)
-        except OSError:
-            os.ftruncate(self._fd, self.end)
-            raise
+            self._disk.sync(fd)
         for job, place in zip(jobs, placed, strict=True):
             if isinstance(place, RecordLocation):
                 self._headers.append((place.granule, job.header))
@@ -84,22 +82,22 @@ class ActiveFile:
         return placed
 
     def seal(self) -> int:
-        """Write the index, close the file and return its length.
+        """Write the index and return the file's length.
 
         Raises:
-            OSError: the write failed; the file is closed and will be scanned at startup.
+            OSError: the write failed; the file will be scanned at startup.
         """
-        try:
-            return write_footer(self._disk, self._fd, self.end, self._headers)
-        finally:
-            self.close()
+        with self._disk.writing(self.number) as fd:
+            return write_footer(self._disk, fd, self.end, self._headers)
 
-    def close(self) -> None:
-        """Close the file without an index."""
-        os.close(self._fd)
-        self._scratch = memoryview(b"")
+    def truncate(self) -> None:
+        """Durably remove the records of a failed `append`; may raise `OSError`."""
+        with self._disk.writing(self.number) as fd:
+            os.ftruncate(fd, self.end)
+            self._disk.sync(fd)
 
     def _write(self, job: WriteJob, writer: AlignedWriter) -> RecordLocation | KvorumError:
+        report_progress()
         start = writer.offset
         try:
             writer.put(memoryview(job.header))
@@ -124,9 +122,19 @@ class SegmentLog:
         self._retention = retention
         self._threads = threads
         self._active: ActiveFile | None = None
+        self._writing = asyncio.Lock()
 
     async def append(self, jobs: Sequence[WriteJob]) -> list[RecordLocation | KvorumError]:
         """Write one batch and return a location or error per job; never raises."""
+        async with self._writing:
+            return await self._append(jobs)
+
+    async def seal(self) -> None:
+        """Write the active file's index and close it."""
+        async with self._writing:
+            await self._seal()
+
+    async def _append(self, jobs: Sequence[WriteJob]) -> list[RecordLocation | KvorumError]:
         try:
             active = await self._ready(sum(job.size for job in jobs))
             outcomes = await self._threads.run(active.append, jobs)
@@ -143,11 +151,10 @@ class SegmentLog:
             if isinstance(outcome, RecordLocation):
                 self._place(job, outcome)
         if self._retention.active_lost:
-            await self._abandon()
+            self._abandon()
         return outcomes
 
-    async def seal(self) -> None:
-        """Write the active file's index and close it."""
+    async def _seal(self) -> None:
         active, self._active = self._active, None
         if active is None:
             return
@@ -164,22 +171,28 @@ class SegmentLog:
         if not isinstance(job.source, FileSource):
             counters.written_records += 1
             counters.written_bytes += sum(job.record.part_bytes)
-        elif sequence in self._retention.catalog:
+        elif (previous := self._retention.catalog.find(sequence)) is not None:
+            self._retention.erase(previous)  # in case the rest of its file is not moved
             counters.compacted_records += 1
         else:  # dropped during compaction
-            self._retention.append_tombstone(place.segment, sequence)
+            self._retention.discard(sequence, place)
             return
         self._retention.catalog.place(sequence, place)
 
     async def _ready(self, size: int) -> ActiveFile:
         """Return a file with room for `size` bytes, within the quota."""
-        active, settings = self._active, self._settings
+        if self._retention.active_lost:
+            self._abandon()
+        active, settings, space = self._active, self._settings, self._retention.space
         if active is not None and active.end:
-            is_full = active.end + size > settings.segment_bytes
+            is_full = active.end + size > space.segment_bytes
             if is_full or active.index_bytes >= settings.index_bytes_max:
-                await self.seal()
+                await self._seal()
         index_bytes = self._active.index_bytes if self._active else 0
-        self._retention.make_room(size + index_bytes + _FOOTER_SPARE)
+        needed_bytes = size + index_bytes + _FOOTER_SPARE
+        self._retention.make_room(needed_bytes)
+        if self._retention.used_bytes + needed_bytes > space.limit_bytes:
+            await self._retention.removals.sync()
         if self._active is None:
             number, self.next_segment = self.next_segment, self.next_segment + 1
             self._active = await self._threads.run(ActiveFile, self._retention.disk, number)
@@ -189,19 +202,24 @@ class SegmentLog:
     async def _fail(
         self, jobs: Sequence[WriteJob], error: OSError
     ) -> list[RecordLocation | KvorumError]:
-        """Fail a batch and abandon the file; after ENOSPC also evict a segment."""
+        """Fail a batch and abandon the file."""
+        retention, active = self._retention, self._active
         typed = disk_error(error, "write a segment")
-        self._retention.count_error(typed)
-        await self._abandon()
+        retention.count_error(typed)
         if isinstance(typed, ColdSpaceError):
-            self._retention.evict()
+            retention.space.refuse_growth(retention.used_bytes, time.monotonic())
+        if active is not None:
+            try:
+                await self._threads.run(active.truncate)
+            except OSError:  # a start would restore records that can get no tombstone
+                retention.remove_segment(active.number)
+        self._abandon()
         return [typed] * len(jobs)
 
-    async def _abandon(self) -> None:
+    def _abandon(self) -> None:
         """Close the active file without an index; its durable records stay valid."""
         active, self._active = self._active, None
         if active is not None:
-            await self._threads.run(active.close)
             self._retention.close_segment(self._retention.catalog.segments[active.number])
 
 

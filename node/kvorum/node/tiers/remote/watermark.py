@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.storage.files import atomic_write, sync_path
+from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.errors import disk_error
 from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)
+_MARKER: Final = "deletes.waiting"
+_FLOOR: Final = "recall.floor"
 
 
 class DeleteWatermark:
@@ -28,8 +30,8 @@ class DeleteWatermark:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._marker = directory / "deletes.waiting"
-        self._file = directory / "recall.floor"
+        self._marker = directory / _MARKER
+        self._file = directory / _FLOOR
         self._mark = 0  # nonzero while marked, and different for each marker
         self._last_mark = 0
         self._synced_mark = 0
@@ -37,25 +39,6 @@ class DeleteWatermark:
         self._is_failing = False
         self._syncing = asyncio.Lock()
         self.floor_ms = 0
-
-    def choose(self, directories: Sequence[Path]) -> None:
-        """Before `start`, select the directory with the latest watermark, or else the first."""
-
-        def changed_s(directory: Path) -> float:
-            paths = directory / self._marker.name, directory / self._file.name
-            return max([path.stat().st_mtime for path in paths if exists(path)], default=0.0)
-
-        self.move(max(directories, key=changed_s))
-
-    def move(self, directory: Path) -> None:
-        """Continue in another directory, because this one's drive has failed."""
-        self._marker, self._file = directory / self._marker.name, directory / self._file.name
-        self._synced_mark = self._synced_floor_ms = 0
-
-    @property
-    def directory(self) -> Path:
-        """Where the files are."""
-        return self._file.parent
 
     def start(self, now_ms: int) -> None:
         """Load the watermark, and raise it if the previous process left deletes pending.
@@ -72,9 +55,22 @@ class DeleteWatermark:
                 self._marker.unlink()
         except (OSError, ValueError) as error:
             raise InvalidArgumentError(
-                f"cannot read or write the delete watermark {self._file}", field="cold_dir"
+                f"cannot read or write the delete watermark {self._file}", field="state_dir"
             ) from error
         self._synced_floor_ms = self.floor_ms
+
+    async def adopt(self, drive: Drive, now_ms: int) -> None:
+        """After `start`, include the watermark that releases up to 0.4.0 kept on a drive."""
+        try:
+            floor_ms = await drive.threads.run(_read_floor, drive.directory, now_ms, is_read=True)
+        except (OSError, ValueError):
+            floor_ms = now_ms
+        if floor_ms <= self.floor_ms:
+            return
+        self.raise_to(floor_ms)
+        await self.sync()
+        with contextlib.suppress(OSError):  # a marker that stays only causes misses
+            await drive.threads.run((drive.directory / _MARKER).unlink)
 
     def mark(self) -> None:
         """Record that deletes are pending."""
@@ -123,3 +119,8 @@ class DeleteWatermark:
         if floor_ms != self._synced_floor_ms:
             with atomic_write(self._file) as file:
                 file.write(str(floor_ms).encode())
+
+
+def _read_floor(directory: Path, now_ms: int) -> int:
+    floor_ms = int((directory / _FLOOR).read_text()) if exists(directory / _FLOOR) else 0
+    return max(floor_ms, now_ms) if exists(directory / _MARKER) else floor_ms

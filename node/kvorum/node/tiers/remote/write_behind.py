@@ -73,14 +73,14 @@ class RemoteTier:
         segments: Drives,
         store: ColdStore,
         settings: RemoteSettings,
-        directory: Path,
+        state_dir: Path,
     ) -> None:
         self.counters = RemoteCounters()
         self._driver = driver
         self._segments = segments
         self._store = store
         self._settings = settings
-        self.watermark = DeleteWatermark(directory)
+        self.watermark = DeleteWatermark(state_dir)
         self._puts: OrderedDict[ColdName, tuple[int, ReplicaBlock, int]] = OrderedDict()
         self._deletes: OrderedDict[ColdName, None] = OrderedDict()
         self._recalls: OrderedDict[ColdName, None] = OrderedDict()
@@ -94,10 +94,16 @@ class RemoteTier:
         self._closing = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self) -> None:
+    @property
+    def is_purging(self) -> bool:
+        """Whether the store still has blocks that were deleted."""
+        return bool(self._purges or self._deletes)
+
+    async def start(self) -> None:
         """Load the delete watermark and start the background tasks."""
-        self.watermark.choose([one.directory for one in self._segments.working])
-        self.watermark.start(self._driver.clock.now_ms())
+        now_ms = self._driver.clock.now_ms()
+        self.watermark.start(now_ms)
+        await asyncio.gather(*(self.watermark.adopt(one, now_ms) for one in self._segments.working))
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="cold-persistence"),
@@ -283,7 +289,7 @@ class RemoteTier:
         parts = [memoryview(mmap.mmap(-1, max(size, 1)))[:size] for size in sizes]
         [error] = await self._segments.read([(handle, block, parts)])
         if error is not None:
-            self._segments.report_lost(handle)
+            self._segments.report_unread(handle, error)
             return None
         return ColdValue(block, parts)
 

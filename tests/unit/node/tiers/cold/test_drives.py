@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import threading
 from pathlib import Path
 
 import pytest
@@ -13,8 +12,8 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.node.engine.events import Condition, Delete, Miss
+from kvorum.node.tiers.cold import space
 from kvorum.node.tiers.cold.drive_list import DriveList
-from kvorum.node.tiers.cold.drives import divide_quota
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
@@ -65,7 +64,8 @@ async def test_lost_drive_loses_only_its_own_blocks_and_returns_empty(tmp_path):
     resident = [number for number in own if isinstance(tiered.ask(number), bytes)]
     (tmp_path / "b").rename(tmp_path / "unmounted")
     assert await tiered.get(own[0]) is Miss.EVICTED
-    assert tiered.count("failed_drives") == 1
+    await eventually_async(lambda: tiered.count("failed_drives") == 1)
+    assert tiered.conditions() == [("b", "absent")]
     await eventually_async(lambda: not tiered.is_present(own[1]))
     await eventually_async(lambda: tiered.count("records") == 100 - len(own) + len(resident))
     kept = [number for number in range(100) if number not in own or number in resident]
@@ -103,27 +103,92 @@ async def test_drive_that_was_absent_at_a_start_returns_empty(tmp_path):
 def test_unreadable_drive_list_does_not_make_a_drive_current(tmp_path):
     (tmp_path / "cold_drives").symlink_to("cold_drives")  # `stat` fails, also for root
     with pytest.raises(OSError, match="cold_drives"):
-        DriveList(tmp_path).is_current(tmp_path / "a")
+        DriveList(tmp_path).read()
 
 
-async def test_directory_that_replaces_a_drive_is_named_in_a_warning(tmp_path, caplog):
-    await (await start(tmp_path, "ab")).tiers.close()
-    await (await start(tmp_path)).tiers.close()
-    assert not caplog.records
-    shutil.rmtree(tmp_path / "b")
-    await (await start(tmp_path)).tiers.close()
-    [message] = caplog.messages
-    assert message.endswith(f"is it mounted? directory={tmp_path / 'b'}")
+@pytest.fixture
+def mount(tmp_path, monkeypatch):
+    """Sets the mount table to the root file system and, with a `root`, a mount at "my drive"."""
+    monkeypatch.setattr(space, "MOUNTS", tmp_path / "mountinfo")
+    monkeypatch.setattr(space, "FSTAB", tmp_path / "fstab")
+
+    def write(root, kind="ext4"):
+        lines = ["20 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"]
+        if root:
+            lines.append(rf"21 20 8:2 {root} {tmp_path}/my\040drive rw - {kind} /dev/sdb rw")
+        space.MOUNTS.write_text("\n".join(lines))
+
+    return write
 
 
-async def test_node_starts_without_an_unusable_drive_but_not_without_all(tmp_path):
+@pytest.mark.parametrize("name", ["my drive", "my drive/kvorum"])
+@pytest.mark.parametrize("root", [None, "/mnt/nvme0"], ids=["host", "container"])
+async def test_empty_mount_point_is_not_used_until_the_operator_accepts_it(
+    tmp_path, mount, name, root
+):
+    mount("/")
+    await (await start(tmp_path, [name])).tiers.close()
+    shutil.rmtree(tmp_path / "my drive")
+    (tmp_path / "my drive").mkdir()
+    mount(root)
+    for _ in range(2):
+        tiered = await start(tmp_path, [name])
+        tiered.put(0)
+        assert tiered.conditions() == [(Path(name).name, "absent")]
+        await tiered.tiers.close()
+        assert not list((tmp_path / "my drive").iterdir())
+    (tmp_path / name).mkdir(exist_ok=True)
+    (tmp_path / name / "drive.id").touch()
+    tiered = await start(tmp_path, [name])
+    await tiered.fill([0])
+    await tiered.tiers.close()
+
+
+async def test_new_drive_at_the_same_mount_point_is_used(tmp_path, mount):
+    mount("/")
+    await (await start(tmp_path, ["my drive"])).tiers.close()
+    shutil.rmtree(tmp_path / "my drive")
+    tiered = await start(tmp_path, ["my drive"])
+    assert tiered.conditions() == []
+    await tiered.tiers.close()
+
+
+async def test_first_start_does_not_use_an_unmounted_entry_of_fstab(tmp_path, mount):
+    space.FSTAB.write_text(
+        f"#UUID=1 {tmp_path}/a ext4\n\n/swap none swap\nUUID=2\t{tmp_path}/my\\040drive ext4 nofail"
+    )
+    for root, expected in ((None, [("kvorum", "absent")]), ("/", [])):
+        mount(root)
+        tiered = await start(tmp_path, ["a", "my drive/kvorum"])
+        assert tiered.conditions() == expected
+        await tiered.tiers.close()
+
+
+async def test_tmpfs_and_the_page_cache_are_reported(tmp_path, mount, monkeypatch, caplog):
+    mount("/", "tmpfs")
+    monkeypatch.setattr("kvorum.node.tiers.cold.io._DIRECT", 0)
+    tiered = await start(tmp_path, ["a", "my drive"])
+    assert tiered.count(f"drive:page_cache:{tmp_path / 'a'}") == 1
+    assert tiered.count(f"drive:tmpfs:{tmp_path / 'my drive'}") == 1
+    assert f"uses the page cache: directory={tmp_path / 'a'}" in caplog.text
+    await tiered.tiers.close()
+
+
+async def test_only_a_path_that_never_worked_prevents_the_start(tmp_path):
     (tmp_path / "b").touch()
+    with pytest.raises(InvalidArgumentError, match="it is not a directory"):
+        await start(tmp_path, "b")
     tiered = await start(tmp_path)
     await tiered.fill(range(60))
     assert (tiered.count("failed_drives"), tiered.count("records")) == (1, 60)
     await tiered.tiers.close()
+
+
+async def test_directory_of_another_node_prevents_the_start(tmp_path):
+    tiered = await start(tmp_path)
     with pytest.raises(InvalidArgumentError, match="cannot use the cold tier directory"):
-        await start(tmp_path, "b")
+        await open_tiered(tmp_path / "d", tmp_path / "a")
+    await tiered.tiers.close()
 
 
 async def test_other_drives_take_the_writes_of_one_that_rejects_them(tmp_path, monkeypatch):
@@ -142,38 +207,3 @@ async def test_other_drives_take_the_writes_of_one_that_rejects_them(tmp_path, m
     assert await served(tiered, range(120)) == list(range(120))
     monkeypatch.undo()
     await tiered.tiers.close()
-
-
-async def test_drive_that_hangs_is_failed_while_the_others_go_on(tmp_path, monkeypatch):
-    tiered = await start(tmp_path)
-    real, release = os.pwritev, threading.Event()
-
-    def hang_on_b(fd, views, offset):
-        if Path(f"/proc/self/fd/{fd}").readlink().parent.name == "b":
-            release.wait(60)
-        return real(fd, views, offset)
-
-    monkeypatch.setattr(os, "pwritev", hang_on_b)
-    own = on_drive(tiered, 1, range(30))
-    for number in range(30):
-        tiered.put(number)
-    await eventually_async(lambda: tiered.count("records") == 30 - len(own))
-    tiered.tiers._drives.all[1].store._threads._progress_s -= 3_600
-    await eventually_async(lambda: tiered.count("records") == 30)
-    assert tiered.count("failed_drives") == 1
-    release.set()
-    await tiered.tiers.close()
-
-
-def test_quota_is_divided_by_the_sizes_of_the_file_systems(tmp_path):
-    assert divide_quota([tmp_path / "a", tmp_path / "b"], 100) == [50, 50]
-    sizes = [shutil.disk_usage(path).total for path in (tmp_path, "/dev/shm")]  # noqa: S108
-    shares = divide_quota([tmp_path / "a", Path("/dev/shm")], sum(sizes))  # noqa: S108
-    assert shares == sizes or tmp_path.is_relative_to("/dev/shm")  # noqa: S108
-
-
-def test_cold_max_beyond_the_file_system_is_reported(tmp_path, caplog):
-    divide_quota([tmp_path], 1 << 20)
-    assert not caplog.records
-    assert divide_quota([tmp_path], 1 << 60) == [1 << 60]
-    assert "cold_max exceeds the drives" in caplog.text

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.engine.events import ColdRows
-from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
-from tests.unit.node.tiers.blocks import MIB, SPACE, block, open_cold_store
+from tests.unit.node.tiers.blocks import MIB, SPACE, StoreWithThreads, block, open_cold_store
 
 FILES, EACH = 3, 60
 RECORD_BYTES = 300
@@ -47,8 +46,9 @@ async def test_a_start_reads_indexes_and_no_payload(
         offered.append(len(rows.keys))
         return [True] * len(rows.keys)
 
-    store = SegmentStore(settings, lambda: 1, lambda _: None)
+    store = StoreWithThreads(settings, lambda: 1, lambda _: None)
     await store.start()
+    read.clear()  # the probe for direct I/O
     await store.restore(offer)
     await store.close()
     assert offered == [EACH] * FILES

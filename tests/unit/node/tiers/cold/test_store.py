@@ -13,12 +13,11 @@ import pytest
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import (
     ChecksumError,
-    InvalidArgumentError,
     KvorumError,
     OverloadedError,
     TooLargeError,
 )
-from kvorum.node.tiers.cold.io import SegmentDirectory
+from kvorum.node.tiers.cold.removals import read_tombstones
 from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
 from tests.unit.node.tiers.blocks import (
     MIB,
@@ -98,6 +97,7 @@ async def test_dropped_blocks_are_not_restored(tmp_path: Path, how: str) -> None
     if how == "close":
         await opened.store.close()
     else:
+        await opened.store.sync()
         crash(opened)
     again = await open_cold_store(tmp_path, refuse=[1])
     assert again.numbers() == set(range(3, 40, 2))
@@ -133,6 +133,7 @@ async def test_failed_tombstone_write_discards_its_segment(
 
     monkeypatch.setattr(os, "write", full)
     opened.store.drop(handles[0])
+    await opened.store.sync()
     monkeypatch.undo()
     assert set(handles[1:]) <= set(opened.lost)
     assert opened.store.counters.space_errors == 1
@@ -290,6 +291,7 @@ async def test_compaction_keeps_live_records_and_frees_the_rest(tmp_path: Path) 
         number = handles.index(handle)
         assert await opened.read(handle, number) == payload(number * 1_000, 65_536)
     opened.store.drop(live[0])
+    await opened.store.sync()
     crash(opened)
     again = await open_cold_store(tmp_path)
     assert set(again.offered) == set(live[1:])
@@ -340,9 +342,7 @@ async def test_write_error_fails_its_batch_and_later_writes_succeed(
     assert (counters.space_errors, counters.disk_errors) == ((1, 0) if code == 28 else (0, 1))
     crash(opened)
     again = await open_cold_store(tmp_path)
-    # A full disk drops the oldest file, which is the only one.
-    assert set(again.offered) | set(opened.lost) == {before, after}
-    assert opened.lost == ([before] if code == 28 else [])
+    assert set(again.offered) == {before, after}
     await again.store.close()
 
 
@@ -357,7 +357,7 @@ async def test_a_file_that_vanished_is_a_typed_error(tmp_path: Path) -> None:
     await opened.store.close()
 
 
-async def test_full_queue_oversized_block_and_locked_directory_raise_typed_errors(
+async def test_full_queue_and_oversized_block_raise_typed_errors(
     tmp_path: Path,
 ) -> None:
     opened = await open_cold_store(tmp_path, queue_bytes_max=200_000)
@@ -365,9 +365,6 @@ async def test_full_queue_oversized_block_and_locked_directory_raise_typed_error
     assert {type(one) for one in answers} == {int, OverloadedError}
     [answer] = await opened.store.write([block(1, ((17 * MIB,),))])
     assert isinstance(answer, TooLargeError)
-    with pytest.raises(InvalidArgumentError) as caught:
-        await open_cold_store(tmp_path)
-    assert caught.value.field == "cold_dir"
     await opened.store.close()
 
 
@@ -410,8 +407,30 @@ async def test_segment_is_sealed_when_its_index_reaches_the_limit(tmp_path: Path
     await opened.store.close()
 
 
-async def test_segment_directory_reopens_a_file_that_it_created(tmp_path: Path) -> None:
-    disk = SegmentDirectory(tmp_path, is_direct=False)
-    os.close(disk.open(3, is_writer=True))
-    os.close(disk.open(3))
-    assert disk.path(3).exists()
+async def test_compacted_file_is_removed_only_after_the_tombstones_of_its_copies(
+    tmp_path, monkeypatch
+):
+    """Otherwise a power loss could leave the copy of a dropped record without any tombstone."""
+    opened = await open_cold_store(tmp_path, segment_bytes=MIB)
+    handles = await opened.write(*range(14))
+    await opened.write(*range(14, 20))
+    for handle in handles[1:]:
+        opened.store.drop(handle)
+    await opened.store.sync()
+    retention, durable = opened.store.retention, []
+    append, remove = opened.store._log.append, retention.remove_segment
+
+    async def drop_meanwhile(jobs):
+        opened.store.drop(handles[0])
+        return await append(jobs)
+
+    def checked_remove(number):
+        durable.append(retention.removals.pending is None)
+        remove(number)
+
+    opened.store._queue._commits._commit = drop_meanwhile
+    monkeypatch.setattr(retention, "remove_segment", checked_remove)
+    await opened.store.compact()
+    await opened.store.close()
+    assert durable == [True]
+    assert handles[0] in read_tombstones(retention.disk, 2)

@@ -158,6 +158,19 @@ async def test_upload_queue_overflow_drops_the_oldest_blocks(tmp_path: Path) -> 
     await first.tiers.close()
 
 
+@pytest.mark.parametrize("name", ["recall.floor", "deletes.waiting"])
+async def test_watermark_of_an_earlier_release_moves_to_the_state_directory(tmp_path, name):
+    (tmp_path / "cold").mkdir()
+    (tmp_path / "cold" / name).write_text("7")
+    tiered = await open_tiered(tmp_path / "cold", state_dir=tmp_path)
+    await DeleteWatermark(tmp_path).adopt(tiered.tiers._drives.all[0], 9)
+    await tiered.tiers.close()
+    again = DeleteWatermark(tmp_path)
+    again.start(11)
+    assert again.floor_ms == (7 if name == "recall.floor" else 9)
+    assert not (tmp_path / "cold/deletes.waiting").exists()
+
+
 def test_delete_watermark_survives_a_restart(tmp_path: Path) -> None:
     floor = DeleteWatermark(tmp_path)
     floor.start(5)

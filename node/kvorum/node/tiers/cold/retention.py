@@ -1,0 +1,200 @@
+"""Decides which records and segment files leave a drive. Its threads then change the files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from kvorum.core.errors import KvorumError
+from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters
+from kvorum.node.tiers.cold.io import RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.removals import ERASED, TOMBSTONE_BYTES, Removals
+from kvorum.node.tiers.cold.space import SpaceLimit
+from kvorum.node.tiers.cold.threads import IoThreads
+from kvorum.node.tiers.errors import ColdSpaceError, DriveUnavailableError, disk_error
+from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+
+
+class Dropped(NamedTuple):
+    """A dead record whose payload is still in its file."""
+
+    place: RecordLocation
+    since_s: float
+
+
+class SegmentRetention:
+    """Deletes records and segment files, and enforces the quota. Used on the event loop only.
+
+    `on_lost` receives the records that disappear without a `drop`.
+
+    Attributes:
+        on_displaced: receives instead those that are removed to make room.
+        on_failed: called if dropped records may remain on the drive.
+        unerased: the dead records of each segment that has any left to erase, oldest first.
+        unerased_bytes: their size.
+        writing_to: number of the active file; 0 for none.
+        compacting: number of the file being compacted; 0 for none. It is not evicted, because the
+            copies may lack its tombstones.
+        dead: records that must not be restored; empty once no segment is pending.
+        active_lost: whether the active file must be removed after the current batch.
+    """
+
+    def __init__(
+        self,
+        settings: SegmentSettings,
+        now_ms: Callable[[], int],
+        on_lost: Callable[[Sequence[int]], None],
+        threads: IoThreads,
+    ) -> None:
+        self.catalog = Catalog()
+        self.counters = SegmentCounters()
+        self.disk = SegmentDirectory(settings.directory, is_direct=False)
+        self.space = SpaceLimit(settings)
+        self.removals = Removals(self.disk, threads, self._on_unwritable, self._on_unremovable)
+        self.unerased: dict[int, list[Dropped]] = {}
+        self.unerased_bytes = 0
+        self.writing_to = 0
+        self.compacting = 0
+        self.dead: set[int] = set()
+        self.active_lost = False
+        self._settings = settings
+        self._now_ms = now_ms
+        self._on_lost = self.on_displaced = on_lost
+        self.on_failed: Callable[[OSError], None] = lambda _: None
+
+    @property
+    def used_bytes(self) -> int:
+        """The space that the drive's files occupy, including those about to be unlinked."""
+        return self.catalog.file_bytes + self.removals.unlinking_bytes
+
+    def drop(self, sequence: int) -> None:
+        """Delete a record."""
+        place = self.catalog.remove(sequence)
+        if place is None:
+            return
+        self.counters.dropped_records += 1
+        if self.dead:
+            self.dead.add(sequence)
+        self.discard(sequence, place)
+        self.remove_if_empty(place.segment)
+
+    def drop_unreadable(self, sequence: int) -> None:
+        """Delete an unreadable record and report it to `on_lost`."""
+        if sequence in self.catalog:
+            self.counters.corrupt_records += 1
+            self.drop(sequence)
+            self._on_lost([sequence])
+
+    def discard(self, sequence: int, place: RecordLocation) -> None:
+        """Queue the tombstone and the erasure of a record that is not in the catalog."""
+        self._append_tombstone(place.segment, sequence)
+        self.erase(place)
+
+    def erase(self, place: RecordLocation) -> None:
+        """Queue the erasure of a dead record, or of an older copy of a live one."""
+        if self._exists(place.segment):
+            self.unerased.setdefault(place.segment, []).append(Dropped(place, time.monotonic()))
+            self.unerased_bytes += place.granules * GRANULE_BYTES
+
+    def mark_erased(self, number: int, count: int, hole_bytes: int) -> None:
+        """Record that the first `count` of a segment's `unerased` records are erased."""
+        if not self._exists(number):
+            return
+        segment = self.catalog.segments[number]
+        self.catalog.set_holes(segment, hole_bytes)
+        self._dequeue(number, count)
+        if number not in self.unerased and not segment.pending:
+            self._append_tombstone(number, ERASED)
+
+    def remove_if_empty(self, number: int) -> None:
+        """Remove a closed segment that has no live record."""
+        segment = self.catalog.segments.get(number)
+        if segment is None or not segment.closed or segment.pending or segment.live_granules:
+            return
+        if number != self.compacting:
+            self.remove_segment(number)
+
+    def remove_segment(self, number: int, *, is_displaced: bool = False) -> None:
+        """Remove a segment and report its live records to `on_lost` or `on_displaced`."""
+        segment = self.catalog.segments.get(number)
+        if segment is None:
+            return
+        self._dequeue(number)
+        self.removals.unlink(number, segment.file_bytes)
+        if number == self.writing_to:
+            self.active_lost = True
+            return
+        lost = self.catalog.close(segment)
+        if lost:
+            self.counters.lost_records += len(lost)
+            (self.on_displaced if is_displaced else self._on_lost)(lost)
+
+    def make_room(self, size: int) -> None:
+        """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
+        while self.catalog.file_bytes + size > self._settings.bytes_max:
+            if not self.evict():
+                raise ColdSpaceError(
+                    f"cold tier is full: {self.catalog.file_bytes} bytes in use, {size} more "
+                    "requested",
+                    field="cold_max",
+                    limit=f"{self._settings.bytes_max} bytes",
+                )
+
+    def evict(self) -> bool:
+        """Remove the least valuable segment; return whether there was one."""
+        victim = self.catalog.least_valuable(exclude=self.compacting)
+        if victim is not None:
+            self.remove_segment(victim.number, is_displaced=True)
+        return victim is not None
+
+    def open_segment(self, number: int) -> Segment:
+        """Register a new active segment."""
+        self.writing_to = number
+        return self.catalog.open(number, self._now_ms())
+
+    def close_segment(self, segment: Segment) -> None:
+        """Mark the active segment as closed."""
+        self.writing_to = 0
+        segment.closed, segment.used_ms = True, self._now_ms()
+        # After the clock was set back, older files would otherwise outlast all new ones.
+        for older in self.catalog.segments.values():
+            older.used_ms = min(older.used_ms, segment.used_ms)
+        if self.active_lost:
+            self.active_lost = False
+            self.remove_segment(segment.number)
+        else:
+            self.remove_if_empty(segment.number)
+
+    def count_error(self, error: KvorumError) -> None:
+        """Count a disk error."""
+        if isinstance(error, ColdSpaceError):
+            self.counters.space_errors += 1
+        elif not isinstance(error, DriveUnavailableError):
+            self.counters.disk_errors += 1
+
+    def _exists(self, number: int) -> bool:
+        is_unlinked = self.active_lost and number == self.writing_to
+        return number in self.catalog.segments and not is_unlinked
+
+    def _append_tombstone(self, number: int, sequence: int) -> None:
+        if self._exists(number):
+            self.removals.append_tombstone(number, sequence)
+            self.catalog.grow(self.catalog.segments[number], TOMBSTONE_BYTES)
+
+    def _dequeue(self, number: int, count: int | None = None) -> None:
+        """Remove a segment's first `count` records from `unerased`, or all."""
+        queue = self.unerased.get(number, [])
+        granules = sum(dropped.place.granules for dropped in queue[:count])
+        self.unerased_bytes -= granules * GRANULE_BYTES
+        del queue[:count]
+        if not queue:
+            self.unerased.pop(number, None)
+
+    def _on_unwritable(self, number: int, error: OSError) -> None:
+        self.count_error(disk_error(error, "write a tombstone"))
+        self.remove_segment(number)
+
+    def _on_unremovable(self, error: OSError) -> None:
+        self.count_error(disk_error(error, "remove a segment"))
+        self.on_failed(error)

@@ -1,0 +1,104 @@
+"""Opens the drives of `cold_dir`, and leaves out those that are unusable or not mounted."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvorum.core.disk_status import DriveCondition
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.tiers.cold.drive import Drive
+from kvorum.node.tiers.cold.drive_list import ID_FILE, DriveList, is_below_mount_point
+from kvorum.node.tiers.cold.space import divide_quota, file_system
+from kvorum.node.tiers.settings import DRIVE_BYTES_MIN
+
+_MISCONFIGURED: Final = (PermissionError, FileExistsError, NotADirectoryError)
+
+
+async def open_drives(drives: Sequence[Drive], bytes_max: int, state_dir: Path) -> None:
+    """Open or fail each drive, and record the result in `state_dir`.
+
+    Raises:
+        InvalidArgumentError: another process uses a directory, or the settings are wrong.
+        OSError: `state_dir` is unusable.
+    """
+    record = DriveList(state_dir)
+    listed, mounts = record.read(), record.read_mounts()
+    state_device = file_system(state_dir).device
+    shared_devices = {state_device, file_system(Path("/")).device}
+    await asyncio.gather(*(drive.inspect() for drive in drives))
+    for drive in _unmounted(drives, listed or (), mounts):
+        drive.system = None
+        hint = f"to use the directory as it is, create the empty file {drive.directory / ID_FILE}"
+        drive.health.fail(DriveCondition.ABSENT, f"it is not mounted; {hint}")
+    _divide(drives, bytes_max, shared_devices)
+    for drive in drives:
+        drive.holds_state = drive.system is not None and drive.system.device == state_device
+    opening = (drive.open(is_current=listed is None or drive.id in listed) for drive in drives)
+    for error in await asyncio.gather(*opening, return_exceptions=True):
+        if error is not None:
+            raise error
+    if not listed and not mounts:
+        _check_first_use(drives)
+    for drive in drives:
+        if drive.system is not None and not drive.health.has_failed:
+            mounts[str(drive.directory)] = drive.system.inner_path
+    record.save(drive.id for drive in drives if drive.id and drive.is_current)
+    record.save_mounts(mounts)
+
+
+def check_share(share_bytes: int, bytes_max: int) -> None:
+    """Raise `InvalidArgumentError` if a drive's share of `cold_max` is too small."""
+    if share_bytes < DRIVE_BYTES_MIN:
+        raise InvalidArgumentError(
+            f"cold_max of {bytes_max} bytes leaves {share_bytes} for a drive",
+            field="cold_max",
+            limit=f"at least {DRIVE_BYTES_MIN >> 20} MiB for each directory of cold_dir",
+        )
+
+
+def _unmounted(
+    drives: Sequence[Drive],
+    listed: Collection[bytes],
+    mounts: Mapping[str, str],
+) -> list[Drive]:
+    """Return the drives in whose place there is only a mount point."""
+    found = []
+    for drive in drives:
+        system, earlier_path = drive.system, mounts.get(str(drive.directory))
+        if system is None or drive.id in listed or drive.id == b"":
+            continue
+        if earlier_path is not None:
+            is_unmounted = is_below_mount_point(system.inner_path, earlier_path)
+        else:
+            is_unmounted = drive.id is None and system.lacks_mount
+        if is_unmounted:
+            found.append(drive)
+    return found
+
+
+def _divide(drives: Sequence[Drive], bytes_max: int, shared_devices: Collection[int]) -> None:
+    systems = [drive.system for drive in drives]
+    sharers = Counter(system.device for system in systems if system is not None)
+    for drive, share_bytes in zip(drives, divide_quota(systems, bytes_max), strict=True):
+        check_share(share_bytes, bytes_max)
+        drive.resize(share_bytes)
+        if drive.system is not None:
+            drive.store.space.sharers = sharers[drive.system.device]
+            drive.store.space.is_shared = drive.system.device in shared_devices
+
+
+def _check_first_use(drives: Sequence[Drive]) -> None:
+    """Reject a `cold_dir` that has never worked because of its paths or their permissions."""
+    errors = [drive.error for drive in drives if isinstance(drive.error, _MISCONFIGURED)]
+    if len(errors) == len(drives):
+        error = errors[0]
+        why = error.strerror if isinstance(error, PermissionError) else "it is not a directory"
+        raise InvalidArgumentError(
+            f"cannot use the cold tier directory {drives[0].directory}: {why}",
+            field="cold_dir",
+            hint="it must be writable",
+        ) from error
