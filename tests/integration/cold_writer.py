@@ -4,7 +4,7 @@ Run it as a script with a directory. For each input line `SEED CALLS` it forks a
 Python starts only once), which kills itself at its CALLS-th call that changes the disk: before,
 after or partway through it. Then it prints a line. The child logs complete lines to `progress`
 beside the directory: `W number handle` once a block is durable, `T handle` before it is dropped and
-`D handle` after, and `L handle` if one had to be discarded.
+`D handle` once that is durable, and `L handle` if one had to be discarded.
 """
 
 from __future__ import annotations
@@ -94,11 +94,15 @@ async def run(folder: Path, seed: int, calls: int) -> None:
             if isinstance(handle, int):
                 alive.append(handle)
                 say("W", one, handle)
-        for handle in rng.sample(alive, len(alive) // 5):
+        dropped = rng.sample(alive, len(alive) // 5)
+        for handle in dropped:
             alive.remove(handle)
             say("T", handle)
             opened.store.drop(handle)
+        await opened.store.sync()
+        for handle in dropped:
             say("D", handle)
+        await opened.store.eraser.erase()
         for handle in opened.lost[reported:]:
             say("L", handle)
         reported = len(opened.lost)

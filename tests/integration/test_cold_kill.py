@@ -20,7 +20,7 @@ from tests.unit.node.tiers.blocks import MIB, block, empty_like, open_cold_store
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-CALLS_MAX = 40
+CALLS_MAX = 80
 """Calls after which a writer is dead: it opens what there is, and writes and drops a few times."""
 
 

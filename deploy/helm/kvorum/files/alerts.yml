@@ -111,9 +111,19 @@ groups:
           summary: "A disk of {{ $labels.member }} failed."
           runbook_url: docs/guides/runbooks.md#kvorumdiskfailed
 
+      - alert: KvorumDriveOutOfUse
+        expr: max without (condition) (kvorum_cold_drive_condition{condition=~"hung|slow|read_only|absent|errors"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The drive {{ $labels.directory }} of {{ $labels.member }} is out of use."
+          runbook_url: docs/guides/runbooks.md#kvorumdriveoutofuse
+
+      # A full cold tier is normal, and its space on the file system of state_dir counts as free.
       - alert: KvorumDiskAlmostFull
         expr: |
-          kvorum_filesystem_free_bytes / kvorum_filesystem_size_bytes < 0.1
+          kvorum_filesystem_free_bytes{directory="state_dir"} / kvorum_filesystem_size_bytes < 0.1
+          unless (kvorum_filesystem_free_bytes + ignoring (directory) group_left () kvorum_cold_beside_state_bytes) / kvorum_filesystem_size_bytes >= 0.1
           or kvorum_disk_used_bytes{tier="strong"} / ignoring (tier) kvorum_strong_capacity_bytes > 0.9
         for: 10m
         labels: {severity: warning}

@@ -134,6 +134,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     await cast("Awaitable[object]", process._handlers()[Delete](request))
     clock = process._driver.clock.now_ms() << 16
     process._driver.apply(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
+    await process._tiers.close()
     process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed, not closed
     await process._start()
     process._ipc = cast("IpcServer", _FakeIpcServer(process))
@@ -142,6 +143,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     answers = [process._driver.apply(BeginReplica(block_of(key, clock - 9))) for key in keys]
     assert answers[:2] == [Outcome.ALREADY_STORED] * 2
     assert isinstance(answers[2], ReplicaGrant)
+    await process._close()
 
 
 async def test_strong_tier_namespace_is_applied_without_restoring_tombstones(
@@ -153,6 +155,7 @@ async def test_strong_tier_namespace_is_applied_without_restoring_tombstones(
     record = NamespaceRecord(SPACE, OPAQUE, Policy(3, tier=2), 1)
     apply = process._handlers()[ApplyNamespace]
     assert apply(ApplyNamespace(record))
+    await process._close()
 
 
 async def test_set_synced_marks_the_role_as_informed(tmp_path: Path) -> None:
