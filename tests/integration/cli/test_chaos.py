@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli import LocalCluster
+from kvorum.cli.chaos.faults import drives
 from kvorum.cli.chaos.runner import RunPlan, run_on_local_cluster
 from kvorum.cli.chaos.scenarios import SCENARIOS
 from tests.integration.cli.commands import Kvorum, nodes_of
@@ -79,3 +80,14 @@ def test_faults_with_full_arenas_and_disks_lose_nothing(scenario, tmp_path):
     assert not any(measured[name] for name in ("acked_lost", "wrong_bytes", "deletes_undone"))
     assert scenario == "zone-kill" or not measured["blocks_lost"], measured
     assert list(tmp_path.glob("state/*/cold/*.seg"))
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("scenario", ["power-loss", "hung-drive"])
+@pytest.mark.release
+def test_faults_of_drives_lose_nothing(scenario, tmp_path):
+    if why := drives.missing():
+        pytest.skip(why)
+    measured = run_on_local_cluster(SCENARIOS[scenario], RunPlan(20.0, 1, tmp_path), 1).measured
+    assert all(measured[name] for name in CHECKED), measured
+    assert not any(measured[name] for name in ("acked_lost", "wrong_bytes", "deletes_undone"))

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from kvorum.cli.chaos.checks import ReplicaComparer, StatusMonitor, check_histories, invented
 from kvorum.cli.chaos.report import ChaosReport
 from kvorum.cli.chaos.scenarios import SCENARIOS, FaultInjector, Scenario
-from kvorum.cli.chaos.target_cluster import LocalTargetCluster, TargetCluster, missing
+from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster, TargetCluster, missing
 from kvorum.cli.chaos.target_release import ReleaseTarget
 from kvorum.cli.chaos.timeline import Attempt, Outage, Phase, StrongResponse, Timeline
 from kvorum.cli.chaos.workloads.clients import ClientFactory, RetryWindow, ZoneClients
@@ -60,6 +60,8 @@ _WRITE_S: Final = 5.0
 _MEMORY_BYTES: Final = 128 << 20
 _FULL_MEMORY_BYTES: Final = 2 << 20
 """Half of what a zone holds of the prompts that are read throughout a run."""
+_DRIVE_BYTES: Final = 1 << 30
+"""The cold tier of a scenario that needs one, without `--disk`."""
 _START_S: Final = 180.0
 """Long, because nodes restart under client load."""
 _NAME_BYTES: Final = 4
@@ -350,6 +352,8 @@ def run_on_local_cluster(
 ) -> ChaosReport:
     """Run a scenario on a cluster that is started for it; with a disk, its arenas are full."""
     memory_bytes = _FULL_MEMORY_BYTES // shards if disk_bytes else _MEMORY_BYTES
+    if Capability.DRIVES in scenario.needs:
+        disk_bytes = disk_bytes or _DRIVE_BYTES
     settings = LocalSettings(
         shards=shards,
         memory_bytes=max(memory_bytes, MEMORY_MIN) + plan.blocks * ARENA_BYTES_EACH,

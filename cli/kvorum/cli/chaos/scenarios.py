@@ -33,6 +33,7 @@ _LEADER_S: Final = 60.0
 _READY_S: Final = 120.0
 _MIGRATION_S: Final = 600.0
 _MIGRATION_POLL_S: Final = 1.0
+_HUNG_NOTICE_S: Final = 90.0
 _NOTICE_S: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -272,6 +273,42 @@ async def _fill_disk(fault: FaultInjector, name: str, leave_bytes: int) -> None:
         disk.free()
 
 
+async def power_loss(fault: FaultInjector) -> None:
+    """Cut the power of all nodes, so that their drives lose what was not synced."""
+    names = fault.others(())
+    fault.begin()
+    with fault.down(names):
+        async with fault.target.crashed(names):
+            cuts = [asyncio.to_thread(fault.local.drive(name).cut_power) for name in names]
+            if all(await asyncio.gather(*cuts)):
+                fault.confirm()
+
+
+async def hung_drive(fault: FaultInjector) -> None:
+    """Hang a node's cold drive until it is out of use, then resume it and restart the node."""
+    name = fault.rng.choice(fault.target.members).name
+    drive = fault.local.drive(name)
+    fault.begin()
+    try:
+        await asyncio.to_thread(drive.hang)
+        await fault.hold()
+        has_failed = await _reports(fault, name, _has_failed_drive, _HUNG_NOTICE_S)
+    finally:
+        drive.resume()
+    with fault.down([name]):
+        await fault.restart([name])
+    if has_failed and await _reports(fault, name, _has_working_drive):
+        fault.confirm()
+
+
+def _has_failed_drive(node: NodeStatus) -> bool:
+    return bool(node.counters.get("cold_failed_drives"))
+
+
+def _has_working_drive(node: NodeStatus) -> bool:
+    return bool(node.counters.get("cold_capacity_bytes")) and not _has_failed_drive(node)
+
+
 async def clock_skew(fault: FaultInjector) -> None:
     """Set a node's clock one hour ahead."""
     clock = fault.local.clock
@@ -311,9 +348,11 @@ async def leader_of(watcher: AsyncClient, group: str) -> str:
     raise DeadlineError(f"group {group} has no leader", limit=f"{_LEADER_S:g} s")
 
 
-async def _reports(fault: FaultInjector, name: str, of: Callable[[NodeStatus], bool]) -> bool:
-    """Return whether a node's status satisfies `of` within `_NOTICE_S`."""
-    end_s = time.monotonic() + _NOTICE_S
+async def _reports(
+    fault: FaultInjector, name: str, of: Callable[[NodeStatus], bool], timeout_s: float = _NOTICE_S
+) -> bool:
+    """Return whether a node's status satisfies `of` within `timeout_s`."""
+    end_s = time.monotonic() + timeout_s
     while time.monotonic() < end_s:
         if any(node.info.name == name and of(node) for node in await fault.watcher.status()):
             return True
@@ -392,12 +431,14 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         _scenario(slow_node, {**_QUICK, **_KEPT}, Capability.SIGNALS),
         _scenario(disk_full, _QUICK, Capability.DISKS, Capability.RESTARTS),
         _scenario(leader_disk_low, {**_QUICK, **_KEPT}, Capability.DISKS),
+        _scenario(hung_drive, _QUICK, Capability.DRIVES, Capability.RESTARTS),
         _scenario(bit_flip, {**_HITS, **_KEPT}, Capability.MEMORY),
         _scenario(clock_skew, {**_QUICK, **_KEPT}, Capability.CLOCKS),
         _scenario(rolling_restart, {**_QUICK, **_KEPT}, Capability.RESTARTS),
         _scenario(resize, {**_QUICK, **_KEPT, "failed_requests": 0}, Capability.RESTARTS),
         _scenario(address_change, {**_QUICK, **_KEPT}, Capability.RESTARTS),
         _scenario(all_at_once, {}, Capability.RESTARTS),
+        _scenario(power_loss, {}, Capability.DRIVES, Capability.POWER, Capability.RESTARTS),
         _scenario(cluster_restart, {}, Capability.RESTARTS),
     )
 }

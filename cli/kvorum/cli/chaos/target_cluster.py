@@ -11,9 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
-from kvorum.cli.chaos.faults import disk_full, processes
+from kvorum.cli.chaos.faults import disk_full, drives, processes
 from kvorum.cli.chaos.faults.clock_skew import ClockOffset
 from kvorum.cli.chaos.faults.disk_full import SmallDisk
+from kvorum.cli.chaos.faults.drives import LoopDrive
 from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.cli.errors import UnsupportedError
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
@@ -22,6 +23,8 @@ from kvorum.placement import ClusterFile, Member
 T = TypeVar("T")
 
 DISK_BYTES: Final = 512 << 20
+_DRIVE_SPARE_BYTES: Final = 4 << 30
+"""Room on a loop drive for the state, and for the space that a cold tier leaves free."""
 
 
 class Capability(enum.StrEnum):
@@ -39,6 +42,10 @@ class Capability(enum.StrEnum):
     """Intercepting traffic between nodes."""
     DISKS = "disks"
     """Giving each node a small disk."""
+    DRIVES = "drives"
+    """Giving each node a block device for its cold tier."""
+    POWER = "power"
+    """Keeping each node's state on that device too."""
     CLOCKS = "clocks"
     """Skewing a node's clock."""
 
@@ -94,6 +101,7 @@ class LocalTargetCluster(TargetCluster):
         self._stack = ExitStack()
         self._links: PartitionProxy | None = None
         self._disks: dict[str, SmallDisk] = {}
+        self._drives: dict[str, LoopDrive] = {}
         self._clock: ClockOffset | None = None
         self._victim = ""
         self.cluster = LocalCluster(replace(settings, wrap=self._wrapped))
@@ -129,6 +137,10 @@ class LocalTargetCluster(TargetCluster):
     def disk(self, name: str) -> SmallDisk:
         """Return a node's disk."""
         return _require(self._disks.get(name), Capability.DISKS)
+
+    def drive(self, name: str) -> LoopDrive:
+        """Return a node's block device."""
+        return _require(self._drives.get(name), Capability.DRIVES)
 
     @property
     def clock(self) -> ClockOffset:
@@ -173,6 +185,19 @@ class LocalTargetCluster(TargetCluster):
             command = [*disk.prefix, *command, f"--state-dir={disk.directory / 'state'}"]
             if self.cluster.settings.disk_bytes:
                 command.append(f"--cold-dir={disk.directory / 'cold'}")
+        if Capability.DRIVES in self._needs:
+            command = self._on_drive(name, command)
+        return command
+
+    def _on_drive(self, name: str, command: list[str]) -> list[str]:
+        if name not in self._drives:
+            size_bytes = 2 * self.cluster.settings.disk_bytes + _DRIVE_SPARE_BYTES
+            drive = LoopDrive(self.cluster.directory / "drives" / name, size_bytes)
+            self._drives[name] = self._disk_stack.enter_context(drive)
+        drive = self._drives[name]
+        command = [*drive.prefix, *command, f"--cold-dir={drive.directory / 'cold'}"]
+        if Capability.POWER in self._needs:
+            command.append(f"--state-dir={drive.directory / 'state'}")
         return command
 
 
@@ -186,4 +211,6 @@ def missing(ability: Capability) -> str:
     """Return why this machine lacks a capability, or "" if it has it."""
     if ability is Capability.DISKS:
         return disk_full.missing()
+    if ability is Capability.DRIVES:
+        return drives.missing()
     return "" if Path("/proc/self/maps").exists() else "it needs Linux's /proc"
