@@ -14,10 +14,19 @@ from typing import Final
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, StoreResult
+from kvorum.client import (
+    AsyncAdmin,
+    AsyncClient,
+    Client,
+    ClientSettings,
+    NamedValues,
+    NamespacePolicy,
+    StoreResult,
+)
 from kvorum.client.history.check import check
 from kvorum.client.history.files import read_histories
 from kvorum.core.errors import KvorumError
+from tests.integration.operations.test_membership import administer
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
@@ -230,3 +239,30 @@ def test_parts_of_two_ranks_become_visible_together(cluster: LocalCluster) -> No
     finally:
         for client in clients:
             client.close()
+
+
+@pytest.mark.timeout(300)
+def test_deleted_values_and_namespaces_leave_the_files(cluster: LocalCluster) -> None:
+    def stored() -> int:
+        files = [path for path in cluster.directory.glob("state/**/*") if path.is_file()]
+        return sum(path.read_bytes().count(b"private-value") for path in files)
+
+    async def delete_namespace() -> None:
+        async with AsyncAdmin(cluster.endpoints) as admin:
+            await admin.delete("strong")
+
+    def unerased() -> list[int]:
+        nodes = administer(cluster, lambda admin: admin.status())
+        return [node.counters["strong_unerased"] for node in nodes]
+
+    with client_of(cluster) as client:
+        values = NamedValues(client)
+        for number in range(20):
+            values.put(f"name-{number}", b"private-value" + bytes(number % 2 * SIZE))
+        assert not any(unerased())
+        values.delete("name-0")
+        eventually(unerased, "a pending delete", holds=lambda counts: counts == [1, 1, 1])
+    assert stored()
+    asyncio.run(delete_namespace())
+    eventually(unerased, "erasure", holds=lambda counts: not any(counts), deadline_s=200, poll_s=1)
+    assert not stored()

@@ -77,6 +77,13 @@ class EmbeddedConsensus:
             raise UnavailableError(blocker, field=error_fields.GROUP)
         await self.readmit(node, incarnation, deadline_s)
 
+    def erase(self, index: int) -> int:
+        """Remove the entries up to `index`, and older snapshots, from this replica's files.
+
+        Each call takes one step, and returns the index up to which that is done.
+        """
+        return self.replica.erase(index)
+
     def leader(self) -> str | None:
         """See `Consensus.leader`."""
         return self.replica.raft.leader_name

@@ -649,6 +649,11 @@ class Raft(SyncObj):
             hint -= 1
         return max(hint, floor + 1)
 
+    def erase(self, index: int) -> None:
+        """See `SnapshotStore.erase`."""
+        self._snapshot_receiver.drop_obsolete()
+        self.snapshots.erase(index)
+
     def _on_snapshot(self, peer: str, message: InstallSnapshot) -> None:
         if self._accept_leader(peer, message.term):
             self._snapshot_receiver.receive(peer, message)

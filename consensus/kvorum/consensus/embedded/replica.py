@@ -479,6 +479,11 @@ class Replica:
         """Transfer leadership; `done` receives None or an error."""
         self._request(done, lambda: self.raft.transfer(to, self._absolute(deadline_s), done))
 
+    def erase(self, index: int) -> int:
+        """See `EmbeddedConsensus.erase`."""
+        self._enter(lambda: self.raft.erase(index))
+        return self.raft.snapshots.erased_index
+
     def _request(
         self, done: Callable[[ReplicaStoppedError], None], action: Callable[[], None]
     ) -> None:

@@ -88,14 +88,29 @@ class _Transfer:
     since_s: float = 0.0
 
 
+@dataclass(slots=True, frozen=True)
+class _Erasure:
+    """An erasure of the entries up to `index`, whose segments end at `sealed_index`."""
+
+    index: int
+    sealed_index: int
+
+
 class SnapshotStore:
-    """Creates snapshots, compacts the log and sends snapshots to lagging peers."""
+    """Creates snapshots, compacts the log and sends snapshots to lagging peers.
+
+    Attributes:
+        erased_index: no file has an entry up to this one, or the state before it; see `erase`.
+    """
 
     def __init__(self, raft: RaftState, snapshot: Snapshot) -> None:
         self._raft = raft
         self.latest = snapshot
         self.transfers: dict[str, _Transfer] = {}
         self._build: _Build | None = None
+        self.erased_index = 0
+        self._erasure: _Erasure | None = None
+        self._removing = 0
         self._old: list[Snapshot] = []
         self._not_before_s = float("-inf")
         self._log_bytes = self._raft.wal.size_bytes
@@ -112,6 +127,26 @@ class SnapshotStore:
         grown_bytes = raft.wal.size_bytes - self._log_bytes
         if grown >= settings.snapshot_entries or grown_bytes >= settings.snapshot_log_bytes:
             self._create()
+
+    def erase(self, index: int) -> None:
+        """Take the next step toward an `erased_index` of `index`.
+
+        The log continues in a new segment, and a snapshot then replaces the earlier ones. That
+        needs one more entry. Peers that are still behind by then get the snapshot.
+        """
+        raft, erasure = self._raft, self._erasure
+        if erasure is None:
+            if self.erased_index < index <= min(raft.wal.durable_index, raft.applied_index):
+                self._erasure = _Erasure(index, raft.wal.seal())
+        elif self.latest.index <= erasure.sealed_index:
+            is_idle = self._build is None and raft.now_s >= self._not_before_s
+            if is_idle and raft.applied_index > erasure.sealed_index:
+                self._create()
+        elif raft.wal.has_sealed or self._old or self._removing:
+            self.compact()  # a transfer may have needed the entries
+            raft.wal.compact(raft.journal.first_index)
+        else:
+            self.erased_index, self._erasure = erasure.index, None
 
     def _create(self) -> None:
         raft = self._raft
@@ -236,6 +271,8 @@ class SnapshotStore:
         keep_from = max(
             index - settings.keep_entries, raft.journal.tail_start(index, settings.keep_bytes)
         )
+        if self._erasure is not None and index > self._erasure.sealed_index:
+            keep_from = max(keep_from, self._erasure.sealed_index + 1)
         for transfer in self.transfers.values():
             keep_from = min(keep_from, transfer.snapshot.index)
         at = keep_from - raft.journal.first_index
@@ -251,9 +288,11 @@ class SnapshotStore:
 
     def remove(self, name: str) -> None:
         """Delete an unused file in the background."""
+        self._removing += 1
         self._raft.ports.disk.submit(Lane.SNAPSHOT, [Unlink(name)], self._on_removed)
 
     def _on_removed(self, error: DiskError | None) -> None:
+        self._removing -= 1
         if error is not None and not isinstance(error, DiskFullError):
             self._raft.host.halt(str(error))
 
@@ -369,6 +408,12 @@ class SnapshotReceiver:
             raft.host.disconnect(peer)
         else:
             self._write_piece(incoming, message.data)
+
+    def drop_obsolete(self) -> None:
+        """Delete a partly received snapshot that log replication has overtaken."""
+        incoming = self._incoming
+        if incoming and not incoming.busy and incoming.snapshot.index <= self._raft.applied_index:
+            self._drop(incoming)
 
     def _write_piece(self, incoming: _Incoming, data: bytes) -> None:
         incoming.busy = True

@@ -57,6 +57,8 @@ INTERVAL_S: Final = 0.5
 """Interval between runs of each step."""
 TICK_ROUNDS: Final = 10
 """Rounds between log time ticks. Values may outlive their TTL by this long."""
+_DELETED_PARTS: Final = 16
+"""Partitions of named values that a round sweeps while a deleted namespace has any."""
 _CALL_S: Final = 5.0
 ZONES_MIN: Final = 2
 """Zones that must hold a payload before its manifest is committed, if the shard has that many."""
@@ -71,6 +73,7 @@ class _Progress:
     announced_term: int = 0
     rounds: int = 0
     part: int = 0
+    deleted_part: int = 0
     barrier_terms: dict[str, int] = field(default_factory=dict)
 
 
@@ -210,6 +213,7 @@ class Housekeeper:
         await self._remove_deleted(shard)
         await self._announce_leader(shard)
         await self._sweep(shard)
+        await self._sweep_deleted(shard)
 
     async def _set_namespaces(self, shard: Group[ShardMachine]) -> None:
         """Apply any namespace generations and quotas that the shard has missed."""
@@ -259,6 +263,18 @@ class Housekeeper:
         is_full = self._groups.shard.full_disks
         if machine.named.dead(part, machine.clock_ms) if is_full else len(machine.named):
             await shard.submit(Kind.SWEEP, sweep(NAMED_TABLE, part), _CALL_S)
+
+    async def _sweep_deleted(self, shard: Group[ShardMachine]) -> None:
+        """Remove the values of deleted namespaces sooner, because their erasure waits for that."""
+        machine = shard.machine
+        for _ in range(_DELETED_PARTS):
+            if not any(map(machine.is_deleted, machine.named.namespaces())):
+                return
+            part = self._progress.deleted_part
+            if machine.named.dead(part, machine.clock_ms):
+                await shard.submit(Kind.SWEEP, sweep(NAMED_TABLE, part), _CALL_S)
+            self._progress.deleted_part = (part + 1) % named_values.NAMED_PARTS
+            await asyncio.sleep(0)
 
     # Any leader
 

@@ -179,6 +179,16 @@ _NODE: Final = (
     _counter(
         "strong_state_bytes", "Memory of strong manifests and named values.", "strong_state_bytes"
     ),
+    _counter(
+        "strong_unerased",
+        "Deleted strong values, blocks and namespaces that may still have bytes in state_dir.",
+        "strong_unerased",
+    ),
+    _counter(
+        "strong_unerased_age_seconds",
+        "Strong data that was deleted longer ago than this has left state_dir.",
+        "strong_unerased_age_s",
+    ),
     _metric(
         "draining",
         "1 if the node is draining.",

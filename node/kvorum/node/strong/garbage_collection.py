@@ -4,7 +4,8 @@ One rule, `ShardMachine.may_collect`, covers payloads that were never committed,
 expired or invalidated. A commit may reference a payload until its deadline in log time, so no
 payload is removed before then. Evaluating the rule needs the payload's header from disk, so each
 cycle first marks the referenced payloads and checks only the rest. The payloads of a refused write
-are removed earlier, because its coordinator knows that no commit will follow.
+are removed earlier, because its coordinator knows that no commit will follow. So are those of a
+deleted namespace.
 
 Readers check the TTL themselves; expiry only reclaims space. Each delete names the expired version,
 so it cannot remove a newer one.
@@ -17,10 +18,12 @@ import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from operator import countOf
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Kind, NamespaceEntry
 from kvorum.consensus.machines.shard.commands import Condition, DeleteItem, encode_delete
+from kvorum.consensus.machines.shard.machine import GENERATION_DELETED
 from kvorum.consensus.machines.shard.manifests import PARTS, split_key
 from kvorum.consensus.machines.shard.manifests import PARTS as MANIFEST_PARTS
 from kvorum.consensus.machines.shard.named_values import named_of
@@ -29,6 +32,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext, named_records, payload_ids
 from kvorum.node.strong.payload import Payload, PayloadId
+from kvorum.node.strong.put import STAGE_MS
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -49,12 +53,18 @@ _SUBMIT_S: Final = 10.0
 
 
 class PayloadCollector:
-    """Removes local payloads that no manifest references or ever will."""
+    """Removes local payloads that no manifest references or ever will.
+
+    Attributes:
+        collected_ms: every payload that lost its reference before this log time is removed.
+    """
 
     def __init__(
         self, context: StrongContext, step_s: float = STEP_S, cycle_s: float = CYCLE_S
     ) -> None:
         self.collected = 0
+        self.collected_ms = 0
+        self._deleted_namespaces = 0
         self._context = context
         self._step_s = step_s
         self._cycle_s = cycle_s
@@ -69,8 +79,14 @@ class PayloadCollector:
         """Collect until cancelled. A shard without garbage is not scanned until it changes."""
         while True:
             try:
+                clock_ms = self._context.group.machine.clock_ms
                 if self._state() != self._clean_state:
                     await self.cycle()
+                # What a cycle leaves has not reached its deadline, so it was staged recently.
+                is_clean = self._clean_state is not None or not len(self._context.store)
+                self.collected_ms = max(
+                    self.collected_ms, clock_ms if is_clean else clock_ms - STAGE_MS
+                )
             except KvorumError as error:
                 _LOG.warning("payload collection failed: %s", error)
             await asyncio.sleep(self._cycle_s)
@@ -100,6 +116,9 @@ class PayloadCollector:
         if not len(store):
             return 0
         state, referenced = self._state(), 0
+        deleted = countOf(machine.manifests.floors.values(), GENERATION_DELETED)
+        if deleted != self._deleted_namespaces:
+            clock_ms += 2 * STAGE_MS  # past every deadline: only a header names the namespace
         for part in range(MANIFEST_PARTS):
             scanned = 0
             for manifest in machine.manifests.readable(part):
@@ -107,15 +126,16 @@ class PayloadCollector:
                 for payload_id in payload_ids(manifest):
                     referenced += store.index.mark(payload_id)
             await self._pause(scanned)
-        for _, record in named_records(machine):
+        for key, record in named_records(machine):
             reference = named_of(record).reference
-            if reference is not None:
+            if reference is not None and not machine.is_deleted(split_key(key)[0]):
                 referenced += store.index.mark(PayloadId(reference.write_id, 0))
         for part in store.index.nonempty_partitions():
             scanned, unreferenced = store.index.unmarked(part, clock_ms)
             if unreferenced:
                 await self._collect(unreferenced)
             await self._pause(scanned)
+        self._deleted_namespaces = deleted
         self._clean_state = state if referenced == len(store) else None
         return self.collected - before
 
@@ -141,6 +161,8 @@ class PayloadCollector:
     def _may_collect(self, payload: Payload) -> bool:
         machine, (write_id, _) = self._context.group.machine, payload.id
         namespace, deadline_ms = payload.namespace, payload.deadline_ms
+        if machine.is_deleted(namespace):
+            return True
         if payload.is_named:
             name = payload.key.decode()
             return machine.may_collect_named(namespace, name, write_id, deadline_ms)

@@ -28,6 +28,7 @@ from kvorum.node.memory_budget import limits_of
 from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.strong import manifest_ops
 from kvorum.node.strong.context import StrongContext
+from kvorum.node.strong.erasure import Eraser
 from kvorum.node.strong.garbage_collection import ExpirySweeper, PayloadCollector
 from kvorum.node.strong.get import PayloadReader, Send, StrongGet
 from kvorum.node.strong.named_values import NamedValueStore
@@ -294,6 +295,7 @@ class StrongHost:
         self._member = groups.map_store.member
         self._store: PayloadStore | None = None
         self._tier: StrongTier | None = None
+        self._eraser: Eraser | None = None
         self._peers: dict[tuple[Member, ...], Sequence[PeerClient]] = {}  # of other shards
 
     @property
@@ -348,6 +350,14 @@ class StrongHost:
             self._config.scrub_max,
             limits_of(self._config).strong_state_bytes,
         )
+        self._eraser = Eraser(
+            context.group.machine, self._tier.collector, self._erase_log, view.deleted
+        )
+
+    def _erase_log(self, index: int) -> int:
+        """With etcd, this node has no log files."""
+        embedded = self._groups.shard.embedded
+        return index if embedded is None else embedded.erase(index)
 
     def _remote_peers(self, shard: int) -> Sequence[PeerClient]:
         """Return the members of another shard, nearest first."""
@@ -365,11 +375,16 @@ class StrongHost:
 
     async def run(self) -> None:
         """Run the tier's background tasks until cancelled."""
-        await self.tier.run()
+        async with asyncio.TaskGroup() as tasks:
+            if self._eraser is not None:
+                tasks.create_task(self._eraser.run(), name="strong eraser")
+            await self.tier.run()
 
     def counters(self) -> Mapping[str, int]:
         """Return the tier's status counters; none during startup."""
-        return {} if self._tier is None else self._tier.counters()
+        if self._tier is None or self._eraser is None:
+            return {}
+        return {**self._tier.counters(), **self._eraser.counters(time.monotonic())}
 
     async def close(self) -> None:
         """Close the store."""

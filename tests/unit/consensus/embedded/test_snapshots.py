@@ -381,3 +381,42 @@ def test_close_releases_the_snapshot_in_progress() -> None:
     next(making.chunks)
     world.replicas["n0"].close()
     assert closed == [True]
+
+
+@pytest.mark.parametrize("crash_at", [None, 0, 1, 2, 3])
+def test_erase_removes_a_replaced_value_from_every_file(crash_at: int | None) -> None:
+    """One follower misses the replacement, so it needs the snapshot."""
+    world = World()
+    world.boot()
+    leader = world.leader()
+    world.write(leader, "kept=1", "key=secret")
+    world.run(0.5)
+    world.isolate(next(name for name in world.names if name != leader))
+    world.write(leader, "key=other")
+    index = world.replicas[leader].status().applied_index
+
+    def holders() -> set[str]:
+        return {
+            name
+            for name, disk in world.disks.items()
+            if any(b"secret" in disk.read(file, 0, disk.size(file)) for file in disk.names())
+        }
+
+    assert holders() == set(world.names)
+    for step in range(14):
+        erased = {name for name, one in world.replicas.items() if one.erase(index) >= index}
+        assert not erased & holders()
+        if step == crash_at:
+            world.crash()
+            world.boot()
+        if step == 6:
+            world.heal()
+        world.run(1.0)
+        world.write(world.leader(), f"tick={step}")
+    assert erased == set(world.names)
+    world.crash()
+    world.boot()
+    world.write(world.leader(), "tick=last")
+    world.run(1.0)
+    for machine in world.machines.values():
+        assert machine.values == {"kept": "1", "key": "other", "tick": "last"}

@@ -122,6 +122,7 @@ class Wal:
         self._pending_last = 0
         self._in_flight: _Write | None = None
         self._removing = False
+        self._sealed = 0  # the last segment that takes no more records
         self._stopped = False
         self.term, self.vote, self.commit = state.term, state.vote, state.commit
         self.admissions, self.voter_state = state.admissions, state.voter_state
@@ -203,7 +204,8 @@ class Wal:
         self._pending_bytes = 0
         last = self._files[-1]
         operations: list[Operation] = []
-        if last.size_bytes + len(body) > self._segment_bytes and last.last_index:
+        is_full = last.size_bytes + len(body) > self._segment_bytes and last.last_index
+        if is_full or last.number == self._sealed:
             operations += self._start_segment(last.number + 1)
             last = self._files[-1]
         self._flushed_state = self._state()
@@ -239,6 +241,16 @@ class Wal:
         self.durable_index = max(self.durable_index, in_flight.last_index)
         self.flush()
         self._on_durable()
+
+    def seal(self) -> int:
+        """Start a new segment at the next write; return the highest index in the present ones."""
+        self._sealed = self._files[-1].number
+        return max(file.last_index for file in self._files)
+
+    @property
+    def has_sealed(self) -> bool:
+        """Whether a segment from before the last `seal` may still exist."""
+        return self._files[0].number <= self._sealed or self._removing
 
     def compact(self, index: int) -> None:
         """Delete the oldest segments whose entries all precede `index`."""

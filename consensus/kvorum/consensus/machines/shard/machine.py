@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import ClassVar, Final
 
 from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
@@ -85,6 +86,23 @@ _FLOOR: Final = struct.Struct("<IIQ")
 _PARTS_BY_TABLE: Final = {BLOCKS_TABLE: manifests.PARTS, NAMED_TABLE: named_values.NAMED_PARTS}
 
 
+@dataclass(slots=True)
+class Removals:
+    """What has left the state, but may still be in a replica's files. It is not replicated.
+
+    Attributes:
+        entries: blocks and named values that were deleted, expired or migrated.
+        namespaces: deleted namespaces.
+        overwrites: named values that replaced another.
+        are_unknown: the state was restored from a snapshot, which does not record removals.
+    """
+
+    entries: int = 0
+    namespaces: int = 0
+    overwrites: int = 0
+    are_unknown: bool = False
+
+
 def _transition_slots(machine: ShardMachine, body: bytes) -> Result:
     """Apply a `TURN_SLOTS`. The result always contains the machine's revision and log time."""
     request = TransitionSlots.decode(body)
@@ -149,6 +167,7 @@ def _remove_value(machine: ShardMachine, key: bytes, slots: Collection[int]) -> 
     old = machine.named.stored(key)
     if old is not None and old.slot in slots:
         machine.named.remove(key)
+        machine.removals.entries += 1
 
 
 def _put_value(machine: ShardMachine, key: bytes, found: NamedValue, shift_ms: int) -> bool:
@@ -192,6 +211,7 @@ def _discard_entries(machine: ShardMachine, body: bytes) -> Result:
             scanned += size
             for key, _ in table.of_slots(part, bits):
                 table.remove(key)
+                machine.removals.entries += 1
     if number == SECTIONS:
         migrations.advance(slots, fence, MigrationStage.STABLE)
         number = 0
@@ -206,6 +226,7 @@ class ShardMachine(Machine):
         quotas: byte limit per namespace in this shard; absent if unlimited.
         manifests: the strong tier's blocks.
         named: the strong tier's named values.
+        removals: counted since the node last replaced this attribute.
     """
 
     name: ClassVar[str] = "shard"
@@ -216,6 +237,7 @@ class ShardMachine(Machine):
         self.quotas: dict[int, int] = {}
         self.manifests = Manifests()
         self.named = NamedValues(self.manifests.floors)
+        self.removals = Removals()
 
     def handlers(self) -> Mapping[int, Handler]:
         """See `Machine.handlers`."""
@@ -247,6 +269,10 @@ class ShardMachine(Machine):
     def value(self, namespace: int, name: str) -> NamedValue | None:
         """Return a readable named value, or None."""
         return self.named.find(named_key(namespace, name), self.clock_ms)
+
+    def is_deleted(self, namespace: int) -> bool:
+        """Whether a namespace was deleted, so that nothing of it can be read or committed."""
+        return self.manifests.floors.get(namespace) == GENERATION_DELETED
 
     def may_collect(self, namespace: int, key: bytes, write_id: bytes, deadline_ms: int) -> bool:
         """Whether a block's staged payload is unreferenced and can never be committed.
@@ -332,6 +358,7 @@ class ShardMachine(Machine):
             changed_ms=self.clock_ms, deleted=1,
         )  # fmt: skip
         self._put(key, tombstone)
+        self.removals.entries += 1
         return ItemResult(Outcome.OK, tombstone.version)
 
     def _confirm(self, _header: Header, body: bytes) -> Result:
@@ -388,7 +415,10 @@ class ShardMachine(Machine):
         if not self.named.has_room_for(key, value):
             return Result(Outcome.CAPACITY)
         self.next_revision()
+        count = len(self.named)
         record = self.named.put(key, value)
+        if len(self.named) == count:
+            self.removals.overwrites += 1
         self.feed.add(Change(self.revision, NAMED, key, record))
         return _versioned(Outcome.OK, value.version)
 
@@ -408,6 +438,7 @@ class ShardMachine(Machine):
 
     def _remove_named(self, key: bytes) -> None:
         self.named.remove(key)
+        self.removals.entries += 1
         self.feed.add(Change(self.next_revision(), NAMED, key, b""))
 
     # Namespaces, ownership and sweeping
@@ -425,6 +456,8 @@ class ShardMachine(Machine):
             return Result(Outcome.CAPACITY)
         self.next_revision()
         self.manifests.raise_floor(namespace, generation)
+        if floor < generation == GENERATION_DELETED:
+            self.removals.namespaces += 1
         self.quotas.pop(namespace, None)
         if quota_bytes and generation != GENERATION_DELETED:
             self.quotas[namespace] = quota_bytes
@@ -455,6 +488,7 @@ class ShardMachine(Machine):
                 if self.ownership.owns(value.slot):  # otherwise the owner may have a newer value
                     self.feed.add(Change(self.revision, NAMED, key, b""))
             count = len(removed)
+            self.removals.entries += count
         return Result(Outcome.OK, Writer().u32(count).finish())
 
     def _check_write(self, namespace: int, generation: int, slot: int, epoch: int) -> Outcome:
@@ -506,6 +540,11 @@ class ShardMachine(Machine):
             self.manifests.zones_target = self.ownership.zones_target
         else:
             raise MalformedError(f"unknown section {section}")
+
+    def taken(self) -> None:
+        """See `Machine.taken`."""
+        super().taken()
+        self.removals.are_unknown = True
 
     def _load_floors(self, data: bytes) -> None:
         if len(data) % _FLOOR.size:
