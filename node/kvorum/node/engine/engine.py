@@ -95,8 +95,9 @@ class Engine:
         """Handle an event at Unix time `now_ms`; return the reply and the effects to execute.
 
         Raises:
-            KvorumError: the event was rejected and nothing changed. Events whose reply type
-                includes errors return them instead.
+            KvorumError: the event was rejected. Events whose reply type includes errors return
+                them instead. If it evicted blocks first, the next event returns those effects, as
+                it does those of `snapshot` and of deferred updates.
         """
         if self._access_buffer.pending:
             self._access_buffer.flush()
@@ -104,11 +105,11 @@ class Engine:
         handler = self._handlers.get(type(event))
         if handler is None:
             raise InternalError(f"unknown engine event {type(event).__name__}")
-        effects = self._effects
-        effects.clear()
         # `_build_handlers` pairs each event class with a handler that returns its reply type.
         reply: ReplyT = handler(event)
-        return reply, tuple(effects)
+        effects = tuple(self._effects)
+        self._effects.clear()
+        return reply, effects
 
     @property
     def eviction(self) -> str:

@@ -286,3 +286,11 @@ def _put_effects(engine: Engine, word: str) -> list[Effect]:
     event = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, [item(word)])
     batch, effects = engine.handle(event, 0)
     return [*effects, *engine.handle(CommitWriteBatch(batch.grant_id, [0]), 0)[1]]
+
+
+def test_copy_of_a_block_that_expires_outside_an_event_is_deleted() -> None:
+    engine = engine_of(policy=Policy(2, ttl_ms=100))
+    put(engine, "chat", "a")
+    engine.handle(SetCold(SPACE, key_of("a"), lookup(engine, "chat", "a").blocks[0].group, 7), 0)
+    assert engine.snapshot(SPACE, key_of("a"), 100) is Miss.EXPIRED
+    assert engine.handle(Tick(), 100)[1] == (DropCold(7),)
