@@ -144,12 +144,10 @@ class Reservations:
         """Like `stage`, but evict only candidates, and do not count a lack of room as a refusal."""
         _, _, granules, index_cost = self._parts.shapes[frame_sizes]
         need = granules * GRANULE_BYTES
-        run = self._spare_run(namespace, need, index_cost)
-        if run is None:
-            self._check_staged(need)
-            self._evict_for_quota(namespace, need)
-            self._evict_for_index(index_cost)
-            (run,) = self._evict_for_runs(need, 1)
+        self._check_staged(need)
+        self._evict_for_quota(namespace, need)
+        self._evict_for_index(index_cost)
+        (run,) = self._evict_for_runs(need, 1)
         self._parts.describe(run, frame_sizes, checksums, codec)
         self.staged_bytes += need
         self.index_bytes += index_cost
@@ -188,8 +186,7 @@ class Reservations:
             if not quota.has_room(need):
                 return None
         try:
-            if self.index_bytes_total + index_cost > self._settings.index_bytes_max:
-                self._evict_for_index(index_cost)
+            self._evict_for_index(index_cost)
             runs = self._runs_for_all(sizes)
         except KvorumError:
             return None  # the per-part path reports the error
@@ -308,15 +305,6 @@ class Reservations:
             self.unstage(namespace, (run,))
             self._parts.free(run)
 
-    def _spare_run(self, namespace: Namespace, need: int, index_cost: int) -> int | None:
-        """Fast path: allocate a run if no limit or quota applies and no eviction is needed."""
-        settings = self._settings
-        is_over = self.staged_bytes + need > settings.staged_bytes_max
-        is_over |= index_cost + self.index_bytes_total > settings.index_bytes_max
-        if is_over or self.quotas.of(namespace):
-            return None
-        return self._allocator.allocate(need)
-
     def _check_staged(self, need: int) -> None:
         limit = self._settings.staged_bytes_max
         if need > limit:
@@ -344,6 +332,8 @@ class Reservations:
                 self._evict(victim)
 
     def _evict_for_index(self, need: int) -> None:
+        if self.index_bytes_total + need <= self._settings.index_bytes_max:
+            return
         # After a restore the index may be far above its limit, so each store lowers it by a step.
         limit = max(self._settings.index_bytes_max, self.index_bytes_total - 2 * need)
         victims = self._victims(None)
