@@ -34,6 +34,7 @@ class Snapshot:
         delays: see `Monitor.delays`.
         members: the number of members by zone and state, as this node sees them.
         block_tokens: by namespace, named as in `status`.
+        cold_bytes: use of the cold tier, by tenant and namespace.
         slots: slots that this node's shard owns.
         disk_bytes: size and free space of the file systems, by directory setting.
         expiry_s: Unix times at which the "certificate" and the "ca" expire; empty without TLS.
@@ -46,6 +47,7 @@ class Snapshot:
     delays: Histogram
     members: Mapping[tuple[str, ...], int]
     block_tokens: Mapping[str, int]
+    cold_bytes: Mapping[tuple[str, ...], int]
     epoch: int
     slots: int
     disk_bytes: Mapping[str, tuple[int, int]]
@@ -502,6 +504,12 @@ _CACHE: Final = (
     _per_namespace("blocks", "Blocks of the namespace.", "blocks"),
     _per_namespace(
         "used_bytes", "Their bytes, without those that are only in the cold tier.", "used_bytes"
+    ),
+    _metric(
+        "namespace_cold_bytes",
+        "Their bytes in the cold tier, of which a quota grants the same share as of the arena.",
+        "tenant cache_namespace",
+        lambda now: now.cold_bytes,
     ),
     _per_namespace(
         "hit_tokens_total", "Tokens of the blocks that lookups found.", "lookup_hits", tokens=True

@@ -98,6 +98,7 @@ class MetricsEndpoint:
         status.activity.CopyFrom(self._monitor.activity())
         status.counters["open_calls"] = int(node.admission.calls.active)
         cluster_map = node.map_store.map
+        uses = (await node.driver.status()).namespaces
         return Snapshot(
             status=status,
             timings=timings,
@@ -109,6 +110,7 @@ class MetricsEndpoint:
                 f"{name.tenant}/{name.name}": fingerprint_of(entry.fingerprint).block_tokens
                 for name, entry in node.groups.view.namespaces.items()
             },
+            cold_bytes={(use.id.tenant, use.id.name): use.disk_bytes for use in uses},
             epoch=cluster_map.epoch,
             slots=cluster_map.slots.counts().get(status.shard, 0),
             disk_bytes=disk_bytes | _cold_disk_bytes(status.counters),
