@@ -115,9 +115,7 @@ async def kill_often(folder: Path, rounds: int, seed: int) -> None:
     rng, file, parts, served = random.Random(seed), local_file(), blocks(200), 0
     sizes = ["--memory", "8MiB", "--cold-dir", str(folder / "cold"), "--cold-max", "64MiB"]
     for turn in range(rounds):
-        place = folder / str(turn)
-        place.mkdir()
-        with node_process(place, file, sizes) as process:
+        with node_process(folder, file, sizes) as process:
             async with Caller(process.address) as caller:
                 await caller.create()
                 if turn:

@@ -149,3 +149,38 @@ def test_safe_to_stop_says_what_a_restart_without_a_disk_costs():
     assert "with one copy will move to other zones and back" in text
     assert "up to 2 MiB that stay in this zone will be lost" in text
     assert "3 MiB will come back from other zones" in text
+
+
+def test_returning_node_serves_nothing_that_changed_while_it_was_away():
+    """Method: both peers lose their queues, and the one that took the writes stays down."""
+    policies = {
+        "one": NamespacePolicy(replicas=1, locality="spread"),
+        "two": NamespacePolicy(replicas=2, locality="spread"),
+        "local": ZONE_LOCAL,
+        "writer": NamespacePolicy(replicas=1, locality="writer"),
+    }
+    deleted, replaced, kept, others = (prompts_of(6, 1, seed) for seed in range(20, 24))
+    with LocalCluster(replace(SETTINGS, zones=3)) as cluster:
+        for name, policy in policies.items():
+            with client_of(cluster, namespace=name, zone="c", policy=policy) as client:
+                store_on_disk(client, [*deleted, *replaced])
+                for prompt in kept:
+                    store(client, prompt, overwrite=True)
+        cluster.shut_down(["kvorum-c-0"])
+        for name in policies:
+            with client_of(cluster, namespace=name, zone="a") as client:
+                for old, new in zip(replaced, others, strict=True):
+                    store(client, replace(old, kv=new.kv), overwrite=True)
+                for prompt in deleted if name != "one" else ():  # that needs the only replica
+                    client.delete(prompt.tokens)
+        cluster.shut_down(["kvorum-a-0", "kvorum-b-0"])
+        for member in ("kvorum-b-0", "kvorum-c-0"):
+            cluster.restart(member)
+        for member in ("kvorum-b-0", "kvorum-c-0"):
+            wait_for(cluster, member, "ready")
+        for name in policies:
+            with client_of(cluster, namespace=name, zone="c") as client:
+                assert not any(is_whole(client, prompt) for prompt in replaced), name
+                if name != "one":
+                    assert not any(is_whole(client, prompt) for prompt in deleted), name
+                    assert all(is_whole(client, prompt) for prompt in kept), name

@@ -5,7 +5,7 @@ import warnings
 
 from kvorum.v1 import node_health_pb2 as kvorum_dot_v1_dot_node__health__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.74.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in kvorum/v1/node_health_pb2_grpc.py depends on'
+        + f' but the generated code in kvorum/v1/node_health_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -45,6 +45,11 @@ class NodeHealthServiceStub(object):
                 '/kvorum.v1.NodeHealthService/Refill',
                 request_serializer=kvorum_dot_v1_dot_node__health__pb2.RefillRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_node__health__pb2.RefillResponse.FromString,
+                _registered_method=True)
+        self.ListChanges = channel.unary_unary(
+                '/kvorum.v1.NodeHealthService/ListChanges',
+                request_serializer=kvorum_dot_v1_dot_node__health__pb2.ListChangesRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_node__health__pb2.ListChangesResponse.FromString,
                 _registered_method=True)
         self.Hold = channel.unary_unary(
                 '/kvorum.v1.NodeHealthService/Hold',
@@ -78,6 +83,15 @@ class NodeHealthServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListChanges(self, request, context):
+        """Returns the deletes or overwrites that this node has logged since a time, so that the calling
+        member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
+        implement it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Hold(self, request, context):
         """Holds blocks of the calling member's zone, which has no other copy of them, until that member
         has restarted. The caller then replicates the wanted ones. Needs the peer token.
@@ -106,6 +120,11 @@ def add_NodeHealthServiceServicer_to_server(servicer, server):
                     servicer.Refill,
                     request_deserializer=kvorum_dot_v1_dot_node__health__pb2.RefillRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_node__health__pb2.RefillResponse.SerializeToString,
+            ),
+            'ListChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListChanges,
+                    request_deserializer=kvorum_dot_v1_dot_node__health__pb2.ListChangesRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_node__health__pb2.ListChangesResponse.SerializeToString,
             ),
             'Hold': grpc.unary_unary_rpc_method_handler(
                     servicer.Hold,
@@ -174,6 +193,33 @@ class NodeHealthService(object):
             '/kvorum.v1.NodeHealthService/Refill',
             kvorum_dot_v1_dot_node__health__pb2.RefillRequest.SerializeToString,
             kvorum_dot_v1_dot_node__health__pb2.RefillResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.NodeHealthService/ListChanges',
+            kvorum_dot_v1_dot_node__health__pb2.ListChangesRequest.SerializeToString,
+            kvorum_dot_v1_dot_node__health__pb2.ListChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
@@ -14,6 +15,7 @@ from kvorum.node.engine.events import (
     BeginReplica,
     CommitReplica,
     Effect,
+    NamespaceId,
     Outcome,
     PersistTombstone,
     ReplicaBlock,
@@ -36,9 +38,13 @@ class InvalidationLog:
     """Runs in the data process, so that an entry exists before its write is acknowledged.
 
     It stays empty until a mirror has read it.
+
+    Attributes:
+        on_overwrite: called with the namespace, key, slot and timestamp of every overwrite.
     """
 
     def __init__(self, driver: Driver) -> None:
+        self.on_overwrite: Callable[[NamespaceId, bytes, int, int], None] = lambda *_: None
         self._driver = driver
         self._entries: deque[Block] = deque(maxlen=ENTRIES_MAX)
         self._end = 0
@@ -58,16 +64,17 @@ class InvalidationLog:
 
     def apply_effect(self, effect: Effect) -> None:
         """Log a delete, or a client's overwrite."""
-        if self._is_followed and (
-            isinstance(effect, ReplicateTombstone | PersistTombstone)
-            or (isinstance(effect, Replicate) and effect.overwrite)
-        ):
-            self._append(Block(effect.namespace, effect.key, effect.slot))
+        if isinstance(effect, ReplicateTombstone | PersistTombstone):
+            self.append(Block(effect.namespace, effect.key, effect.slot))
+        elif isinstance(effect, Replicate) and effect.overwrite:
+            self._log_overwrite(effect)
 
     def before_commit(self, block: ReplicaBlock) -> None:
         """Log a peer's block that is an overwrite, or may replace another writer's copy."""
-        if self._is_followed and (block.overwrite or self._exists(block)):
-            self._append(Block(block.namespace, block.key, block.slot))
+        if block.overwrite:
+            self._log_overwrite(block)
+        elif self._is_followed and self._exists(block):
+            self.append(Block(block.namespace, block.key, block.slot))
 
     async def read(self, request: ReadInvalidations) -> Invalidations:
         """Handle `ReadInvalidations`."""
@@ -91,7 +98,14 @@ class InvalidationLog:
         blocks = tuple(block for block in new if not slots or block.slot in slots)
         return Invalidations(blocks, self._end, reset=False)
 
-    def _append(self, block: Block) -> None:
+    def _log_overwrite(self, write: Replicate | ReplicaBlock | DropOverwritten) -> None:
+        self.on_overwrite(write.namespace, write.key, write.slot, write.clock)
+        self.append(Block(write.namespace, write.key, write.slot))
+
+    def append(self, block: Block) -> None:
+        """Have the mirrors drop a block."""
+        if not self._is_followed:
+            return
         self._entries.append(block)
         self._end += 1
         for appended, slots in self._waiting.items():
@@ -111,8 +125,7 @@ class InvalidationLog:
 
     def _drop_overwritten(self, event: DropOverwritten) -> None:
         # A mirror may have filled from this node since the writer's node logged the overwrite.
-        if self._is_followed:
-            self._append(Block(event.namespace, event.key, event.slot))
+        self._log_overwrite(event)
         self._driver.apply(event)
 
     def _abort_replica(self, event: AbortReplica) -> None:

@@ -24,6 +24,7 @@ from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.clock import Clock
+from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
@@ -47,7 +48,6 @@ from kvorum.node.engine.events import (
     Pin,
     Replicate,
     ReplicateTombstone,
-    RestoreColdBatch,
     SetEviction,
     SetSampledSlots,
     Snapshot,
@@ -57,12 +57,12 @@ from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.cluster import GetDigest, Invalidate, NamespaceDigest
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
-from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
+from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
+from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.messages import (
-    BeginRestore,
     EndWrites,
     FlushCold,
     GetOneSided,
@@ -147,6 +147,10 @@ class DataProcess:
             settings=TieringSettings(daily_bytes_max=settings.cold_daily_bytes),
         )
         self._deletes = TombstoneLog(Path(settings.state_dir))
+        self._changes = ChangeHistory(
+            self._driver, Path(settings.state_dir), self._deletes, self._invalidations, self._tiers
+        )
+        self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
         self._watermarks_restored = False
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
         self._warm_tier = WarmTier(self._driver)
@@ -205,6 +209,7 @@ class DataProcess:
         if self._pin_log is not None:
             await self._pin_log.start()
         self._deletes.open(self._driver.clock.now_ms())
+        self._changes.start()
         self._warm_tier.start()
         self._scrubber.start()
         if self._bulk is None:
@@ -222,6 +227,7 @@ class DataProcess:
         await self._warm_tier.close()
         if self._pin_log is not None:
             await self._pin_log.close()
+        await self._changes.close()
         if self._tiers is not None:
             await self._tiers.close()
         self._deletes.close()
@@ -252,7 +258,6 @@ class DataProcess:
             SetDraining: lambda request: setattr(self._role, "draining", request.draining),
             EndWrites: lambda _: self._driver.engine.end_writes(),
             SetSynced: lambda _: setattr(self._role, "informed", True),
-            BeginRestore: lambda _: self._begin_restore(),
             SetSlots: self._set_slots,
             SetTenants: self._set_tenants,
             SetTuning: self._set_tuning,
@@ -266,6 +271,7 @@ class DataProcess:
             SetLease: self._set_lease,
             ServedAtEdge: self._demote,
             **self._invalidations.handlers(),
+            **self._changes.handlers(),
         }
 
     def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
@@ -282,7 +288,11 @@ class DataProcess:
             self._tiers.demote_soon(request.namespace, request.keys)
 
     def _set_slots(self, request: SetSlots) -> None:
-        self._role.shards = _owners(request.slots)
+        before, shard = self._role.shards, self._role.shard
+        self._role.shards = after = _owners(request.slots)
+        self._changes.record_departure(
+            slot for slot, owner in enumerate(before) if owner == shard and after[slot] != shard
+        )
         self._sample_owned(request.slots)
         self._has_peers = self._has_peers or request.has_peers
 
@@ -364,14 +374,13 @@ class DataProcess:
                 f"cannot use {self._settings.state_dir}: {error.strerror}", field="state_dir"
             ) from error
 
-    def _begin_restore(self) -> None:
-        if self._tiers is not None:
-            self._tiers.begin_restore(lambda rows: self._driver.apply(RestoreColdBatch(rows)))
-
     def _apply_namespace(self, request: ApplyNamespace) -> bool:
         if self._ipc is None:
             raise InternalError("received a namespace before the IPC server started")
+        before = self._driver.engine.namespace(request.record.id)
         changed = self._ipc.apply_namespace(request)
+        if changed and before is not None:
+            self._changes.record_policy(before, request.record.policy)
         if self._bulk is not None:
             self._bulk.check_tenants()
         self._restore_tombstones(request.record.id)
@@ -435,19 +444,14 @@ class DataProcess:
             if self._tiers is not None:
                 self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
             if isinstance(effect, _TOMBSTONES):
-                self._log_tombstone(effect)
+                self._changes.record(
+                    ChangeKind.DELETE, effect.namespace, effect.key, effect.slot, effect.clock
+                )
         if isinstance(effect, _LOCAL_EFFECTS):
             if self._tiers is None and not isinstance(effect, PersistTombstone):
                 raise InternalError(f"received {type(effect).__name__} without a cold tier")
         elif self._has_peers and self._ipc is not None:
             self._ipc.push(effect)  # earlier effects come only from the cold restore
-
-    def _log_tombstone(self, effect: ReplicateTombstone | PersistTombstone) -> None:
-        record = self._driver.engine.namespace(effect.namespace)
-        if record is not None:
-            now_ms = self._driver.clock.now_ms()
-            one = Tombstone(effect.key, effect.slot, effect.clock, now_ms)
-            self._deletes.append(record, one)
 
     def _status(self) -> EngineStatus:
         status = self._driver.engine.status()

@@ -1,10 +1,11 @@
-"""Persists deletes, so that peers cannot resurrect deleted blocks after a restart.
+"""Persists deletes or overwrites, so that neither a peer nor a drive brings old blocks back.
 
-Two files are kept, `deletes.N` and its successor. Each starts with per-slot *watermarks*, the
-latest timestamps of the discarded deletes, followed by deletes in order. Records are little-endian:
+A log has two files, `NAME.N` and its successor. Each starts with *watermarks*, the latest
+timestamps of the discarded changes, followed by changes in order. Records are little-endian:
     namespace 16 | key 64 | slot 2 | HLC timestamp 8 | recorded, Unix ms 8 | CRC-32C 4
-The namespace is a digest of tenant, name and creation number, and zero in a watermark. An append
-survives a process crash; `sync` makes it survive a power loss.
+The namespace is a digest of tenant, name and creation number. A slot's watermark has a zero
+namespace, and a namespace's has a key of 0xff bytes; both have the time 0. An append survives a
+process crash; `sync` makes it survive a power loss.
 """
 
 from __future__ import annotations
@@ -14,45 +15,130 @@ import errno
 import hashlib
 import logging
 import struct
-from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
+
+import numpy as np
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
+from kvorum.node.ipc.change_messages import ChangePage
 from kvorum.node.storage.files import errno_name, sync_existing
-from kvorum.node.storage.record_log import RecordLog, read_log
+from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
 
 _LOG: Final = logging.getLogger(__name__)
 
 RECORDS_MAX: Final = 65_536
 """Deletes per file: the engine's tombstone limit, so that two files cover all of them."""
 
+PAGE_RECORDS: Final = 1_024
+
+NO_KEY: Final = bytes(limits.KEY_BYTES)
+ALL_NAMESPACES: Final = b"\xff" * 16
+"""The namespace of a watermark that applies to every namespace."""
+TTL_SLOT: Final = limits.SLOTS
+"""The slot of a record which states that the blocks stored before its timestamp have expired."""
+IDLE_TTL_SLOT: Final = limits.SLOTS + 1
+"""The same for the blocks last used before its timestamp."""
+
 _BODY: Final = struct.Struct("<16s64sHQQ")
+_RECORD_BYTES: Final = _BODY.size + CRC_BYTES
+_TIMES: Final = np.dtype([("change", f"V{_BODY.size - 8}"), ("noted_ms", "<u8"), ("crc", "<u4")])
 _NO_NAMESPACE: Final = bytes(16)
-_NO_KEY: Final = bytes(limits.KEY_BYTES)
+_ALL_KEYS: Final = b"\xff" * limits.KEY_BYTES
+_NAMESPACES_MAX: Final = 2_048
+_FILE_POSITIONS: Final = 1 << 32
+
+_Record: TypeAlias = tuple[bytes, bytes, int, int, int]
+
+
+@dataclass(slots=True)
+class Watermarks:
+    """The latest timestamps of some changes, by slot and by namespace digest.
+
+    A block can be among them only if it is older than both of its watermarks.
+    """
+
+    slots: dict[int, int] = field(default_factory=dict)
+    namespaces: dict[bytes, int] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.slots)
+
+    def add(self, space: bytes, slot: int, clock: int) -> None:
+        """Cover one change."""
+        self.slots[slot] = max(clock, self.slots.get(slot, 0))
+        self.namespaces[space] = max(clock, self.namespaces.get(space, 0))
+
+    def merge(self, other: Watermarks) -> None:
+        """Cover the changes of `other` too."""
+        for slot, clock in other.slots.items():
+            self.slots[slot] = max(clock, self.slots.get(slot, 0))
+        namespaces = self.namespaces
+        for space, clock in other.namespaces.items():
+            namespaces[space] = max(clock, namespaces.get(space, 0))
+        for space in sorted(namespaces, key=namespaces.__getitem__)[:-_NAMESPACES_MAX]:
+            clock = namespaces.pop(space)
+            namespaces[ALL_NAMESPACES] = max(clock, namespaces.get(ALL_NAMESPACES, 0))
+
+    def since(self, time_ms: int) -> Watermarks:
+        """Return a copy without the watermarks from before a time."""
+        oldest = time_ms << COUNTER_BITS
+        return Watermarks(
+            {slot: clock for slot, clock in self.slots.items() if clock >= oldest},
+            {space: clock for space, clock in self.namespaces.items() if clock >= oldest},
+        )
+
+    def records(self) -> list[_Record]:
+        """Return the stored form."""
+        found = [(_NO_NAMESPACE, NO_KEY, slot, clock, 0) for slot, clock in self.slots.items()]
+        return found + [(space, _ALL_KEYS, 0, clock, 0) for space, clock in self.namespaces.items()]
+
+    def load(self, space: bytes, one: Tombstone) -> bool:
+        """Add a record if it is a watermark; return whether it is."""
+        if space == _NO_NAMESPACE:
+            self.slots[one.slot] = max(one.clock, self.slots.get(one.slot, 0))
+        elif not one.noted_ms and one.key == _ALL_KEYS:
+            self.namespaces[space] = max(one.clock, self.namespaces.get(space, 0))
+        else:
+            return False
+        return True
 
 
 class TombstoneLog:
-    """The delete log in a node's `state_dir`; `forgotten` holds the watermark of each slot."""
+    """A log of changes in a node's `state_dir`."""
 
-    def __init__(self, directory: Path, records_max: int = RECORDS_MAX) -> None:
-        self.forgotten: dict[int, int] = {}
+    def __init__(
+        self, directory: Path, records_max: int = RECORDS_MAX, name: str = "deletes"
+    ) -> None:
         self._directory = directory
         self._records_max = records_max
-        self._latest: dict[int, dict[int, int]] = {}  # per file, the latest delete of each slot
+        self._name = name
+        self._forgotten = Watermarks()
+        self._latest: dict[int, Watermarks] = {}  # of each file's changes
         self._restored: dict[bytes, list[Tombstone]] = {}
-        self._unpersisted: dict[int, int] = {}  # watermarks for deletes that may not be on disk
+        self._unpersisted = Watermarks()  # of changes that may not be on disk
         self._log: RecordLog | None = None
         self._length = self._count = 0  # all records, and deletes, in the current file
         self._number = 0
         self._unsynced: set[int] = set()
-        self._named: tuple[NamespaceRecord | None, bytes] = (None, _NO_NAMESPACE)
         self._obsolete: list[Path] = []
         self._syncing = asyncio.Lock()
+
+    @property
+    def forgotten(self) -> dict[int, int]:
+        """The watermark of each slot."""
+        return self._forgotten.slots
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it takes appends."""
+        return self._log is not None
 
     @property
     def needs_sync(self) -> bool:
@@ -61,21 +147,21 @@ class TombstoneLog:
 
     def exists(self) -> bool:
         """Return whether the log has ever been opened in this directory."""
-        return bool(_numbers(self._directory))
+        return bool(self._numbers())
 
-    def open(self, now_ms: int) -> None:
+    def open(self, now_ms: int, *, restores: bool = True) -> None:
         """Load the existing files and continue appending to the newest.
 
         A corrupt record before the end could be any delete, so all watermarks are raised to
-        `now_ms`.
+        `now_ms`. Without `restores`, nothing is kept for `take_restored`.
 
         Raises:
             InvalidArgumentError: the directory is unusable.
         """
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for number in sorted(_numbers(self._directory)):
-                self._read(number, now_ms)
+            for number in sorted(self._numbers()):
+                self._load(number, now_ms, restores=restores)
             if self._log is None:
                 self._rotate()
         except OSError as error:
@@ -90,20 +176,55 @@ class TombstoneLog:
         return self._restored.pop(namespace_digest(record), [])
 
     def append(self, record: NamespaceRecord, one: Tombstone) -> None:
-        """Append a delete; if that fails, `sync` persists a watermark instead."""
+        """Append a change; if that fails, `sync` persists a watermark instead."""
+        space = namespace_digest(record)
         try:
             if self._count >= self._records_max:
                 self._rotate()
-            if self._named[0] is not record:  # consecutive deletes usually share a namespace
-                self._named = (record, namespace_digest(record))
-            self._write(self._named[1], one)
+            self._write((space, *one))
         except OSError as error:
-            _LOG.warning("cannot append to the tombstone log: %s", error)
-            _merge(self._unpersisted, {one.slot: one.clock})
+            if not self._unpersisted:
+                _LOG.warning("cannot append to the log of %s: %s", self._name, error)
+            self._unpersisted.add(space, one.slot, one.clock)
             return
         self._count += 1
-        latest = self._latest[self._number]
-        latest[one.slot] = max(one.clock, latest.get(one.slot, 0))
+        self._latest[self._number].add(space, one.slot, one.clock)
+
+    def forget(self, watermarks: Watermarks) -> None:
+        """Append watermarks for changes whose keys are unknown."""
+        if not watermarks:
+            return
+        self._forgotten.merge(watermarks)
+        try:
+            if self._length >= 2 * self._records_max:
+                self._rotate()
+            else:
+                self._write(*watermarks.records())
+        except OSError:
+            self._unpersisted.merge(watermarks)
+
+    async def read(self, since_ms: int, position: int) -> ChangePage:
+        """Return the next changes recorded since a time, for `decode_page`.
+
+        The watermarks are the last page, so they cover a file that was discarded meanwhile.
+        """
+        first, start = divmod(position, _FILE_POSITIONS)
+        while numbers := [number for number in self._latest if number >= first]:
+            number = min(numbers)
+            latest, path = self._latest[number], self._path(number)
+            try:
+                offset = start if number == first else 0
+                records, end = await asyncio.to_thread(_read_page, path, offset, since_ms)
+            except OSError as error:
+                _LOG.warning("cannot read %s: %s", path, error)
+                self._forgotten.merge(latest)
+            else:
+                if records:
+                    return ChangePage(records, number * _FILE_POSITIONS + end)
+            first, start = number + 1, 0
+        watermarks = self._forgotten.since(since_ms)
+        watermarks.merge(self._unpersisted)
+        return ChangePage(b"".join(_BODY.pack(*one) for one in watermarks.records()), 0)
 
     async def sync(self) -> None:
         """Wait until all deletes so far are durable; raise `UnavailableError` on disk failure."""
@@ -124,9 +245,9 @@ class TombstoneLog:
             except OSError as error:
                 # After a failed fsync the kernel may have dropped the pages, and reports that only
                 # once.
-                _merge(self._unpersisted, self.forgotten)
+                self._unpersisted.merge(self._forgotten)
                 for number in unsynced:
-                    _merge(self._unpersisted, self._latest.get(number, {}))
+                    self._unpersisted.merge(self._latest.get(number, Watermarks()))
                 self._unsynced |= unsynced
                 self._obsolete += gone
                 raise UnavailableError(
@@ -142,81 +263,117 @@ class TombstoneLog:
     def _rotate(self) -> None:
         """Start a new file, reducing all but the previous one to watermarks."""
         numbers = sorted(self._latest)
-        forgotten = dict(self.forgotten)
-        for known in (self._unpersisted, *(self._latest[old] for old in numbers[:-1])):
-            _merge(forgotten, known)
+        forgotten = Watermarks()
+        for known in (
+            self._forgotten,
+            self._unpersisted,
+            *(self._latest[old] for old in numbers[:-1]),
+        ):
+            forgotten.merge(known)
+        watermarks = forgotten.records()
         number = max(numbers, default=0) + 1
         path = self._path(number)
         log = RecordLog(path, _BODY)
         try:
             log.truncate(0)
-            log.append(*[(_NO_NAMESPACE, _NO_KEY, slot, at, 0) for slot, at in forgotten.items()])
+            log.append(*watermarks)
         except OSError:
             log.close()
             path.unlink()
             raise
         self.close()
-        self._log, self._length, self._count, self._number = log, len(forgotten), 0, number
+        self._log, self._length, self._count, self._number = log, len(watermarks), 0, number
         self._unsynced.add(number)
         self._obsolete += [self._path(old) for old in numbers[:-1]]
-        self._latest = {old: self._latest[old] for old in numbers[-1:]} | {number: {}}
-        self.forgotten = forgotten
-        self._unpersisted = {}
+        self._latest = {old: self._latest[old] for old in numbers[-1:]} | {number: Watermarks()}
+        self._forgotten = forgotten
+        self._unpersisted = Watermarks()
 
-    def _write(self, space: bytes, one: Tombstone) -> None:
+    def _write(self, *records: _Record) -> None:
         if self._log is None:
             raise OSError(errno.EBADF, "tombstone log is closed")
         try:
-            self._log.append((space, *one))
+            self._log.append(*records)
         except OSError:
             self._log.truncate(self._length)
             raise
-        self._length += 1
+        self._length += len(records)
         self._unsynced.add(self._number)
 
-    def _read(self, number: int, now_ms: int) -> None:
+    def _load(self, number: int, now_ms: int, *, restores: bool) -> None:
         """Load a file and make it the current one."""
         path = self._path(number)
-        latest = self._latest.setdefault(number, {})
+        latest = self._latest.setdefault(number, Watermarks())
         is_damaged, length, count = False, 0, 0
         for end, record in enumerate(read_log(path, _BODY), 1):
             if record is None:
                 is_damaged = True  # a torn tail, unless a valid record follows
                 continue
+            length, space, one = end, record[0], Tombstone(*record[1:])
             if is_damaged:
                 _LOG.warning("corrupt tombstone log: rejecting older blocks from peers")
-                _merge(self.forgotten, dict.fromkeys(range(limits.SLOTS), now_ms << COUNTER_BITS))
+                slots = dict.fromkeys(range(limits.SLOTS), now_ms << COUNTER_BITS)
+                # The next record dates the lost one, or every start would empty the drives.
+                lost = max(one.clock, one.noted_ms << COUNTER_BITS)
+                self._forgotten.merge(Watermarks(slots, {ALL_NAMESPACES: lost}))
                 is_damaged = False
-            length, space, one = end, record[0], Tombstone(*record[1:])
-            if space == _NO_NAMESPACE:
-                _merge(self.forgotten, {one.slot: one.clock})
+            if self._forgotten.load(space, one):
                 continue
             count += 1
-            _merge(latest, {one.slot: one.clock})
-            self._restored.setdefault(space, []).append(one)
+            latest.add(space, one.slot, one.clock)
+            if restores:
+                self._restored.setdefault(space, []).append(one)
         self.close()
         self._log = RecordLog(path, _BODY)
         self._log.truncate(length)
         self._length, self._count, self._number = length, count, number
 
     def _path(self, number: int) -> Path:
-        return self._directory / f"deletes.{number}"
+        return self._directory / f"{self._name}.{number}"
+
+    def _numbers(self) -> list[int]:
+        suffixes = (path.suffix[1:] for path in self._directory.glob(f"{self._name}.*"))
+        return [int(suffix) for suffix in suffixes if suffix.isdecimal()]
 
 
-def _numbers(directory: Path) -> list[int]:
-    return [_number(path) for path in directory.glob("deletes.*") if path.suffix[1:].isdecimal()]
+def _read_page(path: Path, start: int, since_ms: int) -> tuple[bytes, int]:
+    """Return a file's next changes since a time, and the number of the record after them."""
+    with path.open("rb") as file:
+        file.seek(start * _RECORD_BYTES)
+        while data := file.read(PAGE_RECORDS * _RECORD_BYTES):
+            records = np.frombuffer(data, _TIMES, len(data) // _RECORD_BYTES)
+            start += len(records)
+            wanted = records[records["noted_ms"] >= max(since_ms, 1)].tobytes()
+            bodies = []
+            for fields in parse_log(wanted, _BODY):
+                if fields is None:
+                    raise OSError(errno.EBADMSG, "corrupt record")
+                bodies.append(_BODY.pack(*fields))
+            if bodies or len(records) < PAGE_RECORDS:
+                return b"".join(bodies), start
+    return b"", start
 
 
-def _number(path: Path) -> int:
-    return int(path.suffix[1:])
-
-
-def _merge(into: dict[int, int], times: Mapping[int, int]) -> None:
-    for slot, hlc in times.items():
-        into[slot] = max(hlc, into.get(slot, 0))
+def decode_page(records: bytes) -> tuple[list[tuple[bytes, Tombstone]], Watermarks]:
+    """Return a page's changes, each with its namespace digest, and its watermarks."""
+    if len(records) % _BODY.size:
+        raise InvalidArgumentError(
+            f"expected records of {_BODY.size} bytes, got {len(records)} bytes", field="records"
+        )
+    changes, watermarks = [], Watermarks()
+    for space, *fields in _BODY.iter_unpack(records):
+        one = Tombstone(*fields)
+        if not watermarks.load(space, one):
+            changes.append((space, one))
+    return changes, watermarks
 
 
 def namespace_digest(record: NamespaceRecord) -> bytes:
-    """Return the 16 bytes that identify one creation of a namespace in a log."""
-    identity = "\0".join((record.id.tenant, record.id.name, str(record.created)))
+    """Return the 16 bytes that name a namespace in a log."""
+    return _digest(record.id, record.created)
+
+
+@lru_cache(limits.NAMESPACES_MAX)
+def _digest(name: NamespaceId, created: int) -> bytes:
+    identity = "\0".join((name.tenant, name.name, str(created)))
     return hashlib.sha3_256(identity.encode()).digest()[:16]

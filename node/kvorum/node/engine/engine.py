@@ -33,16 +33,23 @@ from kvorum.node.engine.events.blocks import (
     DropOverwritten,
 )
 from kvorum.node.engine.events.cluster import (
+    DropOlder,
     GetReadLoad,
     Invalidate,
+    ListLastUse,
     ListMostUsed,
+    SetLastUse,
     SetMirroredSlots,
 )
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
-from kvorum.node.engine.handlers.anti_entropy import AntiEntropyHandler, MigrationHandler
+from kvorum.node.engine.handlers.anti_entropy import (
+    AntiEntropyHandler,
+    CatchUpHandler,
+    MigrationHandler,
+)
 from kvorum.node.engine.handlers.batch_writes import BatchWriteHandler
 from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
 from kvorum.node.engine.handlers.pins import PinHandler
@@ -82,6 +89,7 @@ class Engine:
         self._scrub = reads.ScrubHandler(state, self._reads)
         self._cold_restore = ColdRestoreHandler(state, self._replicas)
         self._clock_skew = ClockSkewHandler(state)
+        self._catch_up = CatchUpHandler(state)
         self._batch_writes = BatchWriteHandler(state, self._writes)
         self._filters = FilterBuilder(state.rows, state.clock)
         self._eviction = EvictionSwitcher(state)
@@ -351,6 +359,9 @@ class Engine:
             events.DropBlocks: migration.drop_blocks,
             events.SetSkew: self._clock_skew.set_skew,
             Invalidate: migration.invalidate,
+            DropOlder: self._catch_up.drop_older,
+            ListLastUse: self._catch_up.list_last_use,
+            SetLastUse: self._catch_up.set_last_use,
             SetHotSlots: self._state.hot_misses.set_hot,
             SetMirroredSlots: self._state.hot_misses.set_mirrored,
             GetReadLoad: lambda event: self._state.slot_reads.load(

@@ -27,9 +27,9 @@ from kvorum.node.health.probes import GrpcProbes
 from kvorum.node.health.resources import Resources
 from kvorum.node.health.stop_costs import stop_costs
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.node.ipc.messages import BeginRestore
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.anti_entropy import AntiEntropy
+from kvorum.node.replication.catch_up import CatchUp
 from kvorum.node.replication.refill import Backfill, Refill
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.strong.tier import StrongHost
@@ -87,6 +87,13 @@ class HealthMonitor:
         self._probes = probes
         members = [stream.peer for stream in node.replicator.streams.values()]
         self._peers = ShardPeers(members, channels, node.lifecycle)
+        self._missed_changes = CatchUp(
+            members if config.cold_dir else (),
+            node.driver,
+            channels,
+            node.lifecycle,
+            node.membership,
+        )
         self._polls = CoalescedCall(self._poll)
         self._started = False
         self._caught_up: set[str] = set()
@@ -191,9 +198,9 @@ class HealthMonitor:
     async def _refill_arena(self) -> None:
         # Blocks of a namespace that the node does not know yet would be discarded.
         await self._wait_for_current_view()
-        with contextlib.suppress(KvorumError):  # the node stops if the data process has failed
-            await self._node.driver.apply(BeginRestore())
-        await self._refill.run()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._missed_changes.run(), name="missed changes")
+            await self._refill.run()
 
     async def _wait_for_current_view(self) -> None:
         """Wait until the node has applied all that the control group committed before its start."""

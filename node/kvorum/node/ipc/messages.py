@@ -27,6 +27,7 @@ from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
+from kvorum.node.ipc import change_messages
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
@@ -162,11 +163,6 @@ class SetSynced(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class BeginRestore(Event[None]):
-    """Restore the drives' blocks: the node knows what has changed while it was away."""
-
-
-@dataclass(frozen=True, slots=True)
 class SetBehind(Event[None]):
     """Set the Unix time since which this replica lags; 0 if it does not."""
 
@@ -252,7 +248,11 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     SyncDeletes,
     SetBehind,
     SetSynced,
-    BeginRestore,
+    change_messages.BeginCatchUp,
+    change_messages.ReadChanges,
+    change_messages.ApplyChanges,
+    change_messages.SetCursor,
+    change_messages.BeginRestore,
     SetSlots,
     SetTenants,
     SetTuning,

@@ -107,6 +107,19 @@ class Backfill:
         """Blocks that restarted peers are known to lack and that are not queued yet."""
         return sum(transfer.unsent for transfer in self._refills.values())
 
+    def delivery_status(self, peer: str) -> node_health_pb2.ListChangesResponse:
+        """Return how far the replication stream has delivered this node's changes to a peer."""
+        now_ms = self._driver.clock.now_ms()
+        status = node_health_pb2.ListChangesResponse(
+            incarnation=self._lifecycle.identity.incarnation, now_ms=now_ms
+        )
+        if (stream := self._streams.get(peer)) is not None:
+            lag = stream.queue.lag(now_ms)
+            status.dropped_entries = stream.queue.overflowed
+            if lag.entries == len(stream.queue):  # the lag omits invalidations beside the queue
+                status.delivered_ms = now_ms - lag.ms
+        return status
+
     async def refill(self, peer: str, incarnation: int, room_bytes: int) -> Transfer:
         """Start refilling an incarnation of a peer, once; wait briefly and return the progress."""
         transfer = self._refills.get(peer) or Transfer()

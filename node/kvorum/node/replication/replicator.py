@@ -292,10 +292,20 @@ class Replicator:
             return
         else:
             targets = self._holders(effect)
+            if effect.overwrite:
+                self._invalidate_others(effect, {member.name for member in targets})
         for member in targets:
             stream = self.streams.get(member.name)
             if stream is not None:
                 stream.offer(effect)
+
+    def _invalidate_others(self, effect: Replicate, holders: set[str]) -> None:
+        """While a member is away, all others log an overwrite, so that any can report it."""
+        if all(stream.connected for stream in self.streams.values()):
+            return
+        for name, stream in self.streams.items():
+            if stream.connected and name not in holders:
+                stream.offer(DropOverwritten.of(effect))
 
     def _holders(self, effect: Replicate) -> tuple[Member, ...]:
         """Return the members that should receive a block stored here.

@@ -11,6 +11,7 @@ from kvorum.core.validation import check_range
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.health.monitor import HealthMonitor
+from kvorum.node.ipc.change_messages import ChangeKind, ReadChanges
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.v1 import common_pb2, node_health_pb2, node_health_pb2_grpc
@@ -57,6 +58,18 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
         return node_health_pb2.RefillResponse(
             done=transfer.done.is_set(), sent_blocks=transfer.sent
         )
+
+    async def ListChanges(
+        self, request: node_health_pb2.ListChangesRequest, context: Context
+    ) -> node_health_pb2.ListChangesResponse:
+        """Return a page of the deletes or overwrites that a peer may have missed."""
+        self._node.authorizer.peer(request.context, context)
+        response = self._monitor.backfill.delivery_status(self._current_peer(request.caller))
+        check_range(request.kind, 0, max(ChangeKind), "kind")
+        if request.kind:
+            event = ReadChanges(ChangeKind(request.kind), request.since_ms, request.position)
+            response.records, response.following = await self._node.driver.apply(event)
+        return response
 
     async def Hold(
         self, request: node_health_pb2.HoldRequest, context: Context

@@ -49,7 +49,11 @@ class RecordLog:
 
 def read_log(path: Path, layout: struct.Struct) -> Iterator[tuple[Any, ...] | None]:
     """Yield the fields of each record, or None for a record that is corrupt or incomplete."""
-    data = path.read_bytes()
+    yield from parse_log(path.read_bytes(), layout)
+
+
+def parse_log(data: bytes, layout: struct.Struct) -> Iterator[tuple[Any, ...] | None]:
+    """Like `read_log`, for a part of a file that starts with a record."""
     for start in range(0, len(data), layout.size + CRC_BYTES):
         end = start + layout.size
         body = data[start:end]

@@ -119,6 +119,11 @@ class Tiers:
         self._task: asyncio.Task[None] | None = None
 
     @property
+    def is_restoring(self) -> bool:
+        """See `Drives.is_restoring`."""
+        return self._drives.is_restoring
+
+    @property
     def is_behind(self) -> bool:
         """Whether the drives are writing, but so far behind that unwritten blocks may be lost."""
         return self.demoter.is_writing and self._has_large_backlog

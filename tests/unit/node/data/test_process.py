@@ -37,7 +37,12 @@ from tests.unit.node.ipc.connected import connected
 
 
 def process_of(
-    directory: Path, state: Path | None = None, *, has_peers: bool = True, is_edge: bool = False
+    directory: Path,
+    state: Path | None = None,
+    *,
+    has_peers: bool = True,
+    is_edge: bool = False,
+    time: Time | None = None,
 ) -> DataProcess:
     settings = DataSettings(
         name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1, is_edge=is_edge,
@@ -50,7 +55,7 @@ def process_of(
         cold_bytes_max=64 * MIB, cold_daily_bytes=0, read_buffer_bytes=0,
         cold_store="", offload="software", scrub_bytes_per_s=0, log_level=logging.WARNING,
     )  # fmt: skip
-    return DataProcess(settings, Arena(4 * MIB), Clock(Time()))
+    return DataProcess(settings, Arena(4 * MIB), Clock(time or Time()))
 
 
 async def test_delete_is_acknowledged_after_its_tombstones_are_synced(
@@ -89,7 +94,7 @@ async def test_delete_is_acknowledged_after_its_tombstones_are_synced(
     process._deletes.close()
 
 
-class _FakeIpcServer:
+class FakeIpcServer:
     """A minimal IPC server that applies namespaces and records effects."""
 
     def __init__(self, process: DataProcess) -> None:
@@ -127,7 +132,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     keys = [bytes([number]) * 64 for number in (2, 3, 4)]
     process = process_of(tmp_path)
     await process._start()
-    process._ipc = cast("IpcServer", _FakeIpcServer(process))
+    process._ipc = cast("IpcServer", FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     apply(ApplyNamespace(record))
     request = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
@@ -137,7 +142,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     await process._tiers.close()
     process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed, not closed
     await process._start()
-    process._ipc = cast("IpcServer", _FakeIpcServer(process))
+    process._ipc = cast("IpcServer", FakeIpcServer(process))
     apply = process._handlers()[ApplyNamespace]
     apply(ApplyNamespace(record))
     answers = [process._driver.apply(BeginReplica(block_of(key, clock - 9))) for key in keys]
@@ -151,7 +156,7 @@ async def test_strong_tier_namespace_is_applied_without_restoring_tombstones(
 ) -> None:
     process = process_of(tmp_path)
     await process._start()
-    process._ipc = cast("IpcServer", _FakeIpcServer(process))
+    process._ipc = cast("IpcServer", FakeIpcServer(process))
     record = NamespaceRecord(SPACE, OPAQUE, Policy(3, tier=2), 1)
     apply = process._handlers()[ApplyNamespace]
     assert apply(ApplyNamespace(record))
@@ -180,7 +185,7 @@ async def test_set_behind_updates_the_roles_staleness(tmp_path: Path) -> None:
 @pytest.mark.parametrize("has_peers", [True, False])
 def test_delete_is_replicated_only_if_the_node_has_peers(tmp_path: Path, has_peers: bool) -> None:
     process = process_of(tmp_path, has_peers=has_peers)
-    port = _FakeIpcServer(process)
+    port = FakeIpcServer(process)
     process._ipc = cast("IpcServer", port)
     process._driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1), 1)))
     process._driver.apply(Delete(SPACE, OPAQUE.digest(), (bytes(64),), (0,)))

@@ -299,3 +299,29 @@ class Invalidate(Event[None]):
     """Drop copies of another node's blocks and their descendants, leaving no tombstone."""
 
     blocks: tuple[Block, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DropOlder(Event[bool]):
+    """Apply a past change to a copy from before it, leaving no tombstone. Reply: whether one went.
+
+    A delete also drops the older descendants of an absent block.
+    """
+
+    namespace: NamespaceId
+    key: bytes
+    clock: int
+    is_delete: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ListLastUse(Event[tuple[bytes, bytes]]):
+    """Return the groups and last uses, as 64-bit columns, of the used blocks with an idle TTL."""
+
+
+@dataclass(frozen=True, slots=True)
+class SetLastUse(Event[None]):
+    """Set the last use of blocks that were just restored from disk, by key."""
+
+    namespace: NamespaceId
+    times_ms: dict[bytes, int]

@@ -1,4 +1,4 @@
-"""Handles the anti-entropy and slot migration events of `events.cluster`."""
+"""Handles the anti-entropy, catch-up and slot migration events of `events.cluster`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,15 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.engine.events.cluster import IN_USE_MS, USES_MIN, Invalidate, ListMostUsed
+from kvorum.node.engine.events.cluster import (
+    IN_USE_MS,
+    USES_MIN,
+    DropOlder,
+    Invalidate,
+    ListLastUse,
+    ListMostUsed,
+    SetLastUse,
+)
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
 from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, OVERWRITE
@@ -121,6 +129,49 @@ class MigrationHandler:
         if not count:
             self._pins.forget_slots(frozenset(event.slots))
         return count
+
+
+class CatchUpHandler:
+    """Applies what has happened to blocks while this node was away."""
+
+    def __init__(self, state: State) -> None:
+        self._namespaces = state.namespaces
+        self._rows = state.rows
+        self._store = state.store
+        self._clock = state.clock
+
+    def drop_older(self, event: DropOlder) -> bool:
+        """Drop a copy from before a change, with its descendants."""
+        namespace = self._namespaces.get(event.namespace)
+        if event.clock > self._clock.limit:  # its writer restamps it
+            return False
+        self._clock.advance_past(event.clock)
+        found = list(self._store.orphans_of(namespace, event.key)) if event.is_delete else []
+        if event.key in namespace.rows:
+            found.append(namespace.rows[event.key])
+        older = [row for row in found if self._rows.clock[row] < event.clock]
+        for row in older:
+            self._store.drop(row, Miss.INVALIDATED)
+        return bool(older)
+
+    def list_last_use(self, _event: ListLastUse) -> tuple[bytes, bytes]:
+        """Return the blocks whose idle TTL started later than their store."""
+        numbers = [one.number for one in self._namespaces.live() if one.record.policy.idle_ttl_ms]
+        if not numbers:
+            return b"", b""
+        table = self._rows
+        selected = np.isin(table.all_ns_id, numbers)
+        selected &= table.all_flags & LIVE > 0
+        selected &= table.all_used_ms > table.all_stored_ms
+        return table.all_group[selected].tobytes(), table.all_used_ms[selected].tobytes()
+
+    def set_last_use(self, event: SetLastUse) -> None:
+        """Let the idle TTLs of restored blocks continue."""
+        namespace = self._namespaces.get(event.namespace)
+        for key, time_ms in event.times_ms.items():
+            if (row := namespace.rows.get(key)) is not None:
+                self._rows.used_ms[row] = min(time_ms, self._clock.now_ms)
+                self._store.schedule_expiry(namespace, row)
 
 
 def slot_mask(slots: Sequence[int]) -> NDArray[np.bool_]:

@@ -1,0 +1,302 @@
+"""Records deletes and overwrites in `state_dir`, and keeps outdated blocks from being restored.
+
+At a start, the control process sends `BeginCatchUp`, the peers' changes since their cursors, and
+then `BeginRestore`. Cursors are saved only once the drives reflect the changes before them, so an
+interrupted start reads the same changes again. The node's own logs have a cursor too, because a
+drive may lose its latest tombstones in a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterable, Sequence
+from itertools import compress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.data.invalidations import InvalidationLog
+from kvorum.node.data.last_use import LastUseFile
+from kvorum.node.data.restore_filter import RestoreFilter
+from kvorum.node.data.tombstone_log import (
+    ALL_NAMESPACES,
+    IDLE_TTL_SLOT,
+    NO_KEY,
+    TTL_SLOT,
+    TombstoneLog,
+    Watermarks,
+    decode_page,
+    namespace_digest,
+)
+from kvorum.node.driver import Driver
+from kvorum.node.engine.clock import COUNTER_BITS
+from kvorum.node.engine.events import (
+    ApplyTombstone,
+    ColdRows,
+    NamespaceId,
+    NamespaceRecord,
+    Policy,
+    RestoreColdBatch,
+)
+from kvorum.node.engine.events.cluster import Block, DropOlder, ListLastUse, SetLastUse
+from kvorum.node.engine.index.namespaces import EVENTUAL
+from kvorum.node.engine.index.tombstones import Tombstone
+from kvorum.node.ipc.change_messages import (
+    ApplyChanges,
+    BeginCatchUp,
+    BeginRestore,
+    ChangeKind,
+    ChangePage,
+    ReadChanges,
+    SetCursor,
+)
+from kvorum.node.ipc.server import Handlers
+from kvorum.node.runtime import wait_for_event
+from kvorum.node.storage.files import read_checksummed, write_checksummed
+from kvorum.node.tiers.host import Tiers
+from kvorum.system.paths import exists
+
+_LOG: Final = logging.getLogger(__name__)
+
+OVERWRITES_MAX: Final = 262_144
+"""Overwrites in each of the two files."""
+_MAGIC: Final = b"KVW1"
+_OWN: Final = ""
+"""Name of the cursor of this node's own logs."""
+_OWN_MARGIN_MS: Final = 120_000
+"""Longer than a drive can hold back a tombstone before it is taken out of use."""
+_SYNC_S: Final = 0.25
+_CHECKPOINT_S: Final = 5.0
+_LAST_USE_MS: Final = 60_000
+
+
+class ChangeHistory:
+    """A node's logs of changes, and its cursors in those of its shard.
+
+    Overwrites are logged only if this node has a disk, or a peer with one has requested them.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        directory: Path,
+        deletes: TombstoneLog,
+        invalidations: InvalidationLog,
+        tiers: Tiers | None,
+    ) -> None:
+        self._driver = driver
+        self._invalidations = invalidations
+        self._tiers = tiers
+        self._overwrites = TombstoneLog(directory, OVERWRITES_MAX, "overwrites")
+        self._logs = {ChangeKind.DELETE: deletes, ChangeKind.OVERWRITE: self._overwrites}
+        self._path = directory / "cursors"
+        self._cursors: dict[str, int] = {}
+        self._last_contact_ms: int | None = None  # before this start; None without saved cursors
+        self._last_use = LastUseFile(directory)
+        self._last_use_due_ms = 0
+        self._filter = None if tiers is None else RestoreFilter()
+        self._has_current_view = False
+        self._closing = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def handlers(self) -> Handlers:
+        """Return the handlers of `change_messages`."""
+        return {
+            BeginCatchUp: lambda _: self._begin_catch_up(),
+            ReadChanges: self._read,
+            ApplyChanges: self._apply,
+            SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
+            BeginRestore: lambda _: self._begin_restore(),
+        }
+
+    def start(self) -> None:
+        """Open the log of overwrites if it is needed; may raise `InvalidArgumentError`."""
+        if self._tiers is not None or self._overwrites.exists():
+            self._open_overwrites()
+
+    async def close(self) -> None:
+        """Save everything and close the log of overwrites. Call it before the tiers close."""
+        self._closing.set()
+        await asyncio.gather(*self._tasks)
+        self._overwrites.close()
+
+    # This node's changes
+
+    def record(
+        self, kind: ChangeKind, namespace: NamespaceId, key: bytes, slot: int, clock: int
+    ) -> None:
+        """Log a delete or an overwrite, whether a client or a peer has sent it."""
+        if kind is ChangeKind.OVERWRITE and not self._overwrites.is_open:
+            return
+        record = self._driver.engine.namespace(namespace)
+        if record is None:
+            return
+        change = Tombstone(key, slot, clock, self._driver.clock.now_ms())
+        self._logs[kind].append(record, change)
+        if self._filter is not None:
+            self._filter.add(kind, namespace_digest(record), change)
+
+    def record_policy(self, before: NamespaceRecord, policy: Policy) -> None:
+        """If a TTL was raised or removed, log which blocks had expired by then."""
+        if not self._has_current_view:  # the change may be an old one
+            return
+        now_ms = self._driver.clock.now_ms()
+        ttls = [(TTL_SLOT, before.policy.ttl_ms, policy.ttl_ms)]
+        if not before.policy.adaptive_ttl:
+            ttls.append((IDLE_TTL_SLOT, before.policy.idle_ttl_ms, policy.idle_ttl_ms))
+        for slot, old_ms, new_ms in ttls:
+            if 0 < old_ms < now_ms and (new_ms > old_ms or not new_ms):
+                clock = (now_ms - old_ms) << COUNTER_BITS
+                self.record(ChangeKind.OVERWRITE, before.id, NO_KEY, slot, clock)
+
+    def record_departure(self, slots: Iterable[int]) -> None:
+        """Log that slots have left this shard, which does not see their further changes."""
+        watermarks, clock = Watermarks(), self._driver.clock.now_ms() << COUNTER_BITS
+        for slot in slots:
+            watermarks.add(ALL_NAMESPACES, slot, clock)
+        if self._overwrites.is_open:
+            self._overwrites.forget(watermarks)
+
+    async def _read(self, request: ReadChanges) -> ChangePage:
+        if not self._overwrites.is_open:
+            self._open_overwrites()
+        return await self._logs[request.kind].read(request.since_ms, request.position)
+
+    def _open_overwrites(self) -> None:
+        self._overwrites.open(self._driver.clock.now_ms(), restores=False)
+        self._tasks.append(asyncio.create_task(self._sync_overwrites(), name="overwrite log"))
+
+    async def _sync_overwrites(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = await wait_for_event(self._closing, _SYNC_S)
+            with contextlib.suppress(KvorumError):  # the next sync writes watermarks instead
+                await self._overwrites.sync()
+
+    # Missed changes
+
+    async def _begin_catch_up(self) -> dict[str, int]:
+        self._has_current_view = True
+        if self._filter is None:
+            return {}
+        self._cursors = await asyncio.to_thread(self._load_cursors)
+        await asyncio.to_thread(self._last_use.load)
+        own_ms = self._cursors.pop(_OWN, None)
+        self._last_contact_ms = max(self._cursors.values(), default=own_ms)
+        for kind in ChangeKind:
+            await self._load_own(self._filter, kind, own_ms)
+        return self._cursors
+
+    def _load_cursors(self) -> dict[str, int]:
+        try:
+            if not exists(self._path):
+                return {}
+            body = read_checksummed(self._path, _MAGIC) or b""
+            return msgspec.json.decode(body, type=dict[str, int])
+        except (OSError, msgspec.DecodeError) as error:
+            _LOG.warning("cannot read the cursors, so all changes count as missed: %s", error)
+            return {_OWN: 0}
+
+    async def _load_own(self, missed: RestoreFilter, kind: ChangeKind, own_ms: int | None) -> None:
+        since_ms, position = max((own_ms or 0) - _OWN_MARGIN_MS, 0), 0
+        while True:
+            records, position = await self._logs[kind].read(since_ms, position)
+            changes, watermarks = decode_page(records)
+            for space, change in changes:
+                missed.add(kind, space, change)
+            if own_ms is not None:
+                missed.add_watermarks(kind, watermarks.since(own_ms))
+            if not position:
+                return
+
+    def _apply(self, request: ApplyChanges) -> None:
+        changes, watermarks = decode_page(request.records)
+        names = {namespace_digest(one): one.id for one in self._driver.engine.namespaces()}
+        for space, change in changes:
+            is_new = self._filter is None or self._filter.add(request.kind, space, change)
+            if is_new and space in names:
+                # A deleted namespace or a wrong clock must not hold up the other changes.
+                with contextlib.suppress(KvorumError):
+                    self._apply_change(request.kind, names[space], change)
+        if self._filter is None:
+            return
+        self._overwrites.forget(watermarks)  # for a member that returns after this one
+        if self._last_contact_ms is not None and (
+            missed := watermarks.since(self._last_contact_ms)
+        ):
+            message = "missed changes are not on record, so older blocks are discarded: slots=%d"
+            _LOG.warning(message, len(missed.slots))
+            self._filter.add_watermarks(request.kind, missed)
+
+    def _apply_change(self, kind: ChangeKind, namespace: NamespaceId, change: Tombstone) -> None:
+        key, slot, clock, _ = change
+        is_delete = kind is ChangeKind.DELETE
+        # A first start reads whole logs, which would overflow the engine and block the refill.
+        is_first_start = self._filter is not None and self._last_contact_ms is None
+        if is_delete and not is_first_start:
+            self._driver.apply(ApplyTombstone(namespace, key, slot, clock))
+            return
+        if slot < limits.SLOTS and self._driver.apply(DropOlder(namespace, key, clock, is_delete)):
+            self._invalidations.append(Block(namespace, key, slot))
+        if self._filter is not None:  # only the filter can tell that the log lacks it
+            self.record(kind, namespace, key, slot, clock)
+
+    # The restore
+
+    def _begin_restore(self) -> None:
+        if self._tiers is not None:
+            self._tiers.begin_restore(self._offer)
+            self._tasks.append(asyncio.create_task(self._checkpoints(self._tiers), name="cursors"))
+
+    def _offer(self, rows: ColdRows) -> list[bool]:
+        """Restore the blocks that are current; return which ones the engine has accepted."""
+        record, missed = self._driver.engine.namespace(rows.namespace), self._filter
+        if missed is None or record is None or record.deleted or record.policy.tier != EVENTUAL:
+            return [False] * len(rows.keys)
+        now_ms = self._driver.clock.now_ms()
+        used_ms = self._last_use.used_ms(rows, now_ms)
+        deleted = missed.deleted(record, rows)
+        mask = missed.are_unchanged(record, rows)
+        mask &= missed.are_unexpired(record, rows, used_ms, now_ms)
+        accepted = self._restore(rows, mask.tolist())
+        for key, clock in deleted.items():  # newer files come first, and may have descendants
+            self._driver.apply(DropOlder(record.id, key, clock, is_delete=True))
+        if record.policy.idle_ttl_ms:
+            times_ms = dict(compress(zip(rows.keys, used_ms, strict=True), accepted))
+            self._driver.apply(SetLastUse(record.id, times_ms))
+        return accepted
+
+    def _restore(self, rows: ColdRows, wanted: Sequence[bool]) -> list[bool]:
+        selected = rows if all(wanted) else rows.selected(wanted)
+        answers = iter(self._driver.apply(RestoreColdBatch(selected)))
+        return [is_wanted and next(answers) for is_wanted in wanted]
+
+    async def _checkpoints(self, tiers: Tiers) -> None:
+        is_last = is_failing = False
+        while not is_last:
+            interval_s = _CHECKPOINT_S if self._filter is None else _SYNC_S
+            is_last = await wait_for_event(self._closing, interval_s)
+            if tiers.is_restoring:
+                continue
+            self._filter = None
+            try:
+                await self._checkpoint(tiers, is_last=is_last)
+                is_failing = False
+            except (KvorumError, OSError) as error:
+                if not is_failing:
+                    _LOG.warning("cannot save the cursors: %s", error)
+                is_failing = True
+
+    async def _checkpoint(self, tiers: Tiers, *, is_last: bool) -> None:
+        now_ms = self._driver.clock.now_ms()
+        if is_last or now_ms >= self._last_use_due_ms:
+            self._last_use_due_ms = now_ms + _LAST_USE_MS
+            await asyncio.to_thread(self._last_use.save, *self._driver.apply(ListLastUse()))
+        body = msgspec.json.encode({**self._cursors, _OWN: now_ms})
+        await tiers.sync()
+        await asyncio.to_thread(write_checksummed, self._path, _MAGIC, body)

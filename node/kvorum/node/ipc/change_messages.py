@@ -1,0 +1,61 @@
+"""IPC requests with which a node with a disk learns of the deletes and overwrites that it missed.
+
+A *cursor* is a Unix time on one member's clock, up to which this node has that member's changes.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvorum.node.engine.events import Event
+
+
+class ChangeKind(enum.IntEnum):
+    """Selects a log; the numbers are those of `kvorum.v1.ChangeKind`."""
+
+    DELETE = 1
+    OVERWRITE = 2
+
+
+class ChangePage(NamedTuple):
+    """Records of a `TombstoneLog`; `following` is the next position, or 0 after the last page."""
+
+    records: bytes
+    following: int
+
+
+@dataclass(frozen=True, slots=True)
+class BeginCatchUp(Event[dict[str, int]]):
+    """Report that the namespaces are current. Reply: the saved cursors, by member."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadChanges(Event[ChangePage]):
+    """Read a page of this node's changes since a time; `position` is 0 for the first."""
+
+    kind: ChangeKind
+    since_ms: int
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyChanges(Event[None]):
+    """Apply a page of a peer's changes."""
+
+    kind: ChangeKind
+    records: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SetCursor(Event[None]):
+    """Set a peer's cursor."""
+
+    peer: str
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRestore(Event[None]):
+    """Restore the drives' blocks: the node knows what has changed while it was away."""
