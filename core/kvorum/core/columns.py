@@ -82,6 +82,11 @@ def scaled(column: Sequence[int], rows: Iterable[int], factor: int) -> list[int]
     return [column[row] * factor for row in rows]
 
 
+def is_uniform(values: Sequence[object]) -> bool:
+    """Return whether all values are equal."""
+    return not values or values.count(values[0]) == len(values)
+
+
 def capped(values: Sequence[int], limit: int) -> Sequence[int]:
     """Return the values, with `limit` in place of each larger one."""
     if max(values, default=limit) <= limit:

@@ -34,6 +34,10 @@ def test_arithmetic_is_not_limited_to_the_width_of_a_column() -> None:
     assert columns.scaled(COLUMN, [2, 0], 1 << 40) == [6 << 40, 4 << 40]
 
 
+def test_is_uniform_compares_every_value() -> None:
+    assert list(map(columns.is_uniform, ([], [1, 1], [1, 2, 1]))) == [True, True, False]
+
+
 def test_capped_lowers_only_larger_values() -> None:
     assert [columns.capped(values, 2) for values in ([], [1, 2], [3, 1])] == [[], [1, 2], [2, 1]]
 

@@ -116,7 +116,7 @@ class ColdRestoreHandler:
         self, namespace: Namespace, rows: ColdRows, positions: Sequence[int]
     ) -> Sequence[int]:
         """Return the leading blocks that fit in the index, so that a prompt keeps its head."""
-        shapes = take(self._parts.shapes, flattened(take(rows.frame_sizes, positions)))
+        shapes = self._parts.shapes.of_many(flattened(take(rows.frame_sizes, positions)))
         totals = list(accumulate([shape.index_bytes for shape in shapes]))
         count = bisect_right(totals, self._reservations.restorable_index_bytes) // namespace.parts
         self._counters.refused_overloaded += len(positions) - count

@@ -48,13 +48,13 @@ class ColdCopies:
         self._register([row], [handle])
         self._rows.flags[row] = self._rows.flags[row] & ~DISPLACED | HAS_COPY
 
-    def add_cold(self, rows: Sequence[int], handles: Sequence[int]) -> None:
+    def add_cold(self, rows: list[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
         self._register(rows, handles)
         self._cold_queue.extend(rows)
         self.cold_blocks += len(rows)
 
-    def _register(self, rows: Sequence[int], handles: Sequence[int]) -> None:
+    def _register(self, rows: list[int], handles: Sequence[int]) -> None:
         self._by_row.update(zip(rows, handles, strict=True))
         self._by_handle.update(zip(handles, rows, strict=True))
         table = self._rows
@@ -62,7 +62,7 @@ class ColdCopies:
         namespace.disk_bytes += self._parts.disk_bytes(gather(table.run, rows))
         start = len(namespace.copied_rows)
         scatter(table.copied_at, rows, range(start, start + len(rows)))
-        namespace.copied_rows.extend(rows)
+        namespace.copied_rows.fromlist(rows)
 
     def remove(self, row: int) -> int:
         """Unregister a block's copy and return its handle."""

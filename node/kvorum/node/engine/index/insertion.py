@@ -216,6 +216,8 @@ def _chain_bounds(namespace: Namespace, batch: InsertBatch) -> list[int]:
     """Return the position at which each chain starts, and then the batch's length."""
     keys, parents, indexes = batch.keys, batch.parents, batch.indexes
     size = namespace.blocks_per_segment
+    if keys[:-1] == parents[1:] and indexes == tuple(range(indexes[0], indexes[0] + len(keys))):
+        return [0, *range(size - indexes[0] % size, len(keys), size), len(keys)]  # one prompt
     starts = [
         at
         for at in range(1, len(keys))

@@ -14,7 +14,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from kvorum.core.checksum import crc32c
-from kvorum.core.columns import fill, flattened, gather, records, scatter, take
+from kvorum.core.columns import fill, flattened, gather, is_uniform, records, scatter, take
 from kvorum.native import accelerated
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW
@@ -60,6 +60,12 @@ class ShapeTable(dict[tuple[int, ...], Shape]):
         self.index_bytes = [0]
         self._frames = 0
 
+    def of_many(self, frames: Sequence[tuple[int, ...]]) -> list[Shape]:
+        """Return the shape of each part. Most are equal, and comparing is cheaper than hashing."""
+        if frames and is_uniform(frames):
+            return [self[frames[0]]] * len(frames)
+        return list(take(self, frames))
+
     def __missing__(self, frames: tuple[int, ...]) -> Shape:
         size_bytes = sum(frames)
         granules = -(-size_bytes // GRANULE_BYTES)
@@ -77,6 +83,10 @@ def index_bytes(frames: int, *, is_shared: bool = True) -> int:
     """Return the index memory of a part with `frames` frames; `is_shared` if its shape is."""
     more = _FRAMES_BYTES + _FRAME_BYTES * frames
     return _PART_BYTES + (more if frames > 1 else 0) + (0 if is_shared else more)
+
+
+def _record_bytes(length: int) -> int:
+    return -(-(length + _DISK_HEADER_BYTES) // _DISK_PAGE_BYTES) * _DISK_PAGE_BYTES
 
 
 class PartTable:
@@ -196,10 +206,10 @@ class PartTable:
 
     def disk_bytes(self, firsts: Sequence[int]) -> int:
         """Estimate what the copies of blocks of one namespace take in the cold tier."""
-        pages = 0
-        for length in gather(self.runs.length, self.runs_of_many(firsts)):
-            pages += (length + _DISK_HEADER_BYTES + _DISK_PAGE_BYTES - 1) // _DISK_PAGE_BYTES
-        return pages * _DISK_PAGE_BYTES
+        lengths = gather(self.runs.length, self.runs_of_many(firsts))
+        if is_uniform(lengths):
+            return len(lengths) * _record_bytes(lengths[0])
+        return sum(map(_record_bytes, lengths))
 
     def index_bytes(self, first: int) -> int:
         """Return the index memory of a block's parts."""
@@ -228,7 +238,7 @@ class PartTable:
     ) -> None:
         """`describe` for many runs."""
         table = self.runs
-        numbers, lengths, _, _ = zip(*take(self.shapes, frames), strict=True)
+        numbers, lengths, _, _ = zip(*self.shapes.of_many(frames), strict=True)
         scatter(table.length, runs, lengths)
         scatter(table.shape, runs, numbers)
         scatter(table.codec, runs, codecs)
@@ -284,10 +294,9 @@ class PartTable:
             return known
         return crc32c(b"".join(self.checksums(run) for run in self.runs_of(first)))
 
-    def offload(self, firsts: Sequence[int]) -> Sequence[int]:
-        """Copy the metadata of blocks to runs without arena memory; return the first of each."""
+    def offload(self, resident: Sequence[int], owners: Sequence[int]) -> Sequence[int]:
+        """Copy the metadata of parts to runs without arena memory; return each owner's first."""
         runs = self.runs
-        resident = self.runs_of_many(firsts)
         away = self._acquire_offloaded(len(resident))
         for column in (runs.length, runs.crc, runs.codec, runs.shape):
             scatter(column, away, gather(column, resident))
@@ -297,7 +306,7 @@ class PartTable:
                 if run in side_table:
                     side_table[copy] = side_table[run]
         fill((runs.next,), away, NO_ROW)
-        return self.join_many(away, gather(runs.owner, firsts))
+        return self.join_many(away, owners)
 
     def _acquire_offloaded(self, count: int) -> list[int]:
         made = self.runs.acquire_many(count)

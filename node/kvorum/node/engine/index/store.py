@@ -297,12 +297,13 @@ class BlockStore:
         table, top = self.rows, rows[-1]
         runs = gather(table.run, rows)
         namespace = self._namespaces.numbered(table.ns_id[top])
-        namespace.used_bytes -= self.parts.arena_bytes_of_many(self.parts.runs_of_many(runs))
+        part_runs = self.parts.runs_of_many(runs)
+        namespace.used_bytes -= self.parts.arena_bytes_of_many(part_runs)
         self._retention.untrack(rows)
         if table.pins[top]:
             for row in rows:
                 self._retention.grow(row, -self.arena_bytes(row))
-        scatter(table.run, rows, self.parts.offload(runs))
+        scatter(table.run, rows, self.parts.offload(part_runs, rows))
         self.copies.mark_cold(rows)
         for row in rows[1:]:
             table.hot[row] -= 1

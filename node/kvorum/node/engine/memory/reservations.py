@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final
 
-from kvorum.core.columns import gather, sorted_by, take
+from kvorum.core.columns import gather, is_uniform, sorted_by
 from kvorum.core.errors import (
     ArenaFullError,
     InternalError,
@@ -178,7 +178,7 @@ class Reservations:
         self, namespace: Namespace, frames: Sequence[tuple[int, ...]]
     ) -> list[int] | None:
         """Reserve runs for all parts at once, or return None if any limit is reached."""
-        _, _, sizes, costs = zip(*take(self._parts.shapes, frames), strict=True)
+        _, _, sizes, costs = zip(*self._parts.shapes.of_many(frames), strict=True)
         need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:
             return None
@@ -190,7 +190,7 @@ class Reservations:
             runs = self._runs_for_all(sizes)
         except KvorumError:
             return None  # the per-part path reports the error
-        if sizes.count(sizes[0]) == len(sizes):
+        if is_uniform(sizes):
             # Eviction frees a prompt from its end. In ascending order, adjacent runs are received
             # and sent as one range.
             runs = sorted_by(self._parts.runs.start, runs)
@@ -204,7 +204,7 @@ class Reservations:
         runs = self._allocator.allocate_many(sizes)
         try:
             while wanted := sizes[len(runs) :]:
-                count = len(wanted) if wanted.count(wanted[0]) == len(wanted) else 1
+                count = len(wanted) if is_uniform(wanted) else 1
                 runs += self._evict_for_runs(wanted[0] * GRANULE_BYTES, count)
                 if len(runs) < len(sizes):
                     runs += self._allocator.allocate_many(sizes[len(runs) :])

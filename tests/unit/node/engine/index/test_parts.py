@@ -113,7 +113,7 @@ def test_frame_sizes_round_trip_beyond_the_shared_shape_limit() -> None:
 def test_offloaded_parts_keep_their_metadata() -> None:
     parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,))], owner=5)
-    (away,) = parts.offload([first])
+    (away,) = parts.offload(parts.runs_of(first), [parts.runs.owner[first]])
     parts.free(first)
     assert (parts.allocator.used_bytes, parts.arena_bytes(away)) == (0, 0)
     assert parts.size_bytes(away) == 12
@@ -141,7 +141,7 @@ def test_reused_run_keeps_no_metadata_of_the_previous_part() -> None:
         assert parts.extent(run) == Extent(0, frames, checksums, 0)
         [span] = parts.spans([run], [1])
         assert (span.frame_sizes, span.frame_crc32c) == (frames, packed(checksums))
-        (away,) = parts.offload([parts.join([run], owner=1)])
+        (away,) = parts.offload([parts.join([run], owner=1)], [1])
         parts.free(run)
         assert parts.extent(away) == Extent(0, frames, checksums, 0)
         parts.free(away)
