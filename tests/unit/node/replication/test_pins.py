@@ -273,3 +273,33 @@ def test_an_expiry_does_not_end_a_renewal_that_the_node_missed(ttl_ms):
     wait(20_000, missed, renewed)
     assert missed.send(renewed).shows("a") == "P"
     assert renewed.send(missed).shows("a") == "P"
+
+
+def copy_to_disk(node, handles):
+    """Give every block that needs one a cold copy, and return how many did."""
+    grant_id, demotions = node.handle(
+        events.BeginDemote(bytes_max=1 << 30, blocks_max=64, is_final=True)
+    )
+    for one in demotions:
+        node.handle(events.SetCold(SPACE, one.block.key, one.block.group, next(handles)))
+    if grant_id:
+        node.handle(events.EndRead(grant_id))
+    return len(demotions)
+
+
+def test_a_full_index_keeps_a_pinned_prefix_that_is_only_on_disk():
+    node, handles = Node(index_bytes_max=32 << 10, eviction="prefix-lru").store("abcd"), count(1)
+    copy_to_disk(node, handles)
+    node.fill().pin("abc")
+    assert not node.engine.status().pinned_bytes
+    for number in range(200):
+        copy_to_disk(node.store(chr(0x200 + number)), handles)
+    assert node.shows("abcd") == "PPP."
+
+
+def test_a_pin_has_a_prefix_written_again_that_a_full_disk_evicted():
+    node, handles = Node().store("abc"), count(1)
+    copy_to_disk(node, handles)
+    node.handle(events.ForgetCold([1, 2, 3], is_displaced=True))
+    assert copy_to_disk(node, handles) == 0
+    assert copy_to_disk(node.pin("ab"), handles) == 2

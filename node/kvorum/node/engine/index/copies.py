@@ -11,6 +11,7 @@ from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW
 
 _SLACK: Final = 64
+_PINNED_SKIPS_MAX: Final = 1_024
 
 
 class ColdCopies:
@@ -102,12 +103,17 @@ class ColdCopies:
             self.cold_blocks -= 1
 
     def coldest(self) -> int | None:
-        """Return a cold leaf under the longest-cold block, if there is one."""
+        """Return a cold leaf under the longest-cold block that no pin protects, if there is one."""
         rows, queue = self._rows, self._cold_queue
-        while queue:
+        skips = min(len(queue), _PINNED_SKIPS_MAX)
+        while queue and skips:
             row = leaf = queue[0]
             if not rows.flags[row] & COLD:
                 queue.popleft()
+                continue
+            if rows.pins[row]:
+                queue.rotate(-1)
+                skips -= 1
                 continue
             while rows.child[leaf] != NO_ROW:  # descendants are dropped first
                 leaf = rows.child[leaf]

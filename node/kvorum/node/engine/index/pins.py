@@ -35,7 +35,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import REACHABLE
+from kvorum.node.engine.index.table import DISPLACED, REACHABLE
 from kvorum.node.engine.index.tombstones import Tombstones
 
 WAITING_MAX: Final = 8_192
@@ -142,6 +142,8 @@ class PinTable:
         for row in rows:
             number, key, slot = table.ns_id[row], table.key[row], table.slot[row]
             self._set(number, key, slot, hlc, pinned=True, ends_ms=ends_ms)
+            for one in table.ancestry(row):  # a restart keeps only what has a cold copy
+                table.flags[one] &= ~DISPLACED
 
     def expire(self, count_max: int) -> int:
         """Handle at most `count_max` expiries that are due; return how many."""

@@ -30,6 +30,8 @@ InUse: TypeAlias = "Callable[[Sequence[int], int], Sequence[int]]"
 
 _BATCH_BYTES: Final = 4 << 20
 _PERIOD_S: Final = 0.25
+_FUTURE_MS: Final = 1 << 62
+"""Only pinned and leased blocks count as used since then."""
 _SPARED_MAX: Final = 64
 """Files that one `reclaim` may spare; after that, the drive is too small for the blocks in use."""
 
@@ -126,9 +128,13 @@ class Compactor:
         oldest = catalog.least_valuable()
         since_ms = (min(one.used_ms for one in catalog.closed()) + now_ms) // 2 if oldest else 0
         spares_left = min(_SPARED_MAX, len(catalog.segments))
+        pinned_spares_left = len(catalog.segments)
         while self.is_full and (victim := catalog.least_valuable()) is not None:
             wanted = in_use(catalog.live(victim), since_ms)
             kept = self._movable(victim, wanted)
+            if not spares_left and pinned_spares_left and in_use(wanted[len(kept) :], _FUTURE_MS):
+                pinned_spares_left -= 1
+                spares_left = 1
             if len(kept) < len(wanted) and spares_left:
                 spares_left -= 1
                 newest_ms = max(one.used_ms for one in catalog.segments.values())
