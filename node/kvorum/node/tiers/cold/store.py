@@ -13,11 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
-from kvorum.node.tiers.cold.catalog import (
-    Catalog,
-    Segment,
-    SegmentCounters,
-)
+from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters
 from kvorum.node.tiers.cold.compaction import Compactor, InUse
 from kvorum.node.tiers.cold.erasure import Eraser
 from kvorum.node.tiers.cold.format import IndexRows, pack_record
@@ -223,7 +219,8 @@ class SegmentStore:
 
     async def reclaim(self, in_use: InUse) -> None:
         """Free the space of dead records, and then evict; see `Compactor.reclaim`."""
-        if self.is_full and self.retention.unerased_bytes >= self.space.segment_bytes:
+        # An eviction costs a whole file, maybe of a tenant other than the one that is at its quota.
+        if self.is_full and self.retention.unerased_bytes >= self.space.segment_bytes // 8:
             await self.eraser.erase(_ERASE_S_MAX)
         await self._compactor.reclaim(in_use, self._now_ms())
         if self.is_full:  # the limit has fallen below the active file
