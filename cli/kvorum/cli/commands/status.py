@@ -406,7 +406,7 @@ def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:
     heads = ("node", "directory", "condition")
     return (
         Table("Drives", heads, conditions, heads),
-        Table("Not erased yet", ("node", "data"), unerased, ("node", "data")),
+        Table("Erasure", ("node", "not erased yet"), unerased, ("node", "not erased yet")),
     )
 
 

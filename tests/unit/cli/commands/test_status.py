@@ -219,3 +219,21 @@ def test_group_leader_is_taken_from_the_highest_term() -> None:
         *("shard-0", "kvorum-c-0", "3", "2 of 3 vote", "40", "2"),
         *(format_size(4_096), "kvorum-c-0 refuses x: stranger"),
     )
+
+
+@pytest.mark.parametrize(
+    ("counter", "expected", "text"),
+    [
+        ("cold_drive:hung:/mnt/a:b", "degraded", "drive /mnt/a:b does not respond"),
+        ("cold_failed_drives", "degraded", "a drive of the cold tier failed"),
+        ("cold_drive:tmpfs:/mnt/a", "ok", "is on tmpfs"),
+        ("cold_drive:of_a_later_release:/mnt/a", "ok", "of_a_later_release"),
+        ("cold_erase_lag_s", "ok", "blocks deleted in the last 1 s"),
+        ("strong_unerased", "ok", "not erased yet"),
+    ],
+)
+def test_drives_and_pending_erasure_are_shown(counter, expected, text):
+    nodes = [node("a", 0, counters={"cold_drives": 2, counter: 1})]
+    value = report(topology(nodes), nodes)
+    assert value["health"] == expected
+    assert text in plain(value)
