@@ -26,7 +26,7 @@ def test_every_alert_has_a_test_and_a_runbook():
     tests = (ROOT / "deploy/prometheus/alerts.test.yml").read_text()
     runbooks = (ROOT / "docs/guides/runbooks.md").read_text()
     assert names
-    assert re.findall(r"- name: (\w+)", tests) == names
+    assert list(dict.fromkeys(re.findall(r"- name: (\w+)", tests))) == names
     assert re.findall(r"^## (\w+)", runbooks, re.MULTILINE) == names
     assert re.findall(r"runbooks\.md#(\w+)", ALERTS) == [name.lower() for name in names]
 

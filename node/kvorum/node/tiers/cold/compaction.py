@@ -116,10 +116,12 @@ class Compactor:
         """Compact the files that are mostly dead records, which were too small to leave holes."""
         catalog = self._retention.catalog
         for segment in list(catalog.closed()):
+            if not self.is_full or self._closing.is_set() or self._threads.is_closed:
+                return
             live_bytes = segment.live_granules * GRANULE_BYTES
             if segment.pending or segment.number not in catalog.segments:
                 continue
-            if self.is_full and live_bytes < self._movable_bytes(segment):
+            if live_bytes < self._movable_bytes(segment):
                 await self._move(segment.number, catalog.live(segment))
                 self._retention.remove_if_empty(segment.number)
 
@@ -151,9 +153,9 @@ class Compactor:
     def _movable_bytes(self, segment: Segment) -> int:
         """Return how much of a file may be copied: half, if the file system has that much free."""
         space = self._retention.space
-        free_bytes = space.limit_bytes + space.reserve_bytes - self._retention.catalog.file_bytes
         if not space.is_reduced:
             return segment.file_bytes // 2
+        free_bytes = space.limit_bytes + space.reserve_bytes - self._retention.catalog.file_bytes
         return min(segment.file_bytes // 2, free_bytes, space.limit_bytes)
 
     def _movable(self, segment: Segment, sequences: Sequence[int]) -> Sequence[int]:

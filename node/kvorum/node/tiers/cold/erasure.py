@@ -56,7 +56,8 @@ class Eraser:
         await self._retention.removals.sync()
         for number in list(unerased):
             while number in unerased and unerased[number][0].since_s <= began_s:
-                if self._closing.is_set() or time.monotonic() > began_s + timeout_s:
+                is_stopped = self._closing.is_set() or self._threads.is_closed
+                if is_stopped or time.monotonic() > began_s + timeout_s:
                     return
                 async with self._erasing:
                     await self._step(number, began_s)
