@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import logging
 import struct
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -50,22 +50,18 @@ class PinLog:
 
     Args:
         promote: reads cold blocks into the arena.
-        is_synced: whether the engine has all of the cluster's namespaces.
     """
 
-    def __init__(
-        self, directory: Path, driver: Driver, promote: Promote, is_synced: Callable[[], bool]
-    ) -> None:
+    def __init__(self, directory: Path, driver: Driver, promote: Promote) -> None:
         self._path = directory / FILE
         self._driver = driver
         self._promote = promote
-        self._is_synced = is_synced
+        self._is_restored = False
         self._marks: _Marks = defaultdict(dict)
         self._unrestored: _Marks = defaultdict(dict)  # those that the engine has not seen yet
         self._unwritten: _Marks = defaultdict(dict)
         self._length: int | None = None  # records in the file; None if it must be rewritten
         self._namespaces: tuple[NamespaceRecord, ...] = ()
-        self._unloaded: deque[ListPrefixes] = deque()
         self._commits = GroupCommit[None, None](self._commit, items_max=_WAITERS_MAX)
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -83,13 +79,11 @@ class PinLog:
             ) from error
         self._unrestored.update({space: dict(marks) for space, marks in self._marks.items()})
         self._collect()
-        self._tasks = [
-            asyncio.create_task(self._save_periodically(), name="pin-log"),
-            asyncio.create_task(self._load_restored(), name="pinned-blocks"),
-        ]
+        self._tasks = [asyncio.create_task(self._save_periodically(), name="pin-log")]
 
     async def restore(self, records: Iterable[NamespaceRecord]) -> None:
-        """Apply the saved marks of namespaces whose cold blocks are now in the index."""
+        """Apply the saved marks. Call it with all namespaces, once the cold blocks are restored."""
+        prefixes = []
         for record in records:
             marks = self._unrestored.get(namespace_digest(record), {})
             keys = list(marks)
@@ -97,8 +91,12 @@ class PinLog:
                 self._collect()
                 page = [marks.pop(key) for key in keys[start : start + PINS_MAX] if key in marks]
                 pinned = self._driver.apply(RestorePins(record.id, record.created, page))
-                self._unloaded.append(ListPrefixes(record.id, pinned))
+                prefixes.append(ListPrefixes(record.id, pinned))
                 await asyncio.sleep(0)
+        self._unrestored.clear()
+        self._is_restored = True
+        if self._tasks:  # otherwise it was closed meanwhile
+            self._tasks.append(asyncio.create_task(self._load(prefixes), name="pinned-blocks"))
 
     async def sync(self, timeout_s: float) -> None:
         """Wait until all changes so far are durable.
@@ -122,9 +120,10 @@ class PinLog:
         """Stop, and save the last changes."""
         if not self._tasks:
             return  # the file was not read
-        for task in self._tasks:
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
             task.cancel()
-        await asyncio.wait(self._tasks)
+        await asyncio.wait(tasks)
         await self._try_sync()
 
     async def _save_periodically(self) -> None:
@@ -144,13 +143,9 @@ class PinLog:
             return False
         return True
 
-    async def _load_restored(self) -> None:
+    async def _load(self, prefixes: Iterable[ListPrefixes]) -> None:
         """Read pinned blocks back into the arena, where they count toward `pinned_max` again."""
-        while any(self._unrestored.values()) or self._unloaded:
-            if not self._unloaded:
-                await asyncio.sleep(_SAVE_S)
-                continue
-            event = self._unloaded.popleft()
+        for event in prefixes:
             with contextlib.suppress(KvorumError):  # the namespace was deleted
                 keys = [block.key for block in self._driver.apply(event)]
                 for start in range(0, len(keys), _LOAD_BLOCKS):
@@ -160,7 +155,7 @@ class PinLog:
     def _collect(self) -> None:
         for record, changes in self._driver.apply(TakePinChanges()):
             space = namespace_digest(record)
-            marks, unrestored = self._marks[space], self._unrestored[space]
+            marks, unrestored = self._marks[space], self._unrestored.get(space, {})
             for mark in changes:
                 saved = unrestored.get(mark.key)
                 if saved is not None and not mark.supersedes(saved):
@@ -171,8 +166,8 @@ class PinLog:
                     self._unwritten[space][mark.key] = mark
 
     def _forget_deleted_namespaces(self) -> None:
-        if not self._marks or not self._is_synced():
-            return
+        if not self._marks or not self._is_restored:
+            return  # before the restore, the engine may lack namespaces that still exist
         records = self._driver.engine.namespaces()
         if records == self._namespaces:
             return
@@ -180,7 +175,6 @@ class PinLog:
         live = {namespace_digest(record) for record in records if not record.deleted}
         for space in self._marks.keys() - live:
             del self._marks[space]
-            self._unrestored.pop(space, None)
             self._length = None
 
     async def _commit(self, waiters: list[None]) -> list[None]:

@@ -426,7 +426,7 @@ class DataProcess:
     def _build_pin_log(self, tiers: Tiers) -> PinLog:
         promote = partial(tiers.promote, purpose=Purpose.WARM)
         directory = Path(self._settings.state_dir)
-        pin_log = PinLog(directory, self._driver, promote, lambda: self._role.informed)
+        pin_log = PinLog(directory, self._driver, promote)
         tiers.on_restored = pin_log.restore
         return pin_log
 

@@ -37,7 +37,7 @@ async def start(tmp_path):
             await previous.log.sync(TIMEOUT_S)
             shutil.copy(previous.path, node.path)
         driver = SimpleNamespace(apply=node.handle, engine=node.engine)
-        node.log = pin_log.PinLog(directory, driver, promote, lambda: True)
+        node.log = pin_log.PinLog(directory, driver, promote)
         logs.append(node.log)
         await node.log.start()
         before_restore(node)
