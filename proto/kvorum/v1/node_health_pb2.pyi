@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -18,6 +19,30 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _ChangeKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ChangeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CHANGE_KIND_UNSPECIFIED: _ChangeKind.ValueType  # 0
+    """None: the response has no records."""
+    CHANGE_KIND_DELETE: _ChangeKind.ValueType  # 1
+    """The files `deletes.N`."""
+    CHANGE_KIND_OVERWRITE: _ChangeKind.ValueType  # 2
+    """The files `overwrites.N`."""
+
+class ChangeKind(_ChangeKind, metaclass=_ChangeKindEnumTypeWrapper):
+    """Selects one of a node's logs."""
+
+CHANGE_KIND_UNSPECIFIED: ChangeKind.ValueType  # 0
+"""None: the response has no records."""
+CHANGE_KIND_DELETE: ChangeKind.ValueType  # 1
+"""The files `deletes.N`."""
+CHANGE_KIND_OVERWRITE: ChangeKind.ValueType  # 2
+"""The files `overwrites.N`."""
+Global___ChangeKind: _TypeAlias = ChangeKind  # noqa: Y015
 
 @_typing.final
 class GetHealthRequest(_message.Message):
@@ -168,6 +193,94 @@ class RefillResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RefillResponse: _TypeAlias = RefillResponse  # noqa: Y015
+
+@_typing.final
+class ListChangesRequest(_message.Message):
+    """Requests a page of a log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    kind: Global___ChangeKind.ValueType
+    """The log."""
+    since_ms: _builtins.int
+    """Unix milliseconds on the responding node's clock; earlier records are left out."""
+    position: _builtins.int
+    """`following` of the previous page; 0 for the first."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def caller(self) -> _common_pb2.Answerer:
+        """The calling node."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        caller: _common_pb2.Answerer | None = ...,
+        kind: Global___ChangeKind.ValueType = ...,
+        since_ms: _builtins.int = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context", "kind", b"kind", "position", b"position", "since_ms", b"since_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListChangesRequest: _TypeAlias = ListChangesRequest  # noqa: Y015
+
+@_typing.final
+class ListChangesResponse(_message.Message):
+    """A page of a log, and the state of the replication queue to the caller."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    FOLLOWING_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
+    DROPPED_ENTRIES_FIELD_NUMBER: _builtins.int
+    DELIVERED_MS_FIELD_NUMBER: _builtins.int
+    records: _builtins.bytes
+    """Records as in the log's files, without their checksums: at most 1,024 changes, or on the last
+    page the watermarks; at most 2 MiB.
+    """
+    following: _builtins.int
+    """Position of the next page; 0 after the last."""
+    incarnation: _builtins.int
+    """The responding node's incarnation."""
+    now_ms: _builtins.int
+    """Its time in Unix milliseconds."""
+    dropped_entries: _builtins.int
+    """Entries that this incarnation has dropped from the queue."""
+    delivered_ms: _builtins.int
+    """The caller has acknowledged all other entries from before this Unix time in milliseconds; 0 if
+    unknown.
+    """
+    def __init__(
+        self,
+        *,
+        records: _builtins.bytes = ...,
+        following: _builtins.int = ...,
+        incarnation: _builtins.int = ...,
+        now_ms: _builtins.int = ...,
+        dropped_entries: _builtins.int = ...,
+        delivered_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivered_ms", b"delivered_ms", "dropped_entries", b"dropped_entries", "following", b"following", "incarnation", b"incarnation", "now_ms", b"now_ms", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListChangesResponse: _TypeAlias = ListChangesResponse  # noqa: Y015
 
 @_typing.final
 class HoldRequest(_message.Message):

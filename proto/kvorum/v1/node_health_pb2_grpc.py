@@ -5,7 +5,7 @@ import warnings
 
 from kvorum.v1 import node_health_pb2 as kvorum_dot_v1_dot_node__health__pb2
 
-GRPC_GENERATED_VERSION = '1.74.1'
+GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in kvorum/v1/node_health_pb2_grpc.py depends on'
+        + ' but the generated code in kvorum/v1/node_health_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'

@@ -41,6 +41,11 @@ class NodeHealthServiceStub:
     """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
     within a second; the caller repeats it until the refill is done. Needs the peer token.
     """
+    ListChanges: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.ListChangesRequest, _node_health_pb2.ListChangesResponse]
+    """Returns the deletes or overwrites that this node has logged since a time, so that the calling
+    member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
+    implement it.
+    """
     Hold: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]
     """Holds blocks of the calling member's zone, which has no other copy of them, until that member
     has restarted. The caller then replicates the wanted ones. Needs the peer token.
@@ -62,6 +67,11 @@ class NodeHealthServiceAsyncStub(NodeHealthServiceStub):
     Refill: _aio.UnaryUnaryMultiCallable[_node_health_pb2.RefillRequest, _node_health_pb2.RefillResponse]  # type: ignore[assignment]
     """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
     within a second; the caller repeats it until the refill is done. Needs the peer token.
+    """
+    ListChanges: _aio.UnaryUnaryMultiCallable[_node_health_pb2.ListChangesRequest, _node_health_pb2.ListChangesResponse]  # type: ignore[assignment]
+    """Returns the deletes or overwrites that this node has logged since a time, so that the calling
+    member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
+    implement it.
     """
     Hold: _aio.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]  # type: ignore[assignment]
     """Holds blocks of the calling member's zone, which has no other copy of them, until that member
@@ -93,6 +103,17 @@ class NodeHealthServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_node_health_pb2.RefillResponse, _abc.Awaitable[_node_health_pb2.RefillResponse]]:
         """Sends the calling member, which has restarted, every eventual-tier block that it lacks. Returns
         within a second; the caller repeats it until the refill is done. Needs the peer token.
+        """
+
+    @_abc_1.abstractmethod
+    def ListChanges(
+        self,
+        request: _node_health_pb2.ListChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_health_pb2.ListChangesResponse, _abc.Awaitable[_node_health_pb2.ListChangesResponse]]:
+        """Returns the deletes or overwrites that this node has logged since a time, so that the calling
+        member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
+        implement it.
         """
 
     @_abc_1.abstractmethod
