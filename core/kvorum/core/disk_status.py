@@ -78,7 +78,8 @@ def erasure_status(counters: Mapping[str, int]) -> str:
     if lag_s := counters.get("cold_erase_lag_s"):
         pending.append(f"blocks deleted in the last {lag_s} s")
     if counters.get("strong_unerased"):
-        pending.append("strong values")
+        age_s = counters.get("strong_unerased_age_s")
+        pending.append(f"strong data deleted in the last {age_s} s" if age_s else "strong data")
     return ", ".join(pending)
 
 

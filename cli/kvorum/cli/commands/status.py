@@ -396,13 +396,15 @@ def tables(report: dict[str, Any]) -> list[Table]:
 
 
 def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:
-    conditions = [
+    conditions: list[tuple[str, ...]] = [
         (node["name"], one["directory"], one["text"])
         for node in nodes
         if node.get("disk")
         for one in node["disk"]["conditions"]
     ]
-    unerased = [(node["name"], node["unerased"]) for node in nodes if node.get("unerased")]
+    unerased: list[tuple[str, ...]] = [
+        (node["name"], node["unerased"]) for node in nodes if node.get("unerased")
+    ]
     heads = ("node", "directory", "condition")
     return (
         Table("Drives", heads, conditions, heads),

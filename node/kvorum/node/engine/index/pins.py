@@ -218,7 +218,8 @@ class PinTable:
 
     def take_changes(self) -> list[tuple[NamespaceRecord, list[SavedMark]]]:
         """See `TakePinChanges`. Deleted namespaces are left out."""
-        changes, self._changes = self._changes or {}, defaultdict(dict)
+        changes: dict[int, dict[bytes, SavedMark]] = self._changes or {}
+        self._changes = defaultdict(dict)
         return [
             (namespace.record, list(marks.values()))
             for number, marks in changes.items()

@@ -127,12 +127,15 @@ class Demoter:
         self._is_final = True
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        self._start_writers()
-        while self.is_writing and (left_s := deadline_s - loop.time()) > 0:
-            _, running = await asyncio.wait(self._writers.values(), timeout=min(left_s, _RETRY_S))
-            if running and not self.is_writing:  # the others take over from a suspended drive
+        in_use: list[Drive] = []
+        while (left_s := deadline_s - loop.time()) > 0:
+            before = in_use
+            in_use = [drive for drive in self._drives.all if drive.health.fault is None]
+            if in_use != before:  # the others take over from a drive that was suspended meanwhile
                 self._start_writers()
-                await asyncio.sleep(0)
+            if not self.is_writing:
+                return
+            await asyncio.wait(self._writers.values(), timeout=min(left_s, _RETRY_S))
 
     async def close(self) -> None:
         """Stop once the running rounds have ended."""
