@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.consensus.embedded.snapshots import SnapshotStore
 from tests.sim.engines import Choice, simulate
 from tests.sim.sweep import described
 
@@ -26,6 +27,21 @@ def test_five_voters_have_no_violations(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_shard_machine_has_no_violations(seed: int) -> None:
     check(seed, Choice(is_shard=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_frequent_erasures_of_the_log_cause_no_violations(seed, monkeypatch):
+    maybe_create, erased = SnapshotStore.maybe_create, set()
+
+    def create_or_erase(store):
+        maybe_create(store)
+        store._raft.erase(store.erased_index + 20)
+        erased.add(store.erased_index)
+
+    monkeypatch.setattr(SnapshotStore, "maybe_create", create_or_erase)
+    check(seed, THREE)
+    assert len(erased) > 1
 
 
 def check(seed: int, choice: Choice) -> None:
