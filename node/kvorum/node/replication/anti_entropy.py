@@ -36,6 +36,7 @@ _LOG: Final = logging.getLogger(__name__)
 _EVENTUAL: Final = 1
 _ABSENCE_CHECK_S: Final = 0.5
 """Longest interval between checks for absent members."""
+_DELIVERY_POLL_S: Final = 0.05
 _DISK_REST_RATIO: Final = 19
 """A disk has millions of blocks, so comparing it with a peer's gets a twentieth of the time."""
 
@@ -147,6 +148,15 @@ class AntiEntropy:
         if loop.time() < self._rest_until_s.get(name, 0.0):
             return
         lost, comparing_s = _lost(stream), 0.0
+        ends_s = loop.time() + self._interval_s
+
+        async def delivered() -> bool:
+            nonlocal comparing_s
+            began_s = loop.time()
+            has_arrived = await self._wait_for_delivery(stream, ends_s)
+            comparing_s -= loop.time() - began_s
+            return has_arrived
+
         comparer.pins.retain([record.id for record in self._driver.records()])
         for record in self._driver.records():
             if not is_spread(record):
@@ -159,7 +169,8 @@ class AntiEntropy:
             count, slots = 0, self._shared_slots(stream, record)
             with _unless_deleted(record):
                 resumed_s = loop.time()
-                async for found in comparer.missing(record.id, slots, periodic=True):
+                missing = comparer.missing(record.id, slots, periodic=True, delivered=delivered)
+                async for found in missing:
                     comparing_s += loop.time() - resumed_s
                     for block in found:
                         if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
@@ -170,6 +181,17 @@ class AntiEntropy:
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
         self._repaired[name] = lost
         self._rest_until_s[name] = loop.time() + self._rest_ratio * comparing_s
+
+    async def _wait_for_delivery(self, stream: ReplicationStream, ends_s: float) -> bool:
+        """Return whether a peer acknowledges the entries queued so far before `ends_s`."""
+        loop, clock = asyncio.get_running_loop(), self._driver.clock
+        queued_ms = clock.now_ms()
+        while stream.connected and loop.time() < ends_s:
+            await asyncio.sleep(_DELIVERY_POLL_S)
+            now_ms = clock.now_ms()
+            if now_ms - stream.queue.lag(now_ms).ms > queued_ms:
+                return True
+        return False
 
     async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""

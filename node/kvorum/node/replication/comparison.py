@@ -17,7 +17,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -126,23 +134,32 @@ class ReplicaComparer:
         *,
         releasing: bool = False,
         periodic: bool = False,
+        delivered: Callable[[], Awaitable[bool]] | None = None,
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Send the pins in `slots`, and yield the blocks that the peer lacks, pinned ones first.
 
         Apart from pinned blocks, a peer gets only what fits without an eviction. Set `releasing` if
         this node is about to drop the slots. Block age and the peer's free space are then ignored.
         For `periodic`, see `PinSender.send`.
+
+        A peer with a disk offers its room in steps. `delivered` waits until the blocks so far have
+        arrived, and returns whether to request the next step.
         """
         pinned = set[bytes]()
         async for found in self.pins.send(namespace, slots, periodic=periodic):
             if fresh := tuple(block for block in found if block.key not in pinned):
                 pinned.update(block.key for block in fresh)
                 yield fresh
-        async for found in self.compare(namespace, slots, releasing=releasing):
+        async for found in self.compare(namespace, slots, releasing=releasing, delivered=delivered):
             yield tuple(block for block in found if block.key not in pinned)
 
     async def compare(
-        self, namespace: NamespaceId, slots: Collection[int], *, releasing: bool
+        self,
+        namespace: NamespaceId,
+        slots: Collection[int],
+        *,
+        releasing: bool,
+        delivered: Callable[[], Awaitable[bool]] | None = None,
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Like `missing`, without the pins."""
         theirs = await self._fetch_digest(namespace)
@@ -154,11 +171,17 @@ class ReplicaComparer:
             if not is_limited:
                 yield found
                 continue
-            count = count_fitting(found, room_bytes)
-            yield found[:count]
-            if count < len(found):
-                return
-            room_bytes -= sum(block.size_bytes for block in found)
+            left = found
+            while (count := count_fitting(left, room_bytes)) < len(left):
+                yield left[:count]
+                left = left[count:]
+                if delivered is None or not await delivered():
+                    return
+                room_bytes = (await self._fetch_digest(namespace)).room_bytes
+                if room_bytes < left[0].size_bytes:
+                    return
+            yield left
+            room_bytes -= sum(block.size_bytes for block in left)
 
     async def _find_missing(
         self, namespace: NamespaceId, slots: Collection[int], theirs: NamespaceDigest, *, aged: bool

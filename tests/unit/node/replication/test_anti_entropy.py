@@ -8,12 +8,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.cluster.hot_slots import HotSlots
-from kvorum.node.engine.events import NamespaceId, Policy, Replicate
+from kvorum.node.engine.events import NamespaceDigest, NamespaceId, Policy, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import anti_entropy
 from kvorum.node.replication.anti_entropy import AntiEntropy
@@ -139,3 +140,21 @@ async def test_deleted_namespace_does_not_end_a_round(monkeypatch: pytest.Monkey
     monkeypatch.setattr(anti_entropy, "ReplicaComparer", DeletingComparer)
     async with repairing(0.01, lambda: frozenset({"nc"})) as offered:
         await offered.get()
+
+
+@pytest.mark.parametrize(("rooms", "sent"), [([20, 30, 90], 8), ([20, 30, 0], 5), ([20, 5], 2)])
+async def test_one_round_continues_while_the_peer_offers_more_room(rooms, sent):
+    comparer = anti_entropy.ReplicaComparer(
+        MEMBERS[1], Mock(), Mock(), Mock(**{"identity.map_digest": b""})
+    )
+    blocks = tuple(SimpleNamespace(number=number, size_bytes=10) for number in range(8))
+
+    async def find_missing(*_, **__):
+        yield blocks[:6]
+        yield blocks[6:]
+
+    digests = [NamespaceDigest((), 0, room > 0, room) for room in rooms]
+    comparer._fetch_digest = AsyncMock(side_effect=digests)
+    comparer._find_missing = find_missing
+    steps = comparer.compare(DELETED, (), releasing=False, delivered=AsyncMock(return_value=True))
+    assert [block async for step in steps for block in step] == list(blocks[:sent])
