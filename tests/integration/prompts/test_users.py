@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.cli import LocalCluster
 from kvorum.client import prompts
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from tests.integration.prompts.blocks import compute, open_client, present, text
 from tests.integration.support.settling import eventually
 
@@ -81,3 +81,21 @@ def test_a_replica_that_is_down_is_reported_until_it_confirms():
         for user in ("ann", "bob"):
             eventually(lambda user=user: not index.delete_user(user).unconfirmed, "confirmation")
         assert store.table("users", quota_bytes=1).list() == []
+
+
+def test_reachable_conversations_are_deleted_although_others_are_not():
+    with (
+        LocalCluster() as cluster,
+        open_client(cluster, replicas=1) as client,
+        prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+        index = prompts.ConversationIndex(prompts.PinnedPrefixes(store, client))
+        chats = [compute(client, text(number, 1), replicas=1) for number in range(16)]
+        assert all(index.record("ann", str(at), tokens) for at, tokens in enumerate(chats))
+        [zone] = client.stat(chats[-1])[0].zones
+        reachable = [tokens for tokens in chats if zone not in client.stat(tokens)[0].zones]
+        cluster.kill(next(member.name for member in cluster.members if member.zone == zone))
+        eventually(lambda: index.record("cy", "1", [1]), "a leader")
+        with pytest.raises(UnavailableError):
+            index.delete_user("ann")
+        assert {present(client, tokens) for tokens in reachable} == {0}

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
@@ -24,6 +25,7 @@ from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.prompts.users import Deletion, delete_values
 from kvorum.client.results import Hit
 from kvorum.core import limits
+from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.miss_reason import MissReason
 from kvorum.core.tokens import Tokens
@@ -144,8 +146,12 @@ class ConversationIndex:
     def delete_user(self, user: Id) -> Deletion:
         """Delete a user's conversations here, and then all that `prompts.delete_user` does."""
         unconfirmed: set[str] = set()  # this namespace may be in another cluster than the store
-        blocks = self.delete_branches(_owner(user), unconfirmed)
+        owner, blocks, errors = _owner(user), 0, list[KvorumError]()
+        with _continuing(errors):
+            blocks = self.delete_branches(owner, unconfirmed)
         rest = delete_user(self._store, user)
+        if errors:
+            raise errors[0]
         return Deletion(blocks + rest, rest.values, unconfirmed.union(rest.unconfirmed))
 
     def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
@@ -161,17 +167,12 @@ class ConversationIndex:
         # A branch goes last, so that a repeated call finds it.
         for name, branch in branches.items():
             self._table.delete(self._path_entry(branch.keys, name))
+        errors: list[KvorumError] = []
         for branch in branches.values():
-            kept = max(
-                self._pins.permanent_blocks(branch.keys),
-                self._blocks_in_use(branch.keys),
-                *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches.values()),
-            )
-            own = set(branch.keys[kept:])
-            for name, pin in self._pins.read().items():
-                if is_automatic(name, pin) and not own.isdisjoint(pin.keys):
-                    self._pins.unpin(name)
-            deleted += self._chains.delete(branch.keys, kept, failed)
+            with _continuing(errors):
+                deleted += self._delete_blocks(branch, branches.values(), failed)
+        if errors:
+            raise errors[0]
         for name, branch in branches.items():
             if failed:
                 self._write(name, msgspec.structs.replace(branch, conversation="", updated_at=0.0))
@@ -179,6 +180,19 @@ class ConversationIndex:
                 self._table.delete(self._branches + name)
         unconfirmed |= failed
         return deleted
+
+    def _delete_blocks(self, branch: _Branch, branches: Iterable[_Branch], failed: set[str]) -> int:
+        """Delete the blocks that only the owner of `branches` uses."""
+        kept = max(
+            self._pins.permanent_blocks(branch.keys),
+            self._blocks_in_use(branch.keys),
+            *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches),
+        )
+        own = set(branch.keys[kept:])
+        for name, pin in self._pins.read().items():
+            if is_automatic(name, pin) and not own.isdisjoint(pin.keys):
+                self._pins.unpin(name)
+        return self._chains.delete(branch.keys, kept, failed)
 
     def _write(self, name: str, branch: _Branch) -> None:
         self._table.put(self._branches + name, msgspec.msgpack.encode(branch), ttl_s=self._ttl_s)
@@ -225,15 +239,28 @@ def delete_user(store: PromptStore, user: Id) -> Deletion:
     """
     owner, blocks, unconfirmed = _owner(user), 0, set[str]()
     namespaces = store.namespaces()
-    values = delete_values(store, user, namespaces, unconfirmed)
+    values, errors = 0, list[KvorumError]()
+    with _continuing(errors):
+        values = delete_values(store, user, namespaces, unconfirmed)
     if f"{store.name}.conversations" in namespaces:
         table = store.table("conversations", quota_bytes=QUOTA_BYTES)
         for namespace in namespaces:
             if table.list(f"u/{hashed_name(namespace, 'namespace')}/{owner}", limit=1):
-                with store.temporary_client(namespace) as client:
+                with _continuing(errors), store.temporary_client(namespace) as client:
                     index = ConversationIndex(PinnedPrefixes(store, client))
                     blocks += index.delete_branches(owner, unconfirmed)
+    if errors:
+        raise errors[0]
     return Deletion(blocks, values, unconfirmed)
+
+
+@contextmanager
+def _continuing(errors: list[KvorumError]) -> Iterator[None]:
+    """Collect the error of a node that is down, so that the data on the others is still deleted."""
+    try:
+        yield
+    except (UnavailableError, DrainingError) as error:
+        errors.append(error)
 
 
 def _owner(user: Id, *conversation: Id) -> str:
