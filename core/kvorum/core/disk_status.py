@@ -94,6 +94,8 @@ def disk_status(counters: Mapping[str, int]) -> dict[str, Any] | None:
         state = f"{len(faults)} of {counters['cold_drives']} drives suspended"
     elif counters.get("cold_restoring"):
         state = "restoring"
+    elif counters.get("cold_capacity_bytes") == 0:
+        state = "no free space"
     elif counters.get("cold_over_budget"):
         state = "at its write budget"
     conditions = [

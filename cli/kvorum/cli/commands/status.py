@@ -234,7 +234,7 @@ def _node(node: NodeStatus, latency: NodeLatency | None) -> dict[str, Any]:
         "staged_bytes": node.staged_bytes,
         **{name: value for name, value in _sums([node]).items() if "nodes" not in name},
         "disk": disk_status(node.counters),
-        "unerased": erasure_status(node.counters),
+        "unerased": "unknown: no response" if node.error else erasure_status(node.counters),
         "misses": dict(node.misses),
         "counters": dict(node.counters),
         "hot_slots": {str(slot): reads for slot, reads in sorted(node.hot_slots.items())},

@@ -237,3 +237,9 @@ def test_drives_and_pending_erasure_are_shown(counter, expected, text):
     value = report(topology(nodes), nodes)
     assert value["health"] == expected
     assert text in plain(value)
+
+
+def test_a_node_that_is_down_does_not_count_as_erased():
+    nodes = [node("a", 0), dead("b", 0)]
+    shown = [one["unerased"] for one in report(topology(nodes), nodes)["nodes"]]
+    assert shown == ["", "unknown: no response"]

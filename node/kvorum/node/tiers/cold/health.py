@@ -91,6 +91,7 @@ class DriveHealth:
     async def check(self, store: SegmentStore) -> None:
         """Measure the drive's space until it fails; probe it after errors and while suspended."""
         known_errors = 0
+        has_warned = store.space.is_reduced
         while not await wait_for_event(self._failed, CHECK_S):
             errors = store.counters.disk_errors
             try:
@@ -103,6 +104,9 @@ class DriveHealth:
                 else:
                     self._suspend(condition_of(error))
             known_errors = errors
+            if store.space.is_reduced and not has_warned:
+                has_warned = True
+                _LOG.warning("the cold tier shrinks for other files: directory=%s", self._directory)
 
     async def _probe(self, store: SegmentStore) -> None:
         began_s = time.monotonic()

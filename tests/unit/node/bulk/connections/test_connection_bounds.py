@@ -257,10 +257,10 @@ async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection
     async with running() as rig:
         client = await rig.client()
         body = bulk.pack_put([item(DATA[:MIB])], "rig")
-        client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=50)
+        client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=500)
         await rig.call(client.socket.sendall, DATA[: MIB // 2])
         await eventually_async(lambda: rig.fake_node.open_grants == 1)
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.6)
         await rig.call(client.socket.sendall, DATA[MIB // 2 : MIB - 1])
         await eventually_async(lambda: rig.fake_node.open_grants == 0)
         await rig.call(client.socket.sendall, DATA[MIB - 1 : MIB])
