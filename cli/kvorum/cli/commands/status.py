@@ -403,12 +403,12 @@ def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:
         for one in node["disk"]["conditions"]
     ]
     unerased: list[tuple[str, ...]] = [
-        (node["name"], node["unerased"]) for node in nodes if node.get("unerased")
+        (node["unerased"], node["name"]) for node in nodes if node.get("unerased")
     ]
     heads = ("node", "directory", "condition")
     return (
         Table("Drives", heads, conditions, heads),
-        Table("Erasure", ("node", "not erased yet"), unerased, ("node", "not erased yet")),
+        Table("Erasure", ("not erased yet", "node"), unerased, ("not erased yet", "node")),
     )
 
 
