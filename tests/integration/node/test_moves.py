@@ -318,7 +318,7 @@ async def test_block_in_a_slot_with_forgotten_tombstones_is_not_migrated() -> No
     file = founding()
     even, odd = (tuple(range(first, limits.SLOTS, 2)) for first in (0, 1))
     deletes = TombstoneLog(Path(state_of(file, "kvorum-b-0")))
-    deletes.forgotten = dict.fromkeys(even, 1 << 62)
+    deletes.forgotten.update(dict.fromkeys(even, 1 << 62))
     deletes.open(0)
     deletes.close()
     async with cluster(file) as (rig, _):

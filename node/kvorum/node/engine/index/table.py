@@ -50,7 +50,7 @@ COLD: Final = 256
 HAS_COPY: Final = 512
 """The block has a copy in the cold tier."""
 DISPLACED: Final = 4_096
-"""A full disk or a quota evicted its copy, so it is written again only after another hit."""
+"""A full disk or a quota evicted its copy. It is rewritten only after a hit or with more room."""
 NO_RECODE: Final = 1_024
 """The block is already recoded, or recoding saved too little."""
 LINKED: Final = 2_048

@@ -75,11 +75,11 @@ class Quotas:
         self._namespaces = namespaces
         self._tenants: dict[str, int] = {}
         self._arena_bytes = arena_bytes
-        self._disk_bytes = 0
+        self.disk_capacity_bytes = 0
 
     def set_cold_capacity(self, event: SetColdCapacity) -> None:
         """Set the size of the cold tier."""
-        self._disk_bytes = event.capacity_bytes
+        self.disk_capacity_bytes = event.capacity_bytes
 
     def set(self, event: SetQuota) -> None:
         """Set or clear a tenant's quota."""
@@ -122,4 +122,6 @@ class Quotas:
     def _disk_share(self, limit_bytes: int) -> int:
         if limit_bytes >= self._arena_bytes:
             return 0
-        return -(-limit_bytes * self._disk_bytes // self._arena_bytes)  # up, because 0 is no limit
+        return -(
+            -limit_bytes * self.disk_capacity_bytes // self._arena_bytes
+        )  # up, because 0 is no limit

@@ -32,6 +32,9 @@ _RANKING_STEPS: Final = 16
 """A ranking takes about as long as this many evictions."""
 _ADMIT_STEPS_MAX: Final = 256
 _RETRY_MS: Final = 100
+_REGROWTH: Final = 1.25
+"""How much a limit must grow before displaced blocks are written again; free space fluctuates."""
+_WHOLE_DISK: Final = ("", "")
 _AGES_PER_DOUBLING: Final = 8
 
 
@@ -64,6 +67,7 @@ class DiskQuotas:
         self._store = store
         self._quotas = quotas
         self._victims: dict[tuple[str, str], _Victims] = {}
+        self._lowest_limits: dict[tuple[str, str], int] = {}
         self._steps_left = 0
 
     def admit(self, namespace: Namespace, row: int) -> bool:
@@ -89,7 +93,8 @@ class DiskQuotas:
 
     def trim(self, count_max: int) -> int:
         """Evict at most `count_max` copies that exceed a quota; return the steps taken."""
-        quotas = self._quotas.all() if len(self._store.copies) else []
+        quotas = self._quotas.all() if self._quotas.disk_capacity_bytes else []
+        self._rewrite_after_growth(quotas)
         for owner in self._victims.keys() - {quota.owner for quota in quotas}:
             del self._victims[owner]
         self._steps_left = count_max
@@ -97,6 +102,22 @@ class DiskQuotas:
             if need := quota.disk_excess_bytes(0):
                 self._evict(quota, need, NO_ROW)
         return count_max - self._steps_left
+
+    def _rewrite_after_growth(self, quotas: list[Quota]) -> None:
+        """Let displaced blocks be written again once the disk or a share of it has grown."""
+        capacity_bytes = self._quotas.disk_capacity_bytes
+        limits = {quota.owner: quota.disk_limit_bytes or capacity_bytes for quota in quotas}
+        limits[_WHOLE_DISK] = capacity_bytes
+        lowest = self._lowest_limits
+        if any(
+            limits.get(owner, capacity_bytes) > low * _REGROWTH for owner, low in lowest.items()
+        ):
+            flags = self._rows.all_flags
+            flags[flags & DISPLACED > 0] ^= DISPLACED
+            lowest = {}
+        self._lowest_limits = {
+            owner: min(limit, lowest.get(owner, limit)) for owner, limit in limits.items()
+        }
 
     def _evict(self, quota: Quota, need: int, kept_row: int) -> bool:
         """Evict `need` bytes or until no step is left; return False if the victims run out."""

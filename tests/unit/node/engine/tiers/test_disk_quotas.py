@@ -87,6 +87,19 @@ def test_prompt_loses_its_tail_first_across_segments() -> None:
         assert node.on_disk(words("a" * 7)) == words("a" * count)
 
 
+@pytest.mark.parametrize("change", [events.SetQuota("t", 0), SetColdCapacity(64 * RECORD_BYTES)])
+def test_displaced_blocks_are_written_again_only_when_there_is_more_room(change):
+    node = Node(disk_blocks=12)
+    node.store(*NAMES[:7])
+    node.apply(events.Tick())
+    node.write()
+    assert (node.writes, len(node.disk)) == (7, 3)
+    node.apply(change)
+    node.apply(events.Tick())
+    node.write()
+    assert node.on_disk(NAMES) == NAMES[:7]
+
+
 def test_prompt_larger_than_the_share_keeps_its_head() -> None:
     node = Node(disk_blocks=12)
     node.store("a" * 7)
