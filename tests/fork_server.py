@@ -215,7 +215,7 @@ def _set_command_line(command):
 
 def _run(caller):
     command = _receive_command(caller)
-    if command[3:4] in (["node"], ["edge"]):
+    if command[3:4] in (["node"], ["edge"], ["host"]):
         # A node cannot fork once gRPC has started its threads, so its data process is forked now.
         near, far = _socket_pair()
         if os.fork() == 0:

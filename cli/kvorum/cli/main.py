@@ -25,6 +25,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "Issue and renew certificates, and replace the CA",
     ),
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
+    "host": ("kvorum.cli.commands.host", "Run the host node of a GPU host"),
     "edge": ("kvorum.cli.commands.edge", "Run one edge node"),
     "status": ("kvorum.cli.commands.status", "Show zones, shards, health, fill and hit ratio"),
     "health": ("kvorum.cli.commands.health", "Check whether nodes are ready or safe to stop"),

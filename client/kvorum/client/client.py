@@ -106,6 +106,7 @@ class AsyncClient:
             create=create,
             loopback_only=token is not None and tls is None,
             token_file=token.absolute() if isinstance(token, Path) else None,
+            host=settings.host or environment.preferred_host(),
         )
         self.operations = AsyncDriver(
             target,

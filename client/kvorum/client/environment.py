@@ -16,6 +16,7 @@ from kvorum.core.validation import check_name
 
 ENDPOINTS: Final = "KVORUM_ENDPOINTS"
 ZONE: Final = "KVORUM_ZONE"
+HOST: Final = "KVORUM_HOST"
 TOKEN: Final = "KVORUM_TOKEN"  # noqa: S105  # a variable's name
 TOKEN_FILE: Final = "KVORUM_TOKEN_FILE"  # noqa: S105  # a variable's name
 TLS_CA: Final = "KVORUM_TLS_CA"
@@ -49,6 +50,11 @@ def preferred_zone() -> str | None:
     """Return the zone in the environment, if any; raises `InvalidArgumentError`."""
     zone = _variable(ZONE)
     return check_name(zone, ZONE) if zone else None
+
+
+def preferred_host() -> str:
+    """Return the name of the host node in the environment; empty for none."""
+    return _variable(HOST)[: limits.NAME_CHARS_MAX]
 
 
 def token_file() -> Path | None:

@@ -93,6 +93,16 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
         cause = None if stats else "TOO_SHORT"
         return Explanation(block_tokens=size, blocks_total=total, blocks_found=found, cause=cause)
     block = block_ids(meta, token_array(tokens), extras)[found]
+    if meta.home is not None:  # other hosts report only the blocks that they have
+        reason = stats[found].reason or MissReason.NEVER_STORED
+        return Explanation(
+            block_tokens=size,
+            blocks_total=total,
+            blocks_found=found,
+            cause=reason.name,
+            is_certain=reason is not MissReason.NEVER_STORED,
+            later_blocks=sum(stat.reason is None for stat in stats[found + 1 :]),
+        )
     shard = meta.map.shard_of(block.slot)
     members = meta.map.shard_members(shard)
     statuses, reasons = await asyncio.gather(

@@ -6,7 +6,7 @@ import math
 import threading
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias, TypeVar
 
 import numpy as np
@@ -115,6 +115,7 @@ class ClusterMetadata:
         local: whether the namespace has local placement.
         zone_only: whether the client looks up and stores only in its own zone.
         cluster_incarnation: greater in a rebuilt cluster, whose epochs start again.
+        home: the host node that takes all lookups, fetches and stores; None to use the members.
         hot: slots read so often that every zone caches their blocks.
         mirrors: the other shards that serve some of those.
         edges: the edge nodes by name; none on the strong tier.
@@ -139,6 +140,7 @@ class ClusterMetadata:
     local: bool = False
     zone_only: bool = False
     cluster_incarnation: int = 0
+    home: Member | None = None
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)
@@ -172,8 +174,21 @@ class ClusterMetadata:
 
     @property
     def nodes(self) -> tuple[Member, ...]:
-        """The members and the edge nodes."""
-        return (*self.map.members, *self.edges.values())
+        """The members, the edge nodes and the home."""
+        return (*self.map.members, *self.edges.values(), *filter(None, [self.home]))
+
+    @property
+    def data_nodes(self) -> tuple[Member, ...]:
+        """Those of `nodes` that payload is exchanged with."""
+        return self.nodes if self.home is None else (self.home,)
+
+    def without_home(self) -> ClusterMetadata:
+        """Return the metadata for a request that the members take even if there is a home."""
+        return self if self.home is None else replace(self, home=None)
+
+    def is_remote(self, nodes: tuple[str, ...]) -> bool:
+        """Return whether a block that `nodes` reported is on another host than the home."""
+        return self.home is not None and self.home.name not in nodes
 
     @property
     def copies_on_read(self) -> bool:
@@ -186,7 +201,9 @@ class ClusterMetadata:
         return is_same_file and self.cluster_incarnation == other.cluster_incarnation
 
     def node(self, name: str) -> Member:
-        """Return the member or edge node of that name."""
+        """Return the one of `nodes` with that name."""
+        if self.home is not None and self.home.name == name:
+            return self.home
         return self.edges.get(name) or self.map.member(name)
 
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
@@ -210,6 +227,8 @@ class ClusterMetadata:
 
         The order of remote zones rotates by slot, so that a failed zone's load spreads evenly.
         """
+        if self.home is not None:
+            return (self.home,)
         # Within a shard, the orders repeat. So a few entries serve all slots.
         name = self.map.slots.owner(slot) * limits.SLOTS + slot % self._order_period
         found = self._nearest.get(name)
@@ -257,13 +276,15 @@ class ClusterMetadata:
 
     def fallback_nodes(self, slot: int) -> tuple[Member, ...]:
         """Return the shard's other nodes, which accept a slot while its replicas are down."""
-        if self.local:
+        if self.local or self.home is not None:
             return ()
         members = self.map.nearest(self.map.shard_members(self.map.shard_of(slot)), self.zone)
         return tuple(member for member in members if member not in self.replicas_of(slot))
 
     def holder(self, nodes: tuple[str, ...]) -> Member | None:
         """Return the nearest of `nodes`, or the edge that leads them; None if all have left."""
+        if self.home is not None:
+            return self.home
         if nodes in self._holders:
             return self._holders[nodes]
         ordered = map(self.map.member, filter(self.map.has_member, nodes))
@@ -279,7 +300,8 @@ class ClusterMetadata:
         Nearest first, except for multi-part blocks: ranks in different zones must pick the same
         node. Local placement requires them to be in one zone.
         """
-        if self.parts > 1 and not (self.local and self.zone in self.map.zones):
+        is_one_zone = self.local and self.zone in self.map.zones
+        if self.parts > 1 and not is_one_zone and self.home is None:
             return self.map.replicas(slot, self.replicas)
         return self.replicas_of(slot)
 

@@ -32,7 +32,7 @@ class Tier(enum.StrEnum):
 
 
 class Locality(enum.StrEnum):
-    """Which zones hold a block."""
+    """Which nodes hold a block."""
 
     SPREAD = "spread"
     """The zones that its slot maps to, so all zones hold equal shares."""
@@ -41,7 +41,9 @@ class Locality(enum.StrEnum):
     LOCAL = "local"
     """Each zone that uses it. Another zone's copy is read only if that beats recomputing."""
     AUTO = "auto"
-    """LOCAL if the cluster has a cross-zone price and no `auto_replicas`, otherwise SPREAD."""
+    """HOST with host nodes; LOCAL with a cross-zone price and no `auto_replicas`; else SPREAD."""
+    HOST = "host"
+    """The host node of each GPU host that uses it; see docs/design/hosts.md."""
 
 
 _AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
@@ -68,10 +70,12 @@ class NamespacePolicy:
             strong reads are linearizable. The tier cannot be changed later.
         adaptive_ttl: whether nodes choose the idle lifetime of a block from the reuse of similar
             blocks, between `idle_ttl_s` and `ttl_s`.
-        locality: "spread", "local", "writer" or "auto"; see docs/design/zones.md. "local" and
-            "writer" keep blocks in the zone that stored them, and need one replica on the eventual
-            tier. "auto" selects "local" if the cluster has a cross-zone price.
-        prefer_latency: with "local", fetch hits from other zones even if recomputing is cheaper.
+        locality: "spread", "local", "writer", "host" or "auto"; see docs/design/zones.md. "local"
+            and "writer" keep blocks in the zone that stored them, and need one replica on the
+            eventual tier. "host" keeps them on host nodes. "auto" selects "host" if the cluster
+            has those, or else "local" if it has a cross-zone price.
+        prefer_latency: with "local" or "host", fetch hits from other zones even if recomputing is
+            cheaper.
 
     Raises:
         InvalidArgumentError: a value is out of range, `adaptive_ttl` lacks one of the two TTLs, or
@@ -114,12 +118,14 @@ class NamespacePolicy:
             local=self.locality is Locality.LOCAL,
             prefer_latency=self.prefer_latency,
             auto_locality=self.locality is Locality.AUTO,
+            on_hosts=self.locality is Locality.HOST,
         )
 
     @classmethod
     def from_message(cls, message: namespace_pb2.NamespacePolicy) -> Self:
         """Convert from the protobuf message."""
         at_writer = Locality.LOCAL if message.local else Locality.WRITER
+        spread = Locality.HOST if message.on_hosts else Locality.SPREAD
         return cls(
             tier=Tier.STRONG if message.tier == common_pb2.TIER_STRONG else Tier.EVENTUAL,
             replicas=message.replicas,
@@ -128,7 +134,7 @@ class NamespacePolicy:
             quota_bytes=message.quota_bytes,
             codec=codec_policy_of(message.codec, "policy.codec"),
             adaptive_ttl=message.adaptive_ttl,
-            locality=at_writer if message.locality == _WRITER else Locality.SPREAD,
+            locality=at_writer if message.locality == _WRITER else spread,
             prefer_latency=message.prefer_latency,
         )
 

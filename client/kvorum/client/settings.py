@@ -90,6 +90,8 @@ class ClientSettings:
         history: file in which to record operations for `kvorum check`, which clients may share;
             None disables recording. See docs/guides/chaos.md.
         report_usage: whether fetched tokens are reported for billing; see docs/guides/billing.md.
+        host: name of the host node to use; empty for KVORUM_HOST, or else that of this machine.
+            See docs/guides/hosts.md.
 
     Raises:
         InvalidArgumentError: a value is out of range, or two values contradict each other.
@@ -131,6 +133,7 @@ class ClientSettings:
     history: str | os.PathLike[str] | None = None
     report_usage: bool = setting(True, BOOLEAN)
     one_sided_transport: str = setting("", TEXT, 0, limits.OFFLOAD_CHARS_MAX)
+    host: str = setting("", TEXT, 0, limits.NAME_CHARS_MAX)
 
     def __post_init__(self) -> None:
         self.validate()

@@ -23,6 +23,7 @@ from kvorum.client.ops.blocking.fetch import BlockingFetches
 from kvorum.client.ops.blocking.lookup import BlockingLookups
 from kvorum.client.ops.blocking.store import BlockingStores
 from kvorum.client.ops.calls import LookupCall, StoreCall
+from kvorum.client.ops.remote_hits import may_extend
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
 from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
@@ -222,7 +223,8 @@ class Client:
         """Internal: run a validated lookup."""
         self._check_usable()
         hit = self._lookups.lookup(call) if call.blocks else None
-        if hit is None:
+        if hit is None or (hit.reason is not None and may_extend(self.core.operations.meta, hit)):
+            call.local_hit = hit
             return self.run(self.core.finish_lookup(call))
         return self.core.operations.record_lookup(call, hit)
 

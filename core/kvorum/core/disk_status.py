@@ -47,6 +47,12 @@ _COUNTERS: Final = {
 }
 
 
+def is_disk_counter(name: str) -> bool:
+    """Return whether the functions of this module read a counter of the cold tier."""
+    others = ("cold_drive:", "cold_erase_lag_s", "cold_over_budget", "cold_restoring")
+    return name in _COUNTERS.values() or name.startswith(others)
+
+
 def drive_counter(condition: DriveCondition, directory: str) -> str:
     """Return the name of the tier's counter that exists while a drive is in a condition."""
     return f"drive:{condition}:{directory}"

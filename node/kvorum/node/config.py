@@ -131,6 +131,8 @@ class NodeConfig:
         index_max: memory outside the arena for block metadata, about 400 bytes per block and 360
             more if it is on disk; 0 for a sixteenth of the arena plus 1/2048 of `cold_max`, each at
             least 48 MiB. The latter is at most a quarter of `memory_limit`.
+        directory_max: memory for the locations of host nodes' blocks, 10 bytes each; 0 for as much
+            as `index_max`, which a member then hardly uses. See docs/guides/hosts.md.
         pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose
@@ -221,6 +223,7 @@ class NodeConfig:
     memory_limit: int = setting(0, SIZE, 0, 1 << 50)
     part_max: int = setting(0, SIZE, 0, limits.PART_BYTES_MAX)
     index_max: int = setting(0, SIZE, 0, 1 << 50)
+    directory_max: int = setting(0, SIZE, 0, 1 << 36)
     pinned_max: int = setting(0, SIZE, 0, 1 << 50)
     eviction: str = choice(DEFAULT_EVICTION, EVICTIONS)
     compact_raw: bool = setting(True, BOOLEAN)
@@ -443,7 +446,10 @@ class NodeConfig:
 
 
 def load_config(
-    flags: Mapping[str, object], environment: Mapping[str, str] | None = None, toml_text: str = ""
+    flags: Mapping[str, object],
+    environment: Mapping[str, str] | None = None,
+    toml_text: str = "",
+    defaults: Mapping[str, object] | None = None,
 ) -> NodeConfig:
     """Build the configuration. Flags override the environment, which overrides the file.
 
@@ -451,11 +457,13 @@ def load_config(
         flags: settings by field name; None means not given.
         environment: environment variables; only those with `ENVIRONMENT_PREFIX` are read.
         toml_text: contents of a settings file; empty for none.
+        defaults: settings that apply unless one of the others has them.
 
     Raises:
         InvalidArgumentError: a name is unknown, a value has the wrong type, or validation fails.
     """
-    given = parse_toml(toml_text, "the settings file", "settings")
+    given = dict(defaults or {})
+    given |= parse_toml(toml_text, "the settings file", "settings")
     given |= _from_environment(environment or {})
     given |= {name: value for name, value in flags.items() if value is not None}
     # These two are text, but a file may also give a number and a list.

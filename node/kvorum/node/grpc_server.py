@@ -41,6 +41,7 @@ from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
+from kvorum.node.service.directory import DirectoryService
 from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.groups import GroupService
 from kvorum.node.service.load import LoadService
@@ -72,6 +73,7 @@ from kvorum.v1 import (
     frames,
     group_pb2,
     group_pb2_grpc,
+    host_pb2_grpc,
     load_pb2,
     load_pb2_grpc,
     membership_pb2,
@@ -188,6 +190,8 @@ def make_server(
     authenticator = deps.node.authorizer.authenticator
     batches = BatchService(authenticator, deps.node.admission, interceptor, handlers)
     batch_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
+    directory = DirectoryService(deps.node, deps.node.control.hosts, tls=config.tls)
+    host_pb2_grpc.add_DirectoryServiceServicer_to_server(directory, server)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
@@ -195,7 +199,7 @@ def make_server(
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
-    return server, (*streaming, batches, resp)
+    return server, (*streaming, batches, resp, directory)
 
 
 def listening_server(
@@ -278,6 +282,7 @@ def _add_services(
             **deps.migration.throttle.counters(),
             **deps.health.counters(),
             **deps.channels.traffic,
+            **node.control.hosts.counters(),
             **edges.counters(),
         },
         monitor=deps.monitor,

@@ -19,7 +19,9 @@ from kvorum.node.cluster import join
 from kvorum.node.cluster.incarnation import load_incarnation, new_incarnation, save_incarnation
 from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
-from kvorum.node.edge.server import EdgeNode, edge_member
+from kvorum.node.edge.base import NonVotingNode
+from kvorum.node.edge.server import EdgeNode
+from kvorum.node.host.server import HostNode
 from kvorum.node.memory_budget import check_memory_limit
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
@@ -39,6 +41,7 @@ def run(
     ready: Callable[[str, str], None] | None = None,
     cluster_path: Path | None = None,
     edge: bool = False,
+    host: bool = False,
 ) -> None:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
@@ -51,6 +54,7 @@ def run(
         ready: called with the node's name and address once it is serving.
         cluster_path: the cluster file, from which a rotated peer token is reloaded.
         edge: run an edge node instead of a member.
+        host: run a host node instead of a member.
 
     Raises:
         InvalidArgumentError: a setting or the cluster file is invalid.
@@ -62,7 +66,13 @@ def run(
     native_module.log_if_unused()
     runtime.tune_malloc()
     runtime.freeze_gc()
-    runtime.run(_serve(config, cluster, ready, token_reader(config, cluster_path), edge=edge))
+    announce = None if ready is None else cache(ready)  # only once, also if it starts again
+    read_token = token_reader(config, cluster_path)
+    if edge or host:
+        kind = HostNode if host else EdgeNode
+        runtime.run(_serve_non_voting(kind, config, cluster, announce, read_token))
+    else:
+        runtime.run(_serve(config, cluster, announce, read_token))
 
 
 def _clock() -> Clock:
@@ -72,15 +82,9 @@ def _clock() -> Clock:
 async def _serve(
     config: NodeConfig,
     cluster: ClusterFile | None,
-    ready: Callable[[str, str], None] | None,
+    announce: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
-    *,
-    edge: bool,
 ) -> None:
-    announce = None if ready is None else cache(ready)  # only once, also if it starts again
-    if edge:
-        await _serve_edge(config, cluster, announce, read_token)
-        return
     _exit_on_sigterm()
     token = read_token() if read_token and config.peer_token_file else None
     incarnation = new_incarnation(time.time_ns(), load_incarnation(config.state_folder))
@@ -100,24 +104,25 @@ async def _serve(
         incarnation = new_incarnation(time.time_ns(), member.restart_after)
 
 
-async def _serve_edge(
+async def _serve_non_voting(
+    kind: type[NonVotingNode],
     config: NodeConfig,
     cluster: ClusterFile | None,
     ready: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
 ) -> None:
-    edge_member(config)  # rejects bad settings before it waits for a seed
+    kind.member(config)  # rejects bad settings before it waits for a seed
     incarnation = 0
     while True:
         _exit_on_sigterm()
         token = read_token() if read_token and config.peer_token_file else None
         state = await join.discover(config, cluster, token)
         incarnation = new_incarnation(time.time_ns(), incarnation)
-        node = EdgeNode(config, state, _clock(), incarnation, read_peer_token=read_token)
+        node = kind(config, state, _clock(), incarnation, read_peer_token=read_token)
         await _serve_once(node, ready)
-        if not node.should_restart:
+        if not node.restart_reason:
             return
-        _LOG.warning("restarting, because the cluster was rebuilt")
+        _LOG.warning("restarting, because %s", node.restart_reason)
 
 
 def _exit_on_sigterm() -> None:
@@ -125,7 +130,7 @@ def _exit_on_sigterm() -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit)
 
 
-async def _serve_once(node: Node | EdgeNode, ready: Callable[[str, str], None] | None) -> None:
+async def _serve_once(node: Node | NonVotingNode, ready: Callable[[str, str], None] | None) -> None:
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:
         loop.add_signal_handler(number, node.shut_down)

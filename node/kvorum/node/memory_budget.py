@@ -58,6 +58,7 @@ def _fixed_bytes(config: NodeConfig) -> int:
     mapped = config.capacity_bytes + config.read_buffer_bytes
     resp = RESP_BYTES + config.resp_connections_max * RESP_CONNECTION_BYTES
     total = PROCESSES_BYTES + mapped * 257 // 256 + config.index_bytes_max + config.staging_max
+    total += config.directory_max
     return total + (0 if config.resp_port == "off" else resp)
 
 

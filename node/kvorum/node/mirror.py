@@ -12,7 +12,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, NoReturn
 
@@ -47,6 +47,52 @@ _BATCH_S: Final = 0.02
 _RETRY_S: Final = 0.25
 
 
+class Filler:
+    """Copies blocks from one node. `payload_channel` keeps payload from delaying other calls."""
+
+    def __init__(
+        self,
+        source: Member,
+        driver: EngineClient,
+        channels: PeerChannels,
+        payload_channel: grpc.aio.Channel,
+    ) -> None:
+        self._source = source
+        self._driver = driver
+        self._channels = channels
+        self._method = fill_frames(payload_channel)
+
+    async def fill(
+        self, request: edge_pb2.FillRequest, on_block: Callable[[int, int], None]
+    ) -> bool:
+        """Store the blocks that the source has; return False if this node has rejected one.
+
+        `on_block` is called with the position and the size of each that the source sends.
+
+        Raises:
+            KvorumError: the transfer failed.
+        """
+        peer = self._channels.bulk(self._source)
+        if peer is not None:
+            await peer.prepare_pulls()
+            request.pulls = peer.pull_source() is not None
+        stream = ReplicaStream(self._driver, quiet=True, peer=peer)
+        call = self._method(request, timeout=FILL_S_MAX, metadata=self._channels.metadata)
+        try:
+            with rpc_errors(self._source.name):
+                async for frame in call:
+                    await stream.receive(frame)
+                    for entry in frame.head.entries:
+                        size_bytes = sum(sum(part.frame_sizes) for part in entry.parts)
+                        on_block(entry.sequence - 1, size_bytes)
+                    if stream.pop_rejected():
+                        return False
+        finally:
+            call.cancel()
+            stream.abort()
+        return True
+
+
 class Source:
     """A core node.
 
@@ -57,10 +103,10 @@ class Source:
         filling: the running fill and its slots.
     """
 
-    def __init__(self, member: Member, peer: Peer, payload_channel: grpc.aio.Channel) -> None:
+    def __init__(self, member: Member, peer: Peer, filler: Filler) -> None:
         self.member = member
         self.peer = peer
-        self.fill = fill_frames(payload_channel)  # payload must not delay invalidations
+        self.filler = filler
         self.until_s = math.inf
         self.is_followed = False
         self.filled_bytes = 0
@@ -128,7 +174,8 @@ class Mirror(abc.ABC):
                         self._channels.reopen(member.name)  # closes its connections
                 for member in [one for one in members if one not in self._sources]:
                     peer, payload = self._channels.peer(member), self._payload_channel(member)
-                    source = self._sources[member] = Source(member, peer, payload)
+                    filler = Filler(member, self._driver, self._channels, payload)
+                    source = self._sources[member] = Source(member, peer, filler)
                     source.tasks += map(
                         group.create_task, (self._follow(source), self._fill_queued(source))
                     )
@@ -288,33 +335,18 @@ class Mirror(abc.ABC):
         if not blocks or not source.is_followed:
             return
         request = edge_pb2.FillRequest(context=self._context, blocks=block_messages(blocks)[0])
-        peer = self._channels.bulk(source.member)
-        if peer is not None:
-            await peer.open()
-            request.pulls = peer.pull_source() is not None
-        stream = ReplicaStream(self._driver, quiet=True, peer=peer)
-        call = source.fill(request, timeout=FILL_S_MAX, metadata=self._channels.metadata)
+
+        def on_block(position: int, size_bytes: int) -> None:
+            missing.pop(blocks[position], None)
+            self.counters["edge_filled_bytes"] += size_bytes
+            source.filled_bytes += size_bytes
+
         try:
-            with rpc_errors(source.member.name):
-                async for frame in call:
-                    await stream.receive(frame)
-                    size = frame.payload.nbytes
-                    for entry in frame.head.entries:
-                        missing.pop(blocks[entry.sequence - 1], None)
-                        for part in entry.parts if entry.pulled else ():
-                            size += sum(part.frame_sizes)
-                    self.counters["edge_filled_bytes"] += size
-                    source.filled_bytes += size
-                    if stream.pop_rejected():
-                        missing.clear()  # probably no room, which another replica does not change
-                        self.counters["edge_failed_fills"] += 1
-                        call.cancel()
-                        stream.abort()
-                        await asyncio.sleep(_RETRY_S)
-                        return
+            if await source.filler.fill(request, on_block):
+                return
+            missing.clear()  # probably no room, which another replica does not change
+            self.counters["edge_failed_fills"] += 1
+            await asyncio.sleep(_RETRY_S)
         except KvorumError as error:
             self.counters["edge_failed_fills"] += 1
             _LOG.debug("fill failed: node=%s: %s", source.member.name, error)
-        finally:
-            call.cancel()
-            stream.abort()

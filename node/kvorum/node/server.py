@@ -16,6 +16,7 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
+from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.cluster.peer_token import PeerTokenReloader
@@ -147,7 +148,9 @@ class Node:
         self._groups = Groups(
             config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
-        self._control = ControlClient(self._groups)
+        self._control = ControlClient(
+            self._groups, HostRegistry(config.directory_max or config.index_bytes_max)
+        )
         self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
         skew_estimator = ClockSkewEstimator(clock, self._driver.apply)
         self._heartbeats = Heartbeats(
@@ -279,6 +282,7 @@ class Node:
             "arena quotas": ArenaQuotas(lambda: self._strong.tier.quotas, self._driver),
             "migration": self._migration,
             "edge registry": self._edges,
+            "host registry": self._control.hosts,
             "usage": self._usage,
             "http": self._http,
             "health": self.health,

@@ -301,7 +301,7 @@ class TallyRequest(_message.Message):
     hit_blocks: _builtins.int
     """Blocks of the prefixes that lookups returned."""
     edge_blocks: _builtins.int
-    """Those of them that an edge node had."""
+    """Those of them that an edge node had or, for a host node, another host."""
     restored_bytes: _builtins.int
     """Decoded bytes that fetches and views delivered."""
     located_blocks: _builtins.int

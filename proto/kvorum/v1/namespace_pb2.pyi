@@ -179,6 +179,7 @@ class NamespacePolicy(_message.Message):
     LOCAL_FIELD_NUMBER: _builtins.int
     PREFER_LATENCY_FIELD_NUMBER: _builtins.int
     AUTO_LOCALITY_FIELD_NUMBER: _builtins.int
+    ON_HOSTS_FIELD_NUMBER: _builtins.int
     tier: _common_pb2.Tier.ValueType
     """TIER_UNSPECIFIED means EVENTUAL. It cannot be changed."""
     replicas: _builtins.int
@@ -202,10 +203,14 @@ class NamespacePolicy(_message.Message):
     only if `Namespace.zone_only` is false. Releases up to 0.2.0 ignore it.
     """
     prefer_latency: _builtins.bool
-    """With local placement, hits in other zones are fetched even if recomputing is cheaper."""
+    """With `local` or `on_hosts`, hits in other zones are fetched even if recomputing is cheaper."""
     auto_locality: _builtins.bool
     """Selects local placement instead of `locality` if the cluster has a cross-zone price, and the
     tier and the replicas allow it. Never set in a response.
+    """
+    on_hosts: _builtins.bool
+    """With SPREAD, clients keep the blocks on host nodes while there are any. With `auto_locality` it
+    says that the client expects a host node. Releases up to 0.4.0 ignore it.
     """
     def __init__(
         self,
@@ -221,10 +226,11 @@ class NamespacePolicy(_message.Message):
         local: _builtins.bool = ...,
         prefer_latency: _builtins.bool = ...,
         auto_locality: _builtins.bool = ...,
+        on_hosts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "auto_locality", b"auto_locality", "codec", b"codec", "idle_ttl_ms", b"idle_ttl_ms", "local", b"local", "locality", b"locality", "prefer_latency", b"prefer_latency", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "auto_locality", b"auto_locality", "codec", b"codec", "idle_ttl_ms", b"idle_ttl_ms", "local", b"local", "locality", b"locality", "on_hosts", b"on_hosts", "prefer_latency", b"prefer_latency", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -150,12 +150,15 @@ class HelloRequest(_message.Message):
     DRAINING_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     HAS_LOCAL_PLACEMENT_FIELD_NUMBER: _builtins.int
+    HAS_HOST_PLACEMENT_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether the caller is draining."""
     address: _builtins.str
     """host:port at which the caller is reached; empty from release 0.1.0."""
     has_local_placement: _builtins.bool
     """Whether the caller's release has local placement."""
+    has_host_placement: _builtins.bool
+    """Whether the caller's release has host nodes."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -172,10 +175,11 @@ class HelloRequest(_message.Message):
         draining: _builtins.bool = ...,
         address: _builtins.str = ...,
         has_local_placement: _builtins.bool = ...,
+        has_host_placement: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_local_placement", b"has_local_placement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,13 +104,13 @@ def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> No
 @click.option(
     "--locality",
     type=click.Choice([one.value for one in Locality]),
-    help="Which zones hold a block; see docs/design/zones.md.",
+    help="Which zones hold a block, or host for host nodes; see docs/design/zones.md.",
 )
 @click.option(
     "--prefer-latency/--prefer-cost",
     "prefer_latency",
     default=None,
-    help="With local placement, fetch hits from other zones even if recomputing is cheaper.",
+    help="With local or host, fetch hits from other zones even if recomputing is cheaper.",
 )
 @connection_options
 @tenant_options

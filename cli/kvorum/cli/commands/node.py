@@ -129,12 +129,14 @@ def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     Prints "ready NAME ADDRESS" once it is serving. A node that is not in the cluster file needs
     --zone, --shard and --address, and serves once its shard has a node in every zone.
     """
-    serve(edge=False, **options)
+    serve(**options)
 
 
 def serve(  # noqa: PLR0913  # one argument per flag
     *,
-    edge: bool,
+    edge: bool = False,
+    host: bool = False,
+    load: Callable[[Mapping[str, object], Mapping[str, str], str], NodeConfig] = load_config,
     cluster: Path | None,
     settings: Path | None,
     log_level: str,
@@ -149,7 +151,7 @@ def serve(  # noqa: PLR0913  # one argument per flag
         logging.getLogger().setLevel(log_level.upper())
     cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     settings_text = read_file(settings, "--settings") if settings else ""
-    config = load_config(flags, os.environ, settings_text)
+    config = load(flags, os.environ, settings_text)
     if config.log_format == "json":
         use_json_logs(config.name, "control")
 
@@ -157,4 +159,4 @@ def serve(  # noqa: PLR0913  # one argument per flag
         value = {"ready": True, "name": name, "address": address}
         print_result(as_json, value, f"ready {name} {address}")
 
-    run(config, cluster_text, ready=ready, cluster_path=cluster, edge=edge)
+    run(config, cluster_text, ready=ready, cluster_path=cluster, edge=edge, host=host)

@@ -65,6 +65,12 @@ class StopSignals:
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
+    "--hosts",
+    type=int,
+    default=0,
+    help="Also run so many host nodes, as GPU hosts would. They get --memory and --disk.",
+)
+@click.option(
     "--memory",
     type=SIZE.with_field("memory"),
     default="512MiB",
@@ -124,6 +130,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     zones: int,
     shards: int,
+    hosts: int,
     memory: int,
     disk: int | None,
     port: int,
@@ -141,6 +148,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     settings = LocalSettings(
         zones=zones,
         shards=shards,
+        hosts=hosts,
         memory_bytes=memory,
         disk_bytes=disk or 0,
         port=port,
@@ -200,15 +208,14 @@ def _watch(
         time.sleep(_POLL_S)
         if supervisor is not None:
             supervisor.poll()
-        ended = {
-            member.name for member in cluster.members if not cluster.process(member.name).running
-        }
+        nodes = (*cluster.members, *cluster.hosts)
+        ended = {member.name for member in nodes if not cluster.process(member.name).running}
         for name in sorted(ended - lost):
             status = cluster.process(name).returncode
             if status or supervisor is None:  # a retired node exits with 0
                 print(f"kvorum: {name} exited with status {status}", file=sys.stderr, flush=True)
         lost = ended
-        if len(ended) == len(cluster.members):
+        if len(ended) == len(nodes):
             raise UnavailableError("every node has exited")
 
 
@@ -233,11 +240,16 @@ def _announce(cluster: LocalCluster, supervisor: Supervisor | None, as_json: boo
             f"  pid {cluster.process(member.name).pid}"
             for member in cluster.members
         ),
+        *(
+            f"  {host.name}  host node  {host.address}  pid {cluster.process(host.name).pid}"
+            for host in cluster.hosts
+        ),
         *([f"  autoscaler  pid {supervisor.pid}"] if supervisor else []),
         *([f"status page: {next(iter(urls.values()))}"] if urls else []),
         *([f"Redis clients: {', '.join(cluster.resp_endpoints)}"] if settings.resp else []),
         "try, in another terminal:",
         *([] if endpoints == ENDPOINTS_DEFAULT else [f"  export KVORUM_ENDPOINTS={endpoints}"]),
+        *(f"  export KVORUM_HOST={host.name}  # an engine's host" for host in cluster.hosts[:1]),
         "  kvorum status",
         "  kvorum put README.md --name readme",
         "  kvorum get readme -o /tmp/readme",
@@ -248,22 +260,29 @@ def _announce(cluster: LocalCluster, supervisor: Supervisor | None, as_json: boo
 
 def _shape(settings: LocalSettings) -> str:
     disk = f" and {format_size(settings.disk_bytes)} on disk" if settings.disk_bytes else ""
+    size = f"{format_size(settings.memory_bytes)}{disk}"
+    hosts = format_count(settings.hosts, "host node")
     return ", ".join(
         (
             format_count(settings.zones, "zone"),
             format_count(settings.shards, "shard"),
-            f"{format_size(settings.memory_bytes)}{disk} per node",
+            f"{hosts} with {size} each" if settings.hosts else f"{size} per node",
         )
     )
 
 
 def _value(cluster: LocalCluster, urls: Mapping[str, str]) -> dict[str, Any]:
+    hosts = [
+        {"name": host.name, "address": host.address, "pid": cluster.process(host.name).pid}
+        for host in cluster.hosts
+    ]
     kept = cluster.settings.cluster_file
     return {
         "ready": True,
         "endpoints": list(cluster.endpoints),
         **({"resp_endpoints": list(cluster.resp_endpoints)} if cluster.settings.resp else {}),
         "cluster_file": str(kept.absolute()) if kept else None,
+        **({"hosts": hosts} if hosts else {}),
         "members": [
             {
                 "name": member.name,

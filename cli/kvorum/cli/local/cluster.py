@@ -42,8 +42,9 @@ _LOG: Final = logging.getLogger(__name__)
 LOG_BYTES_MAX: Final = 4 << 20
 _PORT_DRAWS_MAX: Final = 3
 _STATE: Final = "state"
-_DISK_BYTES_MIN: Final = 4 << 20
 """The subdirectory for the nodes' state; emptied at every start."""
+_DISK_BYTES_MIN: Final = 4 << 20
+_SMALL_ARENA_BYTES: Final = 64 << 20
 _SOCKET_NAME_BYTES: Final = 56
 """Upper bound on the length of a node's socket file name; see `NodeConfig`."""
 
@@ -73,6 +74,8 @@ class LocalSettings:
         resp_port: the first member's RESP port; the others are consecutive. 0 picks free ports, as
             do members that are added later.
         disk_bytes: size of each member's cold tier, which lies beside its state; 0 for none.
+        hosts: the number of host nodes. With any, only they have `memory_bytes` and `disk_bytes`,
+            and each member has an arena of at most 64 MiB.
 
     Raises:
         InvalidArgumentError: a number is out of range.
@@ -93,11 +96,13 @@ class LocalSettings:
     resp: bool = False
     resp_port: int = 0
     disk_bytes: int = 0
+    hosts: int = 0
 
     def __post_init__(self) -> None:
         check_range(self.zones, 1, limits.ZONES_MAX, "zones")
         check_range(self.shards, 1, PROCESSES_MAX // self.zones, "shards")
         check_range(self.spare_shards, 0, self.shards - 1, "spare_shards")
+        check_range(self.hosts, 0, PROCESSES_MAX - self.zones * self.shards, "hosts")
         if self.disk_bytes:
             check_range(self.disk_bytes, _DISK_BYTES_MIN, 1 << 60, "disk", "bytes")
         for name in ("port", "resp_port"):
@@ -149,6 +154,7 @@ class LocalCluster:
         self._map: ClusterMap | None = None
         self._processes: dict[str, NodeProcess] = {}
         self._edges: list[str] = []
+        self._hosts: dict[str, Member] = {}
         self._resp_ports: dict[str, int] = {}
         self._scratch: ScratchDirectory | None = None
         self._cluster_file: Path | None = None
@@ -170,6 +176,11 @@ class LocalCluster:
     def edges(self) -> tuple[str, ...]:
         """The names of the edge nodes that were added and not removed."""
         return tuple(self._edges)
+
+    @property
+    def hosts(self) -> tuple[Member, ...]:
+        """The host nodes. A client selects one by its name, with the setting `host`."""
+        return tuple(self._hosts.values())
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -205,7 +216,7 @@ class LocalCluster:
         return self._directory
 
     def process(self, name: str) -> NodeProcess:
-        """Return the process of the member or edge `name`.
+        """Return the process of the member, edge or host node `name`.
 
         Raises:
             InvalidArgumentError: there is no such member.
@@ -304,6 +315,15 @@ class LocalCluster:
         for member in self.members:
             self._spawn(member, announce=False, await_readiness=True)
         self._wait_ready(self.members, deadline, cancelled)
+        for port in free_ports(self.settings.hosts):
+            self._spawn(self._new_host(port), announce=True, await_readiness=False)
+        self._wait_ready(self.hosts, time.monotonic() + self.settings.start_s, cancelled)
+
+    def _new_host(self, port: int) -> Member:
+        number = next(n for n in itertools.count() if f"host-{n}" not in self._hosts)
+        host = Member(f"host-{number}", self.members[0].zone, 0, f"{LOOPBACK}:{port}")
+        self._hosts[host.name] = host
+        return host
 
     def _wait_ready(
         self, members: Sequence[Member], deadline: float, cancelled: Callable[[], bool] = never
@@ -326,10 +346,15 @@ class LocalCluster:
     def _command(self, member: Member, directory: Path, seat: Mapping[str, str]) -> list[str]:
         state = directory / _STATE / member.name
         disk = {"cold-dir": str(state / "cold"), "cold-max": str(self.settings.disk_bytes)}
+        kind = "host" if member.name in self._hosts else "node"
+        memory_bytes = self.settings.memory_bytes
+        if self.settings.hosts and kind != "host":
+            memory_bytes = min(memory_bytes, _SMALL_ARENA_BYTES)
+            disk.clear()
         flags = {
             "cluster": str(self._cluster_file),
             "name": member.name,
-            "memory": str(self.settings.memory_bytes),
+            "memory": str(memory_bytes),
             "drain-s": str(self.settings.drain_s),
             "parent-pid": str(os.getpid()),
             "log-bytes-max": str(LOG_BYTES_MAX),
@@ -339,13 +364,14 @@ class LocalCluster:
             **_socket_flags(directory),
             **self.settings.node_flags,
         }
-        if is_edge := member.name in self._edges:
+        if member.name in self._edges:
+            kind = "edge"
             flags = {name: value for name, value in flags.items() if not name.startswith("cold")}
-        elif self.settings.resp:
+        elif self.settings.resp and kind == "node":
             if member.name not in self._resp_ports:
                 (self._resp_ports[member.name],) = free_ports(1)
             flags["resp-port"] = str(self._resp_ports[member.name])
-        command = [sys.executable, "-m", "kvorum.cli.main", "edge" if is_edge else "node"]
+        command = [sys.executable, "-m", "kvorum.cli.main", kind]
         command += [f"--{name}={value}" for name, value in flags.items()]
         wrap = self.settings.wrap
         return command if wrap is None else wrap(member.name, command)
@@ -423,6 +449,32 @@ class LocalCluster:
         self._edges.remove(name)
         if (process := self._processes.pop(name, None)) is not None:
             _end([process], self.settings.drain_s)
+
+    def add_host(self) -> str:
+        """Start a host node, wait until it is ready, and return its name; raises as `add_edge`."""
+        self._running()
+        check_range(len(self._hosts) + 1, 1, PROCESSES_MAX - len(self.members), "hosts")
+        host = self._new_host(free_ports(1)[0])
+        try:
+            self._start_one(host)
+        except BaseException:
+            self.remove_host(host.name)
+            raise
+        return host.name
+
+    def remove_host(self, name: str) -> None:
+        """Stop a host node and delete its disk.
+
+        Raises:
+            InvalidArgumentError: there is no such host.
+        """
+        if self._hosts.pop(name, None) is None:
+            raise InvalidArgumentError(
+                f"unknown host {name!r}", field="name", limit=", ".join(self._hosts)
+            )
+        if (process := self._processes.pop(name, None)) is not None:
+            _end([process], self.settings.drain_s)
+        shutil.rmtree(self.directory / _STATE / name, ignore_errors=True)
 
     def move(self, name: str, address: str | None = None) -> None:
         """Stop a member and start it at `address`, by default on another free port.
@@ -504,6 +556,7 @@ class LocalCluster:
         _end(list(self._processes.values()), self.settings.drain_s, hurried)
         self._processes.clear()
         self._edges.clear()
+        self._hosts.clear()
 
 
 def _socket_flags(directory: Path) -> dict[str, str]:

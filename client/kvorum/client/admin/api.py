@@ -16,6 +16,7 @@ from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
 from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
+from kvorum.client.admin.hosts import HostInfo, list_hosts
 from kvorum.client.admin.policies import Policies
 from kvorum.client.admin.shards import Shards
 from kvorum.client.admin.tuning import ClusterTuning
@@ -251,6 +252,10 @@ class AsyncAdmin:
         """Return the current members and slots."""
         cluster_map, _ = await self._discovery.current(None)
         return cluster_map
+
+    async def hosts(self) -> list[HostInfo]:
+        """Return the host nodes by name. One that is lost stays in the list for ten minutes."""
+        return await list_hosts(self._rpc, self._discovery, self._timeout_s)
 
     async def status(self) -> list[NodeStatus]:
         """Return the status of every node."""

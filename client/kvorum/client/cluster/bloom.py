@@ -74,6 +74,8 @@ class BloomFilterCache:
         """Return whether the filters rule out the prompt's first block, which must be full."""
         if not self.enabled or meta.strong:  # filters are stale by design
             return False
+        if meta.home is not None:  # no filter covers the other hosts
+            return False
         if isinstance(tokens, OpaqueKeys | KnownKeys):  # the filters need token ids
             return False
         size = meta.fingerprint.block_tokens

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import math
 import random
 import re
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
+from kvorum.client.cluster.attempts import first_success, successes
+from kvorum.client.cluster.home import HomeFinder
 from kvorum.client.metadata import (
     ClusterMetadata,
     check_namespace,
@@ -40,9 +41,6 @@ from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.v1 import cluster_pb2, namespace_pb2
 
-T = TypeVar("T")
-
-Attempt: TypeAlias = "Callable[[], Awaitable[T]]"
 _GRACE_S: Final = 0.1
 """Wait for other nodes after the first response, because one may have a newer map."""
 _STAGGER_S: Final = 0.1
@@ -60,75 +58,6 @@ _REJECTED_HINT: Final = (
     "not expired, and that its CA is in the node's tls_ca"
 )
 _LOG: Final = logging.getLogger(__name__)
-
-
-async def first_success(attempts: Sequence[Attempt[T]], stagger_s: float) -> T:
-    """Return the first success, starting the next attempt after `stagger_s` or a failure.
-
-    If all fail, raises the first non-retryable error, or else the first error.
-    """
-    errors: list[KvorumError] = []
-    running: set[asyncio.Task[T | KvorumError]] = set()
-    waiting = list(attempts)
-    async with asyncio.TaskGroup() as group:
-        while waiting or running:
-            if waiting:
-                running.add(group.create_task(_caught(waiting.pop(0))))
-            done, running = await asyncio.wait(
-                running,
-                timeout=stagger_s if waiting else None,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            for task in done:
-                result = task.result()
-                if not isinstance(result, KvorumError):
-                    _cancel(running)
-                    return result
-                errors.append(result)
-    raise _best_error(errors)
-
-
-async def successes(attempts: Sequence[Attempt[T]], grace_s: float) -> list[T]:
-    """Run all attempts at once; return the successes, waiting `grace_s` for stragglers.
-
-    If all fail, raises like `first_success`.
-    """
-    timeout: float | None = None
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(_caught(attempt)) for attempt in attempts]
-        running = set(tasks)
-        while running:
-            done, running = await asyncio.wait(
-                running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
-            )
-            if not done:
-                break
-            if any(not isinstance(task.result(), KvorumError) for task in done):
-                timeout = grace_s
-        _cancel(running)
-    results = [task.result() for task in tasks if task.done() and not task.cancelled()]
-    good = [result for result in results if not isinstance(result, KvorumError)]
-    if not good:
-        raise _best_error([result for result in results if isinstance(result, KvorumError)])
-    return good
-
-
-async def _caught(attempt: Attempt[T]) -> T | KvorumError:
-    try:
-        return await attempt()
-    except KvorumError as error:
-        return error
-
-
-def _cancel(tasks: set[asyncio.Task[T | KvorumError]]) -> None:
-    for task in tasks:
-        task.cancel()
-
-
-def _best_error(errors: Sequence[KvorumError]) -> KvorumError:
-    if not errors:
-        return UnavailableError("no node to query")
-    return next((error for error in errors if not error.retryable), errors[0])
 
 
 class MapDiscovery:
@@ -257,6 +186,7 @@ class ClientTarget:
     create: bool
     loopback_only: bool
     token_file: Path | None = None
+    host: str = ""
 
 
 class _FoundMap(NamedTuple):
@@ -278,6 +208,7 @@ class Bootstrap:
             target.endpoints, rpc, timeout_s, loopback_only=target.loopback_only
         )
         self.should_create = target.create
+        self.homes = HomeFinder(rpc, target.host, target.zone, loopback_only=target.loopback_only)
         self._target = target
         self._rpc = rpc
         self._timeout_s = timeout_s
@@ -332,8 +263,13 @@ class Bootstrap:
             problem = "the client has none of the cluster's zones"
         elif self._target.policy.locality is Locality.LOCAL and not namespace.policy.local:
             problem = "the namespace has another locality; see `kvorum namespace update`"
+        crossed = "zones"
+        wants_host = self._target.policy.locality in (Locality.AUTO, Locality.HOST)
+        if wants_host and not namespace.policy.on_hosts and self.homes.expects_node:
+            crossed = "the network"
+            problem = "it does not use host nodes; see `kvorum namespace update --locality host`"
         if problem not in ("", self._placement_problem):
-            _LOG.warning("blocks cross zones: namespace=%s: %s", namespace.name, problem)
+            _LOG.warning("blocks cross %s: namespace=%s: %s", crossed, namespace.name, problem)
         self._placement_problem = problem
 
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
@@ -351,6 +287,12 @@ class Bootstrap:
             fingerprint = fingerprint.alias()
         check_namespace(namespace, fingerprint)
         self._check_placement(namespace, cluster_map)
+        home = None
+        if namespace.policy.on_hosts:
+            members = cluster_map.shard_members(_CONTROL_SHARD)
+            home = await self.homes.find(members, map_digest, known.home if known else None)
+        else:
+            self.homes.is_waiting = False
         return ClusterMetadata(
             map=cluster_map,
             map_digest=map_digest,
@@ -365,6 +307,7 @@ class Bootstrap:
             local=namespace.policy.local,
             zone_only=namespace.zone_only and self._target.zone in cluster_map.zones,
             cluster_incarnation=incarnation,
+            home=home,
         )
 
     async def _open_namespace(
@@ -388,6 +331,7 @@ class Bootstrap:
             fingerprint=fingerprint_message(self._target.fingerprint),
             policy=self._target.policy.to_message(),
         )
+        wanted.policy.on_hosts |= wanted.policy.auto_locality and self.homes.expects_node
         create = namespace_pb2.CreateNamespaceRequest(context=context, namespace=wanted)
         try:
             return await first_success(

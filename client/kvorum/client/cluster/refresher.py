@@ -74,6 +74,8 @@ T = TypeVar("T")
 
 _TOKEN_POLL_S: Final = 0.5
 _REFRESH_S: Final = 30.0
+_HOME_REFRESH_S: Final = 2.0
+"""Replaces it while the client waits for its host node."""
 _REDIRECTS_MAX: Final = 8
 """Retries after a slot has moved; the new owner may learn of the move slightly late."""
 _REDIRECT_WAIT_S: Final = 0.01
@@ -119,7 +121,7 @@ class TopologyWatcher:
         backoff.next_s()  # the shortest delay is for after a success
         while True:
             known, self._received = meta(), False
-            if known is not None:
+            if known is not None and known.home is None:  # a home needs none of it
                 member = self._choose_node(known)
                 try:
                     await self._watch(member, known)
@@ -464,6 +466,8 @@ class MetadataRefresher:
         latest = self.meta
         if latest and (latest.map.epoch > meta.map.epoch or not latest.is_same_cluster(meta)):
             return latest
+        if latest and latest.home != meta.home:
+            return latest
         wait_s = max(deadline - time.monotonic(), 0.0)
         if meta.strong and retry < _REDIRECTS_MAX - 1:
             wait_s = min(wait_s, _REDIRECT_WAIT_S * 2**retry)
@@ -605,8 +609,9 @@ class MetadataRefresher:
             return False
         if self._bootstrap.suspects_rollback:
             return True
+        wait_s = _HOME_REFRESH_S if self._bootstrap.homes.is_waiting else _REFRESH_S
         try:
-            async with asyncio.timeout(_REFRESH_S):
+            async with asyncio.timeout(wait_s):
                 return await self._refresh_requested.wait()
         except TimeoutError:
             return False
@@ -627,7 +632,7 @@ class MetadataRefresher:
 
     def _on_hot_slots(self, slots: Collection[int], mirrors: MirrorPlan) -> None:
         meta, hot = self.meta, frozenset(slots)
-        if meta is not None and (meta.hot, meta.mirrors) != (hot, mirrors):
+        if meta is not None and meta.home is None and (meta.hot, meta.mirrors) != (hot, mirrors):
             self.meta = replace(meta, hot=hot, mirrors=mirrors)
 
     async def _on_offload(self, offload: cluster_pb2.Offload) -> None:
@@ -637,7 +642,7 @@ class MetadataRefresher:
                 await self._install(self.meta)
 
     def _with_edges(self, meta: ClusterMetadata) -> ClusterMetadata:
-        uses_edges = not (meta.strong or meta.local)
+        uses_edges = not (meta.strong or meta.local or meta.home)
         listed = self._bootstrap.discovery.validated_edges(self._offload) if uses_edges else ()
         edges = {edge.name: edge for edge in listed if not meta.map.has_member(edge.name)}
         share = self._offload.share
@@ -649,18 +654,21 @@ class MetadataRefresher:
         known = self.meta
         if known is not None:
             newest = max(known.map, meta.map, key=lambda one: one.epoch)
-            meta = replace(meta, map=newest, hot=known.hot, mirrors=known.mirrors)
+            meta = replace(meta, map=newest)
+            if meta.home is None:
+                meta = replace(meta, hot=known.hot, mirrors=known.mirrors)
             if meta.root == known.root:
                 meta = replace(meta, key_cache=known.key_cache)
         self.meta = self.last_meta = self._with_edges(meta)
         self._bulk.update_members(self.meta)
-        await self._update_connections(self.meta.nodes)
+        await self._update_connections(self.meta)
 
-    async def _update_connections(self, nodes: Collection[Member]) -> None:
+    async def _update_connections(self, meta: ClusterMetadata) -> None:
+        nodes = meta.nodes
         if self._rpc.lost_nodes:  # a scale-out reuses their names and addresses
             self._rpc.lost_nodes -= frozenset(nodes)
         addresses = [member.address for member in nodes]
         self._rpc.health.keep_only(member.name for member in nodes)
-        for address in addresses:
-            self._rpc.pool.link(address).warm()
+        for member in meta.data_nodes:
+            self._rpc.pool.link(member.address).warm()
         await self._rpc.pool.keep_only((*addresses, *self._target.endpoints))

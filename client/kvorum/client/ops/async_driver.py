@@ -34,6 +34,7 @@ from kvorum.client.ops.planner.budgets import default_budget_s
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.recording import BlockRecorder
+from kvorum.client.ops.remote_hits import HomeCopies, extend_hit, may_extend
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.ops.tallies import TallySender
 from kvorum.client.policy import Consistency
@@ -57,13 +58,21 @@ from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.core import limits
 from kvorum.core.codec_policy import CodecPolicy
-from kvorum.core.errors import KvorumError, NamespaceNotFoundError
+from kvorum.core.errors import (
+    DeadlineError,
+    DrainingError,
+    KvorumError,
+    NamespaceNotFoundError,
+    UnavailableError,
+)
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, OpaqueKeys
 from kvorum.core.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
 _ERROR: Final = attrgetter("error")
+_HOME_ERRORS: Final = (*STALE_MAP_ERRORS, UnavailableError, DrainingError, DeadlineError)
+"""Errors after which a store may succeed at another home."""
 _WARN_INTERVAL_S: Final = 10.0
 _FAILURES: Final = frozenset(
     {MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.CHECKSUM}
@@ -144,6 +153,8 @@ class AsyncDriver:
     ) -> None:
         wait_s = min(deadline - time.monotonic(), self._settings.probe_timeout_s)
         addresses = [member.address for member in meta.map.members]
+        if meta.home is not None:
+            addresses = [meta.home.address]
         await self.rpc.pool.connect(addresses, max(wait_s, 0.0), fail_fast=fail_fast)
         await self.bulk.wait_ready(max(min(deadline - time.monotonic(), wait_s), 0.0))
 
@@ -181,7 +192,7 @@ class AsyncDriver:
         chain = call.chain
         if chain is None or chain.root != meta.root:
             chain = meta.chain(call.tokens, call.extras)
-            call.plan = None
+            call.plan = call.local_hit = None
         budget_s = call.budget_s
         if meta.strong and call.budget_is_default:
             budget_s = max(budget_s or 0.0, self._settings.strong_budget_s)
@@ -189,8 +200,9 @@ class AsyncDriver:
             meta, chain, budget_s and budget_s - waited_s, time.monotonic()
         )
         query = LookupQuery.of(meta, chain, call.lease_s, call.consistency)
-        call.plan = call.plan or self._plan(query, chain, tried)
-        hit = await self._lookups.run(call.plan, chain, budget, tried)
+        if (hit := call.local_hit) is None:
+            call.plan = call.plan or self._plan(query, chain, tried)
+            hit = await self._lookups.run(call.plan, chain, budget, tried)
         attempt = 0
         while needs_refresh(meta, hit.reason) and (
             new := await self._refresh_for_retry(meta, budget.deadline, attempt)
@@ -198,6 +210,8 @@ class AsyncDriver:
             meta, attempt = new, attempt + 1
             call.plan = self._plan(query._replace(meta=meta), chain, ())
             hit = await self._lookups.run(call.plan, chain, budget)
+        if may_extend(meta, hit):
+            return await extend_hit(self.rpc, query, chain, hit, budget)
         return hit
 
     def _plan(self, query: LookupQuery, chain: Chain, tried: Collection[str]) -> LookupPlan:
@@ -262,6 +276,8 @@ class AsyncDriver:
             meta = await self._refresher.get(max(call.deadline - time.monotonic(), 0.0))
         except KvorumError as error:
             return previous or FetchOutcome(0, miss_reason_of(error), {})
+        if meta.home is not None:
+            return await self._fetch_at_home(meta, call)
         if meta.copies_on_read:
             halfway = (time.monotonic() + call.deadline) / 2
             call.hit = await self._block_ops.copy_to_zone(meta, call.hit, halfway)
@@ -270,6 +286,14 @@ class AsyncDriver:
             if (new := await self._refresh_for_retry(meta, call.deadline, attempt)) is None:
                 break
             meta, attempt = new, attempt + 1
+            outcome = await self._fetch_from(meta, call, outcome)
+        return outcome
+
+    async def _fetch_at_home(self, meta: ClusterMetadata, call: FetchCall) -> FetchOutcome:
+        """Read what the home has, and then what it can copy from other hosts."""
+        outcome = call.partial or await self._fetch_from(meta, call, None)
+        copies = HomeCopies(self.rpc, meta, call)
+        while outcome.reason is not None and await copies.copy_next(outcome):
             outcome = await self._fetch_from(meta, call, outcome)
         return outcome
 
@@ -329,9 +353,8 @@ class AsyncDriver:
             await self._store.resume(meta, call.attempt, call.results)
         self._keep_results(call, await self._put(meta, call, call.remaining()))
         attempt = 0
-        while stale := [
-            at for at, one in call.results.items() if isinstance(one.error, STALE_MAP_ERRORS)
-        ]:
+        retried = STALE_MAP_ERRORS if meta.home is None else _HOME_ERRORS
+        while stale := [at for at, one in call.results.items() if isinstance(one.error, retried)]:
             new = await self._refresh_for_retry(meta, call.deadline, attempt, is_write=True)
             if new is None:
                 break

@@ -116,12 +116,11 @@ class BlockOps:
         """
         present = 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
-        if meta.local:
-            halfway = (time.monotonic() + deadline) / 2
-            stats = await self.stat(meta, blocks, halfway, Consistency.LINEARIZABLE)
-            present = sum(stat.reason is None for stat in stats)
+        # With host nodes, the members have no blocks to count.
+        if meta.local or meta.home is not None:
+            present = await self._count_present(meta, blocks, deadline)
         block_results = await self._call_replicas(
-            meta,
+            meta.without_home(),
             blocks,
             lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
             _DELETED,
@@ -134,6 +133,14 @@ class BlockOps:
             unconfirmed.update(name for one in block_results for name in one.failed)
         return max(deleted, present)
 
+    async def _count_present(
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+    ) -> int:
+        """Count blocks in half of the time until `deadline`."""
+        halfway = (time.monotonic() + deadline) / 2
+        stats = await self.stat(meta, blocks, halfway, Consistency.LINEARIZABLE)
+        return sum(stat.reason is None for stat in stats)
+
     async def touch(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], lease_s: float, deadline: float
     ) -> int:
@@ -144,7 +151,7 @@ class BlockOps:
             blocks,
             lambda link, common: (
                 link.cache.Touch,
-                cache_pb2.TouchRequest(**common, lease_ms=lease_ms),
+                cache_pb2.TouchRequest(**common, lease_ms=lease_ms, copy=meta.home is not None),
             ),
             lambda response: response.misses,
             deadline,
@@ -202,6 +209,9 @@ class BlockOps:
                 return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
             return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
 
+        if meta.home is not None and not pinned:  # the members pass it on to all hosts
+            present = await self._count_present(meta, blocks, deadline)
+            return max(present, await self.pin(meta.without_home(), blocks, deadline, pinned=False))
         # A replica that has not received a recent store yet says nothing about the one that has.
         block_results = await self._call_replicas(
             meta, blocks, build, _MISSES, deadline, is_conclusive=lambda miss: not miss

@@ -102,6 +102,7 @@ class LookupCall(_Call):
         budget_s: time to wait for the cluster; None for the adaptive budget.
         budget: the time left; starts after the prompt is hashed.
         plan: the responses so far, if any.
+        local_hit: what the caller's thread found at the home, if other hosts may have more.
         budget_is_default: whether the caller gave no budget, so the strong tier may extend it.
     """
 
@@ -115,6 +116,7 @@ class LookupCall(_Call):
     budget: LookupBudget | None = None
     chain: Chain | None = None
     plan: LookupPlan | None = None
+    local_hit: Hit | None = None
 
 
 @dataclass(slots=True)

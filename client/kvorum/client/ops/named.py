@@ -511,7 +511,7 @@ def _replicas(meta: ClusterMetadata, name: str) -> tuple[Member, ...]:
     slot = named_slot(meta.namespace, name)
     if meta.strong:
         return meta.map.nearest(meta.map.replicas(slot, limits.ZONES_MAX), meta.zone)
-    return meta.replicas_of(slot)
+    return meta.without_home().replicas_of(slot)
 
 
 def _shards(meta: ClusterMetadata, shards: Iterable[int]) -> list[tuple[Member, ...]]:

@@ -157,7 +157,9 @@ class StoreRunner:
             replicas = meta.store_order(slot)
             if (window, replicas) not in groups:
                 fallback_nodes = () if meta.strong else meta.fallback_nodes(slot)
-                plan = StorePlan(self._planner, replicas, fallback_nodes, meta.strong)
+                plan = StorePlan(
+                    self._planner, replicas, fallback_nodes, meta.strong, meta.home is not None
+                )
                 groups[window, replicas] = _Group(plan, window=window)
             for index in segment:
                 size = sum(job.source.frame_sizes(index - job.context.first_block))

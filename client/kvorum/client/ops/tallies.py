@@ -80,6 +80,9 @@ class TallySender:
         meta, blocks, plan = self._meta(), hit.blocks, call.plan
         if meta is None or not call.blocks:
             return
+        if meta.home is not None:
+            self._record_at_home(meta, call, hit)
+            return
         if not blocks:
             runs = []
         elif plan is None:  # one response had all blocks
@@ -97,6 +100,16 @@ class TallySender:
                 self._tallies[node].hit_blocks += count
             if len(blocks) < call.blocks:
                 self._add_misses(call, hit)
+            if self._is_idle:
+                self._wake()
+
+    def _record_at_home(self, meta: ClusterMetadata, call: LookupCall, hit: Hit) -> None:
+        with self._lock:
+            tally = self._tallies[meta.data_nodes[0].name]
+            tally.hit_blocks += len(hit.blocks)
+            tally.edge_blocks += sum([meta.is_remote(block.nodes) for block in hit.blocks])
+            if missed := call.blocks - len(hit.blocks):
+                tally.add_misses(hit.reason or MissReason.NEVER_STORED, missed)
             if self._is_idle:
                 self._wake()
 

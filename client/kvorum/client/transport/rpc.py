@@ -36,6 +36,7 @@ from kvorum.v1 import (
     cache_pb2_grpc,
     cluster_pb2_grpc,
     common_pb2,
+    host_pb2_grpc,
     load_pb2_grpc,
     membership_pb2_grpc,
     named_pb2_grpc,
@@ -97,6 +98,8 @@ class NodeStubs:
         self.cache = cache_pb2_grpc.CacheServiceStub(control)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(control)
         self.health = node_health_pb2_grpc.NodeHealthServiceStub(control)
+        self.directory = host_pb2_grpc.DirectoryServiceStub(control)
+        self.host = host_pb2_grpc.HostServiceStub(control)
         self.load = load_pb2_grpc.LoadServiceStub(control)
         self.namespaces = namespace_pb2_grpc.NamespaceServiceStub(control)
         self.membership = membership_pb2_grpc.MembershipServiceStub(control)

@@ -366,12 +366,15 @@ class BulkServer:
                 field="bulk.unix_dir",
                 limit=f"{_PATH_BYTES_MAX} bytes",
             )
+        for other in Path(directory).glob(f"{name}-*.sock"):  # of earlier runs that were killed
+            if other.name.rpartition("-")[0] == name and not _is_served(other):
+                other.unlink(missing_ok=True)
         Path(path).unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._listeners.append(listener)
         listener.bind(path)
         self._path = path
-        Path(path).chmod(0o600)
+        Path(path).chmod(0o666 if self._settings.unix_for_all else 0o600)
         listener.listen(_BACKLOG)
         return path
 

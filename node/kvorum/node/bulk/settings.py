@@ -29,6 +29,7 @@ class BulkSettings:
         port: TCP port; 0 lets the system choose.
         unix: whether to listen on a Unix socket, which also enables shared memory.
         unix_dir: directory of the Unix socket; empty for a private temporary one.
+        unix_for_all: whether every user who can enter `unix_dir` may connect, with a session.
         fallback_dir: holds the private socket directory if no temporary directory is writable.
         payload_dir: directory of the strong tier's segment files.
         tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
@@ -57,6 +58,7 @@ class BulkSettings:
     port: int = setting(0, INTEGER, 0)
     unix: bool = True
     unix_dir: str = ""
+    unix_for_all: bool = False
     fallback_dir: str = ""
     payload_dir: Path = Path()
     tls_cert: str = ""

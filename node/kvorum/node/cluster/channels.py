@@ -132,6 +132,15 @@ class PeerChannels:
         if name in self._batches:
             self._batches[name].retire()
 
+    async def discard(self, member: Member) -> None:
+        """Close and forget the connections to a node that has no call in progress."""
+        self._peers.pop(member, None)
+        self.addresses.pop(member.name, None)
+        if (bulk := self._bulk.pop(member.name, None)) is not None:
+            bulk.close()
+        for channel in self._open.pop(member.name, ()):
+            await channel.close()
+
     async def close(self) -> None:
         """Close every channel, cancelling in-flight RPCs."""
         self._closed = True

@@ -177,6 +177,7 @@ class Heartbeats:
             draining=self._lifecycle.draining,
             address=self._lifecycle.identity.member.address,
             has_local_placement=True,
+            has_host_placement=True,
         )
         loop, peer = asyncio.get_running_loop(), self._peers[member.name]
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds

@@ -33,6 +33,7 @@ class _Member:
     draining: bool = False
     is_legacy: bool | None = None
     has_local_placement: bool = False
+    has_host_placement: bool = False
 
 
 class Membership:
@@ -78,9 +79,17 @@ class Membership:
         for member in self._members.values():
             member.last_response_ms = self._clock.now_ms()
 
-    def record_address(self, name: str, address: str, *, has_local_placement: bool = False) -> None:
+    def record_address(
+        self,
+        name: str,
+        address: str,
+        *,
+        has_local_placement: bool = False,
+        has_host_placement: bool = False,
+    ) -> None:
         """Record what a member's heartbeat says of it. Release 0.1.0 sends no address."""
         self._member(name).has_local_placement = has_local_placement
+        self._member(name).has_host_placement = has_host_placement
         self._member(name).is_legacy = not address
         self._moved.pop(name, None)
         if address:
@@ -111,6 +120,14 @@ class Membership:
             name
             for name, member in self._members.items()
             if not member.has_local_placement and (or_unknown or member.is_legacy is not None)
+        ]
+
+    def without_host_placement(self, *, or_unknown: bool) -> list[str]:
+        """Return the members that run release 0.4.0 or earlier, or whose release is unknown."""
+        return [
+            name
+            for name, member in self._members.items()
+            if not member.has_host_placement and (or_unknown or member.is_legacy is not None)
         ]
 
     def is_upgraded(self, name: str) -> bool:

@@ -12,6 +12,7 @@ import grpc.aio
 from kvorum.v1 import (
     cluster_pb2_grpc,
     edge_pb2_grpc,
+    host_pb2_grpc,
     node_health_pb2_grpc,
     replication_pb2_grpc,
     shard_pb2_grpc,
@@ -57,6 +58,16 @@ class Peer:
     def edges(self) -> edge_pb2_grpc.EdgeServiceAsyncStub:
         """Its `EdgeService`."""
         return edge_pb2_grpc.EdgeServiceStub(self._channel)
+
+    @cached_property
+    def directory(self) -> host_pb2_grpc.DirectoryServiceAsyncStub:
+        """Its `DirectoryService`."""
+        return host_pb2_grpc.DirectoryServiceStub(self._channel)
+
+    @cached_property
+    def host(self) -> host_pb2_grpc.HostServiceAsyncStub:
+        """Its `HostService`."""
+        return host_pb2_grpc.HostServiceStub(self._channel)
 
     @cached_property
     def health(self) -> node_health_pb2_grpc.NodeHealthServiceAsyncStub:

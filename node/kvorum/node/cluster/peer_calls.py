@@ -111,6 +111,11 @@ class PeerBulk:
                 await asyncio.wait((self._renewal,), timeout=_FIRST_S)
             self._has_tried = True
 
+    async def prepare_pulls(self) -> None:
+        """Wait briefly for a session if there is none, as after a long time without a call."""
+        if self.pull_source() is None and self._renewal is not None:
+            await asyncio.wait((self._renewal,), timeout=_FIRST_S)
+
     def call(self, method: Method, timeout_s: float) -> AsyncCall:
         """Return a new call."""
         deadline = time.monotonic() + min(timeout_s, _UNLIMITED_S)

@@ -55,6 +55,7 @@ from kvorum.node.ipc.change_messages import (
     ReadChanges,
     SetCursor,
 )
+from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime import wait_for_event
 from kvorum.node.storage.files import read_checksummed, write_checksummed
@@ -70,6 +71,7 @@ _OWN: Final = ""
 """Name of the cursor of this node's own logs."""
 _OWN_MARGIN_MS: Final = 120_000
 """Longer than a drive can hold back a tombstone before it is taken out of use."""
+_CLOCK_MAX: Final = 2**64 - 1
 _SYNC_S: Final = 0.25
 _CHECKPOINT_S: Final = 5.0
 _LAST_USE_MS: Final = 60_000
@@ -78,7 +80,7 @@ _LAST_USE_MS: Final = 60_000
 class ChangeHistory:
     """A node's logs of changes, and its cursors in those of its shard.
 
-    Overwrites are logged only if this node has a disk, or a peer with one has requested them.
+    Overwrites are logged only if this node has a disk, or another node has requested them.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class ChangeHistory:
             BeginCatchUp: lambda _: self._begin_catch_up(),
             ReadChanges: self._read,
             ApplyChanges: self._apply,
+            DiscardMissed: self._discard_missed,
             SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
             BeginRestore: lambda _: self._begin_restore(),
         }
@@ -162,10 +165,14 @@ class ChangeHistory:
         if self._overwrites.is_open:
             self._overwrites.forget(watermarks)
 
-    async def _read(self, request: ReadChanges) -> ChangePage:
+    def log(self, kind: ChangeKind) -> TombstoneLog:
+        """Return a log for another node to read. Overwrites are logged from then on."""
         if not self._overwrites.is_open:
             self._open_overwrites()
-        return await self._logs[request.kind].read(request.since_ms, request.position)
+        return self._logs[kind]
+
+    async def _read(self, request: ReadChanges) -> ChangePage:
+        return await self.log(request.kind).read(request.since_ms, request.position)
 
     def _open_overwrites(self) -> None:
         self._overwrites.open(self._driver.clock.now_ms(), restores=False)
@@ -232,6 +239,15 @@ class ChangeHistory:
             message = "missed changes are not on record, so older blocks are discarded: slots=%d"
             _LOG.warning(message, len(missed.slots))
             self._filter.add_watermarks(request.kind, missed)
+
+    def _discard_missed(self, request: DiscardMissed) -> None:
+        if self._filter is None:
+            return
+        clocks = {ALL_NAMESPACES: _CLOCK_MAX}
+        if request.watermarks is not None:
+            clocks = decode_page(request.watermarks)[1].namespaces
+        slots = dict.fromkeys(range(limits.SLOTS), _CLOCK_MAX)
+        self._filter.add_watermarks(ChangeKind.DELETE, Watermarks(slots, clocks))
 
     def _apply_change(self, kind: ChangeKind, namespace: NamespaceId, change: Tombstone) -> None:
         key, slot, clock, _ = change

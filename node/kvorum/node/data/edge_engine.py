@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import islice
-from typing import Final, TypeVar, cast
+from typing import ClassVar, Final, TypeVar, cast
 
 import numpy as np
 
 from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
+from kvorum.core.tally import saturating_add
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -33,36 +34,30 @@ USED_MAX: Final = 2_048
 """Blocks per `ListUsed`. If there are more, successive replies take turns."""
 
 
-class EdgeEngine(Engine):
-    """An `Engine` that rejects reads from `lease_until_ms` on, and emits `Refetch` for misses.
+class LeasedEngine(Engine):
+    """An `Engine` that rejects `leased_events` from `lease_until_ms` on.
 
     The lease is checked here, on every read, so that it ends even if the control process hangs.
     """
 
+    leased_events: ClassVar[tuple[type, ...]] = (Lookup, BeginReadBatch)
+
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
         self.lease_until_ms = 0
-        self._listed_ms = 0
-        self._listings = 0
-        self._missed_lookups = 0
-        self._handlers |= {SetMirroredSlots: self._set_lease, ListUsed: self._list_used}
+        self._own_counters: dict[str, int] = {}
+        self._handlers[SetMirroredSlots] = self._set_lease
 
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
         """See `Engine.handle`."""
-        if now_ms >= self.lease_until_ms and isinstance(event, Lookup | BeginReadBatch):
-            raise UnavailableError("the edge has no lease", field="node", hint="read from the core")
-        if isinstance(event, Lookup):
-            event.is_tallied = False  # clients tally lookups at the core; an edge counts its own
-        reply, effects = super().handle(event, now_ms)
-        if isinstance(reply, LookupReply) and reply.present < len(reply.states) // STATE_BYTES:
-            self._missed_lookups += 1
-            effects += self._fills(cast("Lookup", event), reply)
-        return reply, effects
+        if now_ms >= self.lease_until_ms and isinstance(event, self.leased_events):
+            raise UnavailableError("the node has no lease", field="node", hint="use another node")
+        return super().handle(event, now_ms)
 
     def status(self) -> EngineStatus:
         """See `Engine.status`."""
         status = super().status()
-        return replace(status, counters={**status.counters, "edge_misses": self._missed_lookups})
+        return replace(status, counters={**status.counters, **self._own_counters})
 
     def find(
         self, namespace: NamespaceId, digest: bytes, key: bytes, lease_ms: int, now_ms: int
@@ -80,6 +75,33 @@ class EdgeEngine(Engine):
             return None
         return super().read(namespace, digest, item, now_ms)
 
+    def _set_lease(self, event: SetMirroredSlots) -> None:
+        self.lease_until_ms = event.until_ms
+
+    def _count(self, name: str, count: int) -> None:
+        self._own_counters[name] = saturating_add(self._own_counters.get(name, 0), count)
+
+
+class EdgeEngine(LeasedEngine):
+    """Emits `Refetch` for the blocks that lookups miss."""
+
+    def __init__(self, settings: EngineSettings) -> None:
+        super().__init__(settings)
+        self._listed_ms = 0
+        self._listings = 0
+        self._own_counters["edge_misses"] = 0
+        self._handlers[ListUsed] = self._list_used
+
+    def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
+        """See `Engine.handle`."""
+        if isinstance(event, Lookup):
+            event.is_tallied = False  # clients tally lookups at the core; an edge counts its own
+        reply, effects = super().handle(event, now_ms)
+        if isinstance(reply, LookupReply) and reply.present < len(reply.states) // STATE_BYTES:
+            self._count("edge_misses", 1)
+            effects += self._fills(cast("Lookup", event), reply)
+        return reply, effects
+
     def _fills(self, lookup: Lookup, reply: LookupReply) -> tuple[Refetch, ...]:
         namespace, keys = self._state.namespaces.get(lookup.namespace), lookup.keys
         if namespace.digest != lookup.fingerprint_digest:
@@ -91,9 +113,6 @@ class EdgeEngine(Engine):
             if key not in namespace.rows
         )
         return tuple(islice(fills, FILLS_PER_LOOKUP_MAX))
-
-    def _set_lease(self, event: SetMirroredSlots) -> None:
-        self.lease_until_ms = event.until_ms
 
     def _list_used(self, _: ListUsed) -> UsedBlocks:
         table, namespaces = self._state.rows, self._state.namespaces

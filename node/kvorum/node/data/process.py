@@ -26,6 +26,8 @@ from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.clock import Clock
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.edge_engine import EdgeEngine
+from kvorum.node.data.host_engine import HostEngine, LocationLog
+from kvorum.node.data.host_feed import HostFeed
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
@@ -62,6 +64,7 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
+from kvorum.node.ipc.host_messages import ReadHostChanges, TakeLocations
 from kvorum.node.ipc.messages import (
     EndWrites,
     FlushCold,
@@ -119,15 +122,8 @@ class DataProcess:
         fd_socket: socket.socket | None = None,
     ) -> None:
         self._settings = settings
-        engine = (EdgeEngine if settings.is_edge else Engine)(
-            EngineSettings(
-                capacity_bytes=settings.capacity_bytes,
-                read_buffer_bytes=settings.read_buffer_bytes,
-                index_bytes_max=settings.index_bytes_max,
-                pinned_bytes_max=settings.pinned_bytes_max,
-                eviction=settings.eviction,
-            )
-        )
+        engine = _build_engine(settings)
+        self._locations = LocationLog(engine) if isinstance(engine, HostEngine) else None
         kind = ReadThroughDriver if settings.cold_store else Driver
         self._driver = kind(engine, arena, clock)
         self._driver.on_effect = self._apply_effect
@@ -151,18 +147,19 @@ class DataProcess:
             self._driver, Path(settings.state_dir), self._deletes, self._invalidations, self._tiers
         )
         self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
+        self._host_feed = HostFeed(self._driver, Path(settings.state_dir), self._changes)
         self._watermarks_restored = False
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
         self._warm_tier = WarmTier(self._driver)
         self._warm_tier.compacts_raw = settings.compact_raw
         self._tuning = Tuning()
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
+        if settings.is_edge or settings.is_host:  # they serve no strong tier and no calls
+            fd_socket = None
         self._forwarder = (
             None if fd_socket is None else StrongPutForwarder(fd_socket, self._forward)
         )
-        self._relay = (
-            None if fd_socket is None or settings.is_edge else CallRelay(fd_socket, self._forward)
-        )
+        self._relay = None if fd_socket is None else CallRelay(fd_socket, self._forward)
         self._bulk = self._bulk_server(arena) if settings.bulk else None
         self._peers = PeerReader(lambda: None if self._bulk is None else self._bulk.tls)
         self._puller = ReplicaPuller(
@@ -231,6 +228,7 @@ class DataProcess:
         if self._tiers is not None:
             await self._tiers.close()
         self._deletes.close()
+        self._host_feed.close()
         if self._driver.offloader is not None:
             await asyncio.to_thread(self._driver.offloader.close)
 
@@ -270,6 +268,8 @@ class DataProcess:
             DropSlots: lambda request: self._drop(request, request.slots),
             SetLease: self._set_lease,
             ServedAtEdge: self._demote,
+            ReadHostChanges: self._host_feed.read,
+            **({} if self._locations is None else {TakeLocations: self._locations.take}),
             **self._invalidations.handlers(),
             **self._changes.handlers(),
         }
@@ -431,16 +431,21 @@ class DataProcess:
         return pin_log
 
     def _pin(self, request: Pin) -> object:
-        """Pin or unpin immediately; with a cold tier, reply once that is durable."""
+        """Pin or unpin immediately; with a cold tier or hosts, reply once that is durable."""
         reply = self._driver.apply(request)
-        if self._pin_log is None or isinstance(reply, KvorumError):
+        if isinstance(reply, KvorumError):
             return reply
-        return _after(self._pin_log.sync(SYNC_TIMEOUT_S), reply)
+        syncs = [self._host_feed.sync()] if self._host_feed.record_unpin(request) else []
+        if self._pin_log is not None:
+            syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
+        return _after(asyncio.gather(*syncs), reply) if syncs else reply
 
     def _apply_effect(self, effect: Effect) -> None:
         is_new_block = type(effect) is Replicate and not effect.overwrite
         if not is_new_block:
             self._invalidations.apply_effect(effect)
+            if self._locations is not None:
+                self._locations.apply_effect(effect)
             if self._tiers is not None:
                 self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
             if isinstance(effect, _TOMBSTONES):
@@ -488,7 +493,24 @@ class DataProcess:
             await asyncio.sleep(_SWITCH_TICK_S if self._driver.engine.is_switching else TICK_S)
 
 
-async def _after(wait: Awaitable[None], reply: ReplyT) -> ReplyT:
+def _build_engine(settings: DataSettings) -> Engine:
+    kind: type[Engine] = Engine
+    if settings.is_edge:
+        kind = EdgeEngine
+    elif settings.is_host:
+        kind = HostEngine
+    return kind(
+        EngineSettings(
+            capacity_bytes=settings.capacity_bytes,
+            read_buffer_bytes=settings.read_buffer_bytes,
+            index_bytes_max=settings.index_bytes_max,
+            pinned_bytes_max=settings.pinned_bytes_max,
+            eviction=settings.eviction,
+        )
+    )
+
+
+async def _after(wait: Awaitable[object], reply: ReplyT) -> ReplyT:
     await wait
     return reply
 
@@ -520,6 +542,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         port=settings.bulk_port,
         unix=unix,
         unix_dir=settings.unix_dir,
+        unix_for_all=settings.is_host,
         fallback_dir=settings.state_dir,
         payload_dir=Path(settings.state_dir, PAYLOAD_DIRECTORY),
         tls_cert=settings.tls_cert,

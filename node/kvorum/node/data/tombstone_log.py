@@ -99,6 +99,10 @@ class Watermarks:
         found = [(_NO_NAMESPACE, NO_KEY, slot, clock, 0) for slot, clock in self.slots.items()]
         return found + [(space, _ALL_KEYS, 0, clock, 0) for space, clock in self.namespaces.items()]
 
+    def encode(self) -> bytes:
+        """Return a page for `decode_page`."""
+        return b"".join(_BODY.pack(*one) for one in self.records())
+
     def load(self, space: bytes, one: Tombstone) -> bool:
         """Add a record if it is a watermark; return whether it is."""
         if space == _NO_NAMESPACE:
@@ -144,6 +148,16 @@ class TombstoneLog:
     def needs_sync(self) -> bool:
         """Whether a power loss could undo a delete."""
         return bool(self._unsynced or self._unpersisted) or self._syncing.locked()
+
+    @property
+    def end(self) -> int:
+        """The position of the next record."""
+        return self._number * _FILE_POSITIONS + self._length
+
+    def forgotten_since(self, time_ms: int) -> dict[bytes, int]:
+        """Return the namespaces' watermarks from a time on."""
+        clocks = self._forgotten.namespaces | self._unpersisted.namespaces
+        return Watermarks({}, clocks).since(time_ms).namespaces
 
     def exists(self) -> bool:
         """Return whether the log has ever been opened in this directory."""
@@ -224,7 +238,7 @@ class TombstoneLog:
             first, start = number + 1, 0
         watermarks = self._forgotten.since(since_ms)
         watermarks.merge(self._unpersisted)
-        return ChangePage(b"".join(_BODY.pack(*one) for one in watermarks.records()), 0)
+        return ChangePage(watermarks.encode(), 0)
 
     async def sync(self) -> None:
         """Wait until all deletes so far are durable; raise `UnavailableError` on disk failure."""

@@ -1,262 +1,40 @@
-"""Assembles an edge node from the components of a cache node, and runs it."""
+"""Assembles an edge node, and runs it."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import NoReturn
 
-import grpc
-import grpc.aio
-from google.protobuf.message import Message
-from grpc_health.v1 import health_pb2_grpc
-
-from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.arena import Arena
-from kvorum.node.auth import Authenticator
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.peer_token import PeerTokenReloader
-from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.cluster.state import ClusterState
-from kvorum.node.config import NodeConfig
-from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
-from kvorum.node.edge.control import ControlLink, EdgeContext
+from kvorum.node.edge.base import NonVotingNode, Services, unary
+from kvorum.node.edge.control import ControlLink
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.status import EdgeStatus
-from kvorum.node.grpc_server import listening_server
-from kvorum.node.health.connections import connections_max
-from kvorum.node.health.probes import GrpcProbes, http_routes
-from kvorum.node.health.resources import Resources
-from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
-from kvorum.node.ipc.client import RemoteDriver
+from kvorum.node.edge.status import EdgeStatus, StatusSources
+from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetDraining
-from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.rpc.context import Authorizer
-from kvorum.node.rpc.interceptor import Admission, CallInterceptor
-from kvorum.node.runtime import wait_for_event
-from kvorum.node.service.blocks.cache import CacheReads
-from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.tls.certificates import NodeCertificates
-from kvorum.placement import ClusterMap, Member, SlotMap, split_address
-from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, load_pb2
-
-_LOG: Final = logging.getLogger(__name__)
-
-STOP_GRACE_S: Final = 0.5
-_CHECK_S: Final = 0.1
-_DEFAULT_ZONE: Final = "edge"
+from kvorum.v1 import load_pb2
 
 
-def edge_member(config: NodeConfig) -> Member:
-    """Return the edge that the settings describe, or raise `InvalidArgumentError`."""
-    if not (config.address or config.listen):
-        raise InvalidArgumentError("address is not set", field="address", hint="set --address")
-    for name in ("shard", "cold_dir"):
-        if getattr(config, name):
-            raise InvalidArgumentError(f"an edge has no {name}", field=name, hint=f"unset {name}")
-    return Member(config.name, config.zone or _DEFAULT_ZONE, 0, config.address or config.listen)
+class EdgeNode(NonVotingNode):
+    """One edge node."""
 
+    kind = "edge"
+    unused_settings = ("shard", "cold_dir")
 
-class EdgeNode:
-    """One edge node of the cluster that `state` describes.
+    def _prepare(self, settings: DataSettings) -> DataSettings:
+        return replace(settings, has_peers=True, is_edge=True)
 
-    The shared components see a map of this node alone, so they accept reads of every slot.
+    async def _assemble(self, sources: StatusSources) -> tuple[EdgeStatus, Services]:
+        identity, driver, channels = self._node.lifecycle.identity, self._driver, self._channels
+        mirror = EdgeMirror(identity.member, self._state.map, identity.map_digest, driver, channels)
+        driver.on_effect = mirror.offer
+        await driver.apply(SetDraining(draining=True))  # rejects writes
+        self._link = ControlLink(self._node, self._control, mirror, channels)
+        self._workers.append(mirror.run)
+        status = EdgeStatus(sources, mirror, self._link)
+        return status, {"LoadService": {"GetLoad": unary(status.GetLoad, load_pb2.GetLoadRequest)}}
 
-    Attributes:
-        should_restart: whether it stopped because the cluster was rebuilt. Its map, namespaces,
-            tokens and blocks are then all obsolete.
+    async def _stay_registered(self) -> NoReturn:
+        await self._link.run()
 
-    Raises:
-        InvalidArgumentError: a setting is invalid, or the name or address is a member's.
-    """
-
-    def __init__(
-        self,
-        config: NodeConfig,
-        state: ClusterState,
-        clock: Clock,
-        incarnation: int,
-        *,
-        read_peer_token: Callable[[], str] | None = None,
-    ) -> None:
-        own, cluster = edge_member(config), state.bootstrap
-        for field in ("name", "address"):
-            if (value := getattr(own, field)) in {getattr(m, field) for m in state.map.members}:
-                raise InvalidArgumentError(f"a member has the {field} {value}", field=field)
-        self._config = config
-        self._own_map = ClusterMap(state.map.cluster, 1, (own,), SlotMap.even(1))
-        self._certificates = (
-            NodeCertificates(config, self._own_map, edge=True) if config.tls else None
-        )
-        identity = NodeIdentity(own, incarnation, cluster.digest())
-        authenticator = Authenticator(cluster, clock.unix_ms)
-        authenticator.update(state.credentials)
-        self._arena = Arena(config.capacity_bytes)
-        self._driver = driver = RemoteDriver(self._arena, clock)
-        self._node = EdgeContext(
-            cluster,
-            ServedSlots(0, self._own_map, _ignore_slots),
-            driver,
-            Authorizer(identity, authenticator),
-            Lifecycle(identity, clock),
-            Admission(config, own.zone, state.map.zones),
-        )
-        tls = self._certificates.files if self._certificates else None
-        self._channels = channels = PeerChannels(config, cluster.peer_token, tls, own.zone)
-        self._mirror = EdgeMirror(own, state.map, identity.map_digest, driver, channels)
-        driver.on_effect = self._mirror.offer
-        self._control = ControlLink(self._node, self._mirror, channels)
-        self._control.on_rebuilt = self._stop_for_restart
-        self.should_restart = False
-        self._routes: dict[str, Route] = {}
-        access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
-        self._http = HttpServer(config, access, self._routes)
-        self._probes = GrpcProbes(())
-        self._stopping = asyncio.Event()
-        self._address = config.listen or own.address
-        self._resources = Resources(config, self._address, self._node.admission, self._certificates)
-        self._workers = [
-            self._control.view.run,
-            self._mirror.run,
-            self._http.run,
-            self._resources.run,
-        ]
-        if self._certificates is not None:
-            self._workers.append(self._certificates.run)
-        if read_peer_token is not None:
-            self._workers.append(PeerTokenReloader(read_peer_token, authenticator, channels).run)
-
-    async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
-        """Serve until `shut_down`. `ready` gets the name and address once the edge has its leases.
-
-        Raises:
-            UnavailableError: the address cannot be bound, or the data process failed.
-            InvalidArgumentError: the data process rejected the settings.
-        """
-        node = self._node
-        tenants = node.authorizer.authenticator.tenants
-        settings = data_settings(self._config, self._own_map, node.lifecycle.identity, tenants)
-        try:
-            child = await launch(
-                self._arena, replace(settings, has_peers=True, is_edge=True), self._driver
-            )
-            try:
-                await self._driver.apply(SetDraining(draining=True))  # rejects writes
-                await self._serve(child, ready)
-            finally:
-                await self._channels.close()
-                await child.stop()
-        finally:
-            self._arena.close()
-            _LOG.info("edge stopped: name=%s", self._config.name)
-
-    def shut_down(self) -> None:
-        """Deregister and stop."""
-        self.should_restart = False
-        self._stopping.set()
-
-    def _stop_for_restart(self) -> None:
-        if not self._stopping.is_set():
-            self.should_restart = True
-            self._stopping.set()
-
-    def reload(self) -> None:
-        """Read the certificate files now."""
-        if self._certificates is not None:
-            self._certificates.reload()
-
-    async def _serve(
-        self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
-    ) -> None:
-        status = EdgeStatus(
-            self._node,
-            self._driver,
-            self._mirror,
-            self._control,
-            lambda: child.private_bytes,
-            self._resources,
-        )
-        self._routes |= http_routes(status.checks, status.fresh_checks)
-        self._routes["/metrics"] = Route(status.metrics, Access.METRICS)
-        server = self._server(child, status)
-        watching = asyncio.ensure_future(child.watch())
-        watching.add_done_callback(lambda _: self._stopping.set())
-        try:
-            await server.start()
-            self._arena.prefault()
-            self._http.open(self._own_map)
-            self._node.lifecycle.http_url = self._http.url
-            async with asyncio.TaskGroup() as group:
-                renewing = group.create_task(self._control.run())
-                tasks = [group.create_task(run()) for run in self._workers]
-                await self._publish_checks(status, ready)
-                self._node.lifecycle.draining = True
-                renewing.cancel()
-                await self._control.leave()
-                await asyncio.sleep(STOP_GRACE_S)  # for clients to receive the new list
-                for task in tasks:
-                    task.cancel()
-            if watching.done():
-                watching.result()  # raises the failure
-        finally:
-            watching.cancel()
-            self._http.close()
-            await server.stop(STOP_GRACE_S)
-
-    async def _publish_checks(
-        self, status: EdgeStatus, ready: Callable[[str, str], None] | None
-    ) -> None:
-        """Update the gRPC health service until `shut_down`, and call `ready` once."""
-        own = self._node.lifecycle.identity.member
-        while not await wait_for_event(self._stopping, _CHECK_S):
-            checks = status.checks()
-            await self._probes.publish(checks, draining=False)
-            if ready is not None and not checks.not_ready:
-                _LOG.info("edge serving: name=%s address=%s", own.name, own.address)
-                ready(own.name, own.address)
-                ready = None
-
-    def _server(self, child: DataProcessHandle, status: EdgeStatus) -> grpc.aio.Server:
-        """Return a server that has only the methods for reading; all others are UNIMPLEMENTED."""
-        node, config, view = self._node, self._config, self._control.view
-        own = node.lifecycle.identity.member
-        interceptor = CallInterceptor(node.admission, config.call_s_max, lambda: view.revision > 0)
-        server = listening_server(
-            interceptor, self._address, self._certificates, connections_max(config)
-        )
-        reads = CacheReads(node, view.policies)
-        bulk = BulkService(node, split_address(own.address)[0], child.endpoints, node.admission)
-        self._control.on_tokens_changed.append(bulk.limit_sessions)
-        get: grpc.RpcMethodHandler[Any, Any] = grpc.unary_stream_rpc_method_handler(
-            reads.Get, cache_pb2.GetRequest.FromString, frames.encode
-        )
-        services = {
-            "CacheService": {"Get": get, "Lookup": _unary(reads.Lookup, cache_pb2.LookupRequest)},
-            "BulkService": {
-                "Hello": _unary(bulk.Hello, bulk_pb2.BulkServiceHelloRequest),
-                "Tally": _unary(bulk.Tally, bulk_pb2.TallyRequest),
-            },
-            "LoadService": {"GetLoad": _unary(status.GetLoad, load_pb2.GetLoadRequest)},
-            "ClusterService": {
-                "GetTopology": _unary(status.GetTopology, cluster_pb2.GetTopologyRequest),
-                "GetNodeStatus": _unary(status.GetNodeStatus, cluster_pb2.GetNodeStatusRequest),
-            },
-        }
-        server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler(f"kvorum.v1.{n}", m) for n, m in services.items()]
-        )
-        health_pb2_grpc.add_HealthServicer_to_server(self._probes.servicer, server)
-        return server
-
-
-def _unary(handler: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-    return grpc.unary_unary_rpc_method_handler(
-        handler, request.FromString, lambda response: response.SerializeToString()
-    )
-
-
-async def _ignore_slots(_: SlotMap) -> None:
-    """Do nothing: the edge's own map never changes."""
+    async def _leave(self) -> None:
+        await self._link.leave()

@@ -1,20 +1,23 @@
-"""What an edge node reports about itself: probes, status, load and metrics."""
+"""What an edge reports about itself, and the part of that which host nodes share."""
 
 # ruff: noqa: N802  # gRPC names the methods of its services
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import abc
+from collections.abc import Mapping, Sequence
+from functools import partial
 from importlib.metadata import version
-from typing import Final, Literal
+from typing import ClassVar, Final, Literal, NamedTuple
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.edge.control import ControlLink, EdgeContext
+from kvorum.node.data_launcher import DataProcessHandle
+from kvorum.node.edge.control import ControlLink
 from kvorum.node.edge.edge_mirror import EdgeMirror
+from kvorum.node.edge.follower import EdgeContext
 from kvorum.node.health.checks import DATA_SILENCE_S_MAX, Checks
 from kvorum.node.health.resources import Resources
 from kvorum.node.http import Request, Response
-from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.reporting.endpoint import scrape
 from kvorum.node.reporting.load import LoadMeter
 from kvorum.node.rpc.interceptor import Context
@@ -26,8 +29,8 @@ from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 _VERSION: Final = version("kvorum")
 
 
-def _metric(
-    name: str, text: str, source: str, scale: float = 1.0
+def status_metric(
+    prefix: str, name: str, text: str, source: str, scale: float = 1.0
 ) -> Metric[cluster_pb2.GetNodeStatusResponse]:
     """Export a field or a counter of the status."""
     kind: Literal["counter", "gauge"] = "counter" if name.endswith("_total") else "gauge"
@@ -35,8 +38,10 @@ def _metric(
     def read(status: cluster_pb2.GetNodeStatusResponse) -> float:
         return scale * getattr(status, source, status.counters.get(source, 0))
 
-    return Metric(f"kvorum_edge_{name}", kind, text, (), read)
+    return Metric(prefix + name, kind, text, (), read)
 
+
+_metric: Final = partial(status_metric, "kvorum_edge_")
 
 EDGE_METRICS: Final = (
     _metric("ready", "1 if the edge serves reads.", "ready"),
@@ -74,39 +79,57 @@ EDGE_METRICS: Final = (
 )
 
 
-class EdgeStatus:
-    """Handlers of an edge's reports. `private_bytes` returns the data process's own memory."""
+class StatusSources(NamedTuple):
+    """The components that every status reads."""
 
-    def __init__(
-        self,
-        node: EdgeContext,
-        driver: RemoteDriver,
-        mirror: EdgeMirror,
-        control: ControlLink,
-        private_bytes: Callable[[], int],
-        resources: Resources,
-    ) -> None:
-        self._resources = resources
-        self._node = node
-        self._driver = driver
-        self._mirror = mirror
-        self._control = control
-        self._private_bytes = private_bytes
-        self._meter = LoadMeter(driver, node.admission, node.lifecycle)
+    node: EdgeContext
+    child: DataProcessHandle
+    resources: Resources
+
+
+class BaseStatus(abc.ABC):
+    """Handlers of the reports of a node that is no member."""
+
+    kind: ClassVar[str]
+    catalog: ClassVar[Sequence[Metric[cluster_pb2.GetNodeStatusResponse]]]
+
+    def __init__(self, sources: StatusSources) -> None:
+        self._node, self._child, self._resources = sources
+        self._driver = sources.child.driver
+
+    @abc.abstractmethod
+    def _problems(self) -> Mapping[str, bool]:
+        """Return whether each of its own reasons not to serve applies."""
+
+    def _startup_steps(self) -> Mapping[str, bool]:
+        """Return whether each reason applies for which it serves, but is not ready yet."""
+        return {}
+
+    @abc.abstractmethod
+    def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
+        """Return the counters to add to a status."""
+
+    async def refresh(self) -> None:  # noqa: B027  # optional
+        """Update what `checks` needs from the data process."""
+
+    def _not_live(self) -> tuple[str, ...]:
+        silent_s = self._driver.silent_s
+        if silent_s > DATA_SILENCE_S_MAX:
+            return (f"the data process has not responded for {silent_s:.0f} s",)
+        return ()
+
+    def not_serving(self) -> tuple[str, ...]:
+        """Return why clients should use another node."""
+        failed = {
+            f"the {self.kind} is shutting down": self._node.lifecycle.draining,
+            **self._problems(),
+        }
+        return self._not_live() or (*filter(failed.get, failed), *self._resources.not_ready())
 
     def checks(self) -> Checks:
-        """Return the health checks. An edge holds only copies, so it is always safe to stop."""
-        silent_s, mirror = self._driver.silent_s, self._mirror
-        if silent_s > DATA_SILENCE_S_MAX:
-            reasons = (f"the data process has not responded for {silent_s:.0f} s",)
-            return Checks(reasons, reasons, ())
-        failed = {
-            "the edge is shutting down": self._node.lifecycle.draining,
-            f"the edge has no lease: {self._control.problem or 'it has ended'}": not mirror.lease_s,
-            "the edge receives no node's invalidations": not mirror.followed,
-        }
-        own = (reason for reason in failed if failed[reason])
-        return Checks((), (*own, *self._resources.not_ready()), ())
+        """Return the health checks. The node has no vote, so it is always safe to stop."""
+        steps = self._startup_steps()
+        return Checks(self._not_live(), self.not_serving() or (*filter(steps.get, steps),), ())
 
     async def fresh_checks(self) -> Checks:
         """Return `checks`, which is never cached."""
@@ -117,18 +140,63 @@ class EdgeStatus:
         request: cluster_pb2.GetTopologyRequest,
         context: Context,  # noqa: ARG002  # unauthenticated, as on a core node
     ) -> cluster_pb2.GetTopologyResponse:
-        """Answer a client's probe if the edge is ready. The response has no map."""
+        """Answer a client's probe if the node serves. The response has no map."""
         self._node.authorizer.check_context(request.context)
-        if reasons := self.checks().not_ready:
+        if reasons := self.not_serving():
             raise UnavailableError(reasons[0], field="node")
         return cluster_pb2.GetTopologyResponse(answerer=self._node.lifecycle.answerer())
 
     async def GetNodeStatus(
         self, request: cluster_pb2.GetNodeStatusRequest, context: Context
     ) -> cluster_pb2.GetNodeStatusResponse:
-        """Return the edge's state, without its namespaces."""
+        """Return the node's state, without its namespaces."""
         self._node.authorizer.caller(request.context, context)
         return await self._status()
+
+    async def _status(self) -> cluster_pb2.GetNodeStatusResponse:
+        lifecycle, engine, checks = self._node.lifecycle, await self._driver.status(), self.checks()
+        status = cluster_pb2.GetNodeStatusResponse(
+            answerer=lifecycle.answerer(),
+            state=cluster_pb2.MEMBER_STATE_UP,
+            uptime_s=(self._driver.clock.now_ms() - lifecycle.started_ms) / 1000,
+            version=_VERSION,
+            arena_bytes=engine.arena_bytes,
+            used_bytes=engine.used_bytes,
+            pinned_bytes=engine.pinned_bytes,
+            staged_bytes=engine.staged_bytes,
+            resident_bytes=resident_bytes() + self._child.private_bytes,
+            blocks=engine.blocks,
+            lookup_hits=engine.lookup_hits,
+            lookup_misses=engine.lookup_misses,
+            misses={miss.name: count for miss, count in engine.misses.items()},
+            counters={
+                **self._node.admission.with_traffic(engine.counters),
+                "live": int(not checks.not_live),
+                "ready": int(not checks.not_ready),
+            },
+            http_url=lifecycle.http_url,
+        )
+        status.counters.update(self._counters(status))
+        return status
+
+    async def metrics(self, _: Request) -> Response:
+        """Serve /metrics."""
+        own = self._node.lifecycle.identity.member
+        labels = {"cluster": self._node.cluster.map.cluster, self.kind: own.name, "zone": own.zone}
+        return await scrape(families(self.catalog, await self._status(), labels))
+
+
+class EdgeStatus(BaseStatus):
+    """Handlers of an edge's reports."""
+
+    kind = "edge"
+    catalog = EDGE_METRICS
+
+    def __init__(self, sources: StatusSources, mirror: EdgeMirror, link: ControlLink) -> None:
+        super().__init__(sources)
+        self._mirror = mirror
+        self._link = link
+        self._meter = LoadMeter(self._driver, self._node.admission, self._node.lifecycle)
 
     async def GetLoad(
         self, request: load_pb2.GetLoadRequest, context: Context
@@ -141,35 +209,16 @@ class EdgeStatus:
         report.counters.fill_requests = (await self._driver.status()).counters["edge_misses"]
         return report
 
-    async def _status(self) -> cluster_pb2.GetNodeStatusResponse:
-        lifecycle, engine, checks = self._node.lifecycle, await self._driver.status(), self.checks()
-        return cluster_pb2.GetNodeStatusResponse(
-            answerer=lifecycle.answerer(),
-            state=cluster_pb2.MEMBER_STATE_UP,
-            uptime_s=(self._driver.clock.now_ms() - lifecycle.started_ms) / 1000,
-            version=_VERSION,
-            arena_bytes=engine.arena_bytes,
-            used_bytes=engine.used_bytes,
-            pinned_bytes=engine.pinned_bytes,
-            staged_bytes=engine.staged_bytes,
-            resident_bytes=resident_bytes() + self._private_bytes(),
-            blocks=engine.blocks,
-            lookup_hits=engine.lookup_hits,
-            lookup_misses=engine.lookup_misses,
-            misses={miss.name: count for miss, count in engine.misses.items()},
-            counters={
-                **self._node.admission.with_traffic(engine.counters),
-                **self._mirror.counters,
-                "edge_followed_nodes": self._mirror.followed,
-                "edge_lease_ms": round(self._mirror.lease_s * 1000),
-                "live": int(not checks.not_live),
-                "ready": int(not checks.not_ready),
-            },
-            http_url=lifecycle.http_url,
-        )
+    def _problems(self) -> Mapping[str, bool]:
+        mirror = self._mirror
+        return {
+            f"the edge has no lease: {self._link.problem or 'it has ended'}": not mirror.lease_s,
+            "the edge receives no node's invalidations": not mirror.followed,
+        }
 
-    async def metrics(self, _: Request) -> Response:
-        """Serve /metrics."""
-        own = self._node.lifecycle.identity.member
-        labels = {"cluster": self._mirror.map.cluster, "edge": own.name, "zone": own.zone}
-        return await scrape(families(EDGE_METRICS, await self._status(), labels))
+    def _counters(self, _: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
+        return {
+            **self._mirror.counters,
+            "edge_followed_nodes": self._mirror.followed,
+            "edge_lease_ms": round(self._mirror.lease_s * 1000),
+        }

@@ -140,6 +140,15 @@ class Engine:
         """Whether blocks of deleted namespaces wait to be dropped."""
         return self._state.sweeper.is_purging
 
+    @property
+    def skew_ms(self) -> int:
+        """What timestamps add to the time of an event."""
+        return self._clock.skew_ms
+
+    def timestamp(self) -> int:
+        """Return a new HLC timestamp, at the time of the last event."""
+        return self._clock.tick()
+
     def cold_handle(self, name: NamespaceId, key: bytes) -> int:
         """Return the handle of a block's cold copy; 0 if it has none."""
         namespace = self._state.namespaces.find(name)

@@ -11,6 +11,7 @@ from kvorum.consensus.machines import Kind, Outcome, Result
 from kvorum.consensus.machines.shard.commands import set_namespace
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
+from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.host import Groups
 
@@ -24,9 +25,14 @@ SYNC_TIMEOUT_S: Final = 3.0
 
 
 class ControlClient:
-    """Access to the control group, whether or not this node is a member."""
+    """Access to the control group, whether or not this node is a member.
 
-    def __init__(self, groups: Groups) -> None:
+    Attributes:
+        hosts: the host nodes that follow this node.
+    """
+
+    def __init__(self, groups: Groups, hosts: HostRegistry) -> None:
+        self.hosts = hosts
         self._groups = groups
         self._map_store = groups.map_store
         self._controllers = self._names(CONTROL_SHARD)
@@ -114,17 +120,19 @@ class ControlClient:
                 return Result.decode(result), revision
         raise last
 
-    async def wait_applied(self, revision: int, deadline_s: float) -> frozenset[str]:
+    async def wait_applied(self, revision: int, deadline_s: float) -> list[str]:
         """Wait until this node has applied `revision`, and briefly for all others.
 
         Returns:
-            The names of the other nodes that have applied it.
+            The names of the members and host nodes that have not applied it.
         """
         others = asyncio.gather(*(self._wait_node(name, revision) for name in self.others))
         try:
             async with asyncio.timeout(deadline_s):
                 await self._groups.view.wait_applied(revision)
-            return frozenset(filter(None, await others))
+            hosts = await self.hosts.settle(deadline_s)
+            applied = await others
+            return sorted(set(self.others) - set(applied)) + hosts
         except TimeoutError:
             raise UnavailableError(
                 f"this node has not applied control revision {revision} yet",

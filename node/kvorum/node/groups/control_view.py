@@ -24,6 +24,8 @@ from kvorum.consensus.machines.control.machine import (
 from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
 from kvorum.consensus.machines.control.namespaces import (
     LOCAL,
+    ON_HOSTS,
+    ON_HOSTS_PREFERS_LATENCY,
     PREFERS_LATENCY,
     TOMBSTONES_MAX,
     NamespacePolicy,
@@ -364,15 +366,20 @@ def engine_policy(policy: NamespacePolicy) -> Policy:
         codec=policy.codec,
         adaptive_ttl=bool(policy.adaptive_ttl),
         tier=policy.tier,
-        at_writer=bool(policy.at_writer),
-        local=policy.at_writer >= LOCAL,
-        prefer_latency=policy.at_writer == PREFERS_LATENCY,
+        at_writer=0 < policy.at_writer < ON_HOSTS,
+        local=policy.at_writer in (LOCAL, PREFERS_LATENCY),
+        prefer_latency=policy.at_writer in (PREFERS_LATENCY, ON_HOSTS_PREFERS_LATENCY),
+        on_hosts=policy.at_writer >= ON_HOSTS,
     )
 
 
 def entry_policy(policy: Policy) -> NamespacePolicy:
     """Convert an engine policy to the control group's form."""
-    local = PREFERS_LATENCY if policy.prefer_latency else LOCAL
+    locality = int(policy.at_writer)
+    if policy.on_hosts:
+        locality = ON_HOSTS_PREFERS_LATENCY if policy.prefer_latency else ON_HOSTS
+    elif policy.local:
+        locality = PREFERS_LATENCY if policy.prefer_latency else LOCAL
     return NamespacePolicy(
         replicas=policy.replicas,
         ttl_ms=policy.ttl_ms,
@@ -381,5 +388,5 @@ def entry_policy(policy: Policy) -> NamespacePolicy:
         codec=policy.codec,
         adaptive_ttl=int(policy.adaptive_ttl),
         tier=policy.tier,
-        at_writer=local if policy.local else int(policy.at_writer),
+        at_writer=locality,
     )

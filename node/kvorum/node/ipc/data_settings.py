@@ -46,6 +46,7 @@ class DataSettings:
         json_logs: whether the log is JSON.
         compact_raw: whether compaction includes `raw` namespaces.
         is_edge: whether this is an edge node.
+        is_host: whether this is a host node.
         one_sided_transport: name of the transport plug-in for one-sided reads; empty for none.
     """
 
@@ -84,6 +85,7 @@ class DataSettings:
     log_level: int
     json_logs: bool = False
     is_edge: bool = False
+    is_host: bool = False
     compact_raw: bool = True
     one_sided_transport: str = ""
 

@@ -27,7 +27,7 @@ from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
-from kvorum.node.ipc import change_messages
+from kvorum.node.ipc import change_messages, host_messages
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
@@ -266,6 +266,11 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetReadLoad,
     edge.SetLease,
     edge.ListUsed,
+    host_messages.ReadHostChanges,
+    host_messages.ApplyUnpins,
+    host_messages.DiscardMissed,
+    host_messages.TakeLocations,
+    host_messages.ListLocations,
 )
 
 

@@ -68,6 +68,7 @@ _LONG_LIVED: Final = frozenset(
     {
         "/kvorum.v1.BatchService/Batch",
         "/kvorum.v1.ClusterService/WatchTopology",
+        "/kvorum.v1.DirectoryService/PollChanges",
         "/kvorum.v1.GroupService/Follow",
         "/kvorum.v1.NamedService/WatchNamed",
         "/kvorum.v1.PassageService/ExportSlots",
@@ -79,7 +80,7 @@ _LONG_LIVED: Final = frozenset(
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
 _FOR_CLIENTS: Final = re.compile(
-    r"\.(Batch|Cache|Named|Bulk|Namespace)Service/|/(Get|Watch)Topology$"
+    r"\.(Batch|Cache|Named|Bulk|Namespace)Service/|/((Get|Watch)Topology|ListHosts|LookupRemote)$"
 )
 _FOR_OPERATORS: Final = re.compile(r"\.(NodeHealth|Membership)Service/|/GetNodeStatus$")
 _PROTECTED_MAX: Final = 4_096

@@ -366,6 +366,11 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
     if at_writer:
         is_strong = message.tier == common_pb2.TIER_STRONG
         check_at_writer(replicas, is_strong=is_strong, field="policy.locality")
+    on_hosts = message.on_hosts and not message.auto_locality
+    if on_hosts and (at_writer or message.tier == common_pb2.TIER_STRONG):
+        raise InvalidArgumentError(
+            "host nodes hold only spread namespaces of the eventual tier", field="policy.on_hosts"
+        )
     return Policy(
         replicas=replicas,
         ttl_ms=message.ttl_ms,
@@ -376,7 +381,8 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
         tier=message.tier or common_pb2.TIER_EVENTUAL,
         at_writer=at_writer,
         local=at_writer and message.local,
-        prefer_latency=at_writer and message.local and message.prefer_latency,
+        prefer_latency=message.prefer_latency and (on_hosts or (at_writer and message.local)),
+        on_hosts=on_hosts,
     )
 
 
@@ -399,6 +405,7 @@ def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespa
                 namespace_pb2.LOCALITY_WRITER if policy.at_writer else namespace_pb2.LOCALITY_SPREAD
             ),
             local=policy.local,
+            on_hosts=policy.on_hosts,
             prefer_latency=policy.prefer_latency,
         ),
         revision=record.revision,

@@ -13,7 +13,7 @@ from kvorum.node.engine.replication_queue import QueueEntry
 from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, ServedAtEdge
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats, read_batches
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.placement.edges import Edge
 from kvorum.v1 import edge_pb2, edge_pb2_grpc
@@ -22,22 +22,63 @@ _PULL_BYTES: Final = 128 << 20
 """Pulled payload per message, which the edge must read within one timeout."""
 
 
-class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
-    """Handlers of `EdgeService`. Without `tls`, only loopback addresses may register.
+class FillSource:
+    """The handler of `EdgeService.Fill`, on core nodes and on host nodes.
 
     Fills count neither as lookups nor as reads, so they are not mistaken for client demand.
     """
 
-    def __init__(self, node: ServiceContext, registry: EdgeRegistry, *, tls: bool) -> None:
+    def __init__(self, node: ReadContext) -> None:
         self._node = node
         self._driver = node.driver
-        self._registry = registry
-        self._tls = tls
         self._filled_bytes = 0
 
     def counters(self) -> dict[str, int]:
         """Return counters for the node's status."""
         return {"edge_fill_bytes": self._filled_bytes}
+
+    async def Fill(self, request: edge_pb2.FillRequest, context: Context) -> None:
+        """Stream the requested blocks that are present."""
+        record, keys = self._blocks(request, context)
+        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
+        entries = [
+            QueueEntry(at, Replicate(record.id, key, 0, 0, 0, info.size_bytes, overwrite=False), 0)
+            for at, (key, info) in enumerate(zip(keys, infos, strict=True), 1)
+            if info.miss is None
+        ]
+        traffic = TrafficStats()
+        encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
+        encoder.may_pull = request.pulls
+        try:
+            for batch in read_batches(entries):
+                await encoder.open(batch)
+                for entry in batch:
+                    await encoder.send(entry)
+                if encoder.pulled_bytes >= _PULL_BYTES:
+                    encoder.pulled_bytes = 0
+                    await encoder.flush()
+            await encoder.flush()
+        finally:
+            encoder.close()
+            self._filled_bytes += traffic.payload_bytes
+
+    def _blocks(
+        self, request: edge_pb2.FillRequest | edge_pb2.ReportUseRequest, context: Context
+    ) -> tuple[NamespaceRecord, tuple[bytes, ...]]:
+        self._node.authorizer.peer(request.context, context)
+        wanted = request.blocks
+        check_count(wanted.blocks, limits.BATCH_ITEMS_MAX, "blocks.blocks")
+        record = self._driver.namespace(NamespaceId(wanted.tenant, wanted.namespace))
+        return record, tuple(block.key for block in wanted.blocks)
+
+
+class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignore[misc]  # frames
+    """Handlers of `EdgeService`. Without `tls`, only loopback addresses may register."""
+
+    def __init__(self, node: ReadContext, registry: EdgeRegistry, *, tls: bool) -> None:
+        super().__init__(node)
+        self._registry = registry
+        self._tls = tls
 
     async def RenewEdge(
         self, request: edge_pb2.RenewEdgeRequest, context: Context
@@ -68,33 +109,6 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
             blocks=block_messages(found.blocks),
         )
 
-    async def Fill(  # type: ignore[override]  # frames, not messages
-        self, request: edge_pb2.FillRequest, context: Context
-    ) -> None:
-        """Stream the requested blocks that are present."""
-        record, keys = self._blocks(request, context)
-        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
-        entries = [
-            QueueEntry(at, Replicate(record.id, key, 0, 0, 0, info.size_bytes, overwrite=False), 0)
-            for at, (key, info) in enumerate(zip(keys, infos, strict=True), 1)
-            if info.miss is None
-        ]
-        traffic = TrafficStats()
-        encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
-        encoder.may_pull = request.pulls
-        try:
-            for batch in read_batches(entries):
-                await encoder.open(batch)
-                for entry in batch:
-                    await encoder.send(entry)
-                if encoder.pulled_bytes >= _PULL_BYTES:
-                    encoder.pulled_bytes = 0
-                    await encoder.flush()
-            await encoder.flush()
-        finally:
-            encoder.close()
-            self._filled_bytes += traffic.payload_bytes
-
     async def ReportUse(
         self, request: edge_pb2.ReportUseRequest, context: Context
     ) -> edge_pb2.ReportUseResponse:
@@ -106,15 +120,6 @@ class EdgeService(edge_pb2_grpc.EdgeServiceServicer):
         self._driver.post(ServedAtEdge(record.id, keys))
         pinned = [key for key, info in zip(keys, infos, strict=True) if info.pinned]
         return edge_pb2.ReportUseResponse(pinned_keys=pinned)
-
-    def _blocks(
-        self, request: edge_pb2.FillRequest | edge_pb2.ReportUseRequest, context: Context
-    ) -> tuple[NamespaceRecord, tuple[bytes, ...]]:
-        self._node.authorizer.peer(request.context, context)
-        wanted = request.blocks
-        check_count(wanted.blocks, limits.BATCH_ITEMS_MAX, "blocks.blocks")
-        record = self._driver.namespace(NamespaceId(wanted.tenant, wanted.namespace))
-        return record, tuple(block.key for block in wanted.blocks)
 
 
 def block_messages(blocks: Iterable[Block]) -> list[edge_pb2.EdgeBlocks]:

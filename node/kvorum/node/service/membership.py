@@ -171,10 +171,10 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
                 hint="try again",
             )
         _LOG.info("tokens changed: principal=%s count=%d", wanted.principal, len(tokens))
-        applied = await control.wait_applied(revision, remaining_s())
+        behind = await control.wait_applied(revision, remaining_s())
         if not tokens:  # namespaces that the tenant created while it was being removed
             await self._delete_data(wanted.principal, machine, is_allowed=True)
-        return membership_pb2.SetCredentialResponse(behind=sorted(set(control.others) - applied))
+        return membership_pb2.SetCredentialResponse(behind=behind)
 
     async def _delete_data(self, tenant: str, machine: ControlMachine, *, is_allowed: bool) -> None:
         """Delete a tenant's namespaces and quota, so that a later tenant cannot inherit them."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 from kvorum.consensus.machines import Kind, Outcome, Result
@@ -30,7 +31,7 @@ from kvorum.core.errors import (
     shown,
 )
 from kvorum.core.keys import tenant_salt
-from kvorum.core.limits import NAMESPACES_MAX
+from kvorum.core.limits import NAMESPACES_MAX, REPLICAS_DEFAULT
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
@@ -155,7 +156,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         self._check_outcome(result, identity)
         number, _, generation = _numbers(result)
         quota_bytes = self._node.driver.namespace(identity).policy.quota_bytes
-        applied, _ = await asyncio.gather(
+        behind, _ = await asyncio.gather(
             control.wait_applied(revision, remaining_s()),
             control.update_shards((number, generation, quota_bytes), remaining_s()),
         )
@@ -163,7 +164,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         return namespace_pb2.InvalidateNamespaceResponse(
             namespace=self._message(record, context),
             generation=generation,
-            behind=sorted(set(control.others) - applied),
+            behind=behind,
         )
 
     async def SetQuota(
@@ -180,8 +181,8 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             raise UnavailableError(
                 f"the control group rejected the quota: {result.outcome.name}", field="group"
             )
-        applied = await control.wait_applied(revision, remaining_s())
-        return namespace_pb2.SetQuotaResponse(behind=sorted(set(control.others) - applied))
+        behind = await control.wait_applied(revision, remaining_s())
+        return namespace_pb2.SetQuotaResponse(behind=behind)
 
     async def ListQuotas(
         self, request: namespace_pb2.ListQuotasRequest, context: Context
@@ -194,29 +195,46 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         )
 
     async def _placed(self, policy: Policy, message: namespace_pb2.NamespacePolicy) -> Policy:
-        """Resolve an automatic locality, and check that all members can decode a local one."""
-        node, members = self._node, self._membership
+        """Resolve an automatic locality, and check that all members can decode the result."""
+        node = self._node
         zones = len(node.map_store.map.zones)
         is_auto = message.auto_locality and policy.tier == common_pb2.TIER_EVENTUAL
+        has_hosts = message.on_hosts or bool(node.control.hosts.hosts)
+        selects_hosts = is_auto and has_hosts and message.replicas <= 1 and not policy.at_writer
+        if (policy.on_hosts or selects_hosts) and await self._is_supported(policy, on_hosts=True):
+            # A delete needs a replica of its slot, also while a member is down.
+            replicas = max(policy.replicas, min(REPLICAS_DEFAULT, zones))
+            return replace(
+                policy, replicas=replicas, on_hosts=True, prefer_latency=message.prefer_latency
+            )
         if is_auto and self._auto_replicas and not policy.at_writer:
             return replace(policy, replicas=message.replicas or min(self._auto_replicas, zones))
         is_priced = node.prices.current.cross_zone_price and zones > 1
         if not policy.local and not (is_auto and is_priced and message.replicas <= 1):
             return policy
-        # An existing local namespace shows that the members without a heartbeat are upgraded.
-        or_unknown = not any(record.policy.local for record in node.driver.records())
-        old = members.without_local_placement
-        while any(map(members.awaits_release, old(or_unknown=or_unknown))):  # noqa: ASYNC110  # ends by a member's timeout
-            await asyncio.sleep(_HEARTBEAT_POLL_S)
-        if names := old(or_unknown=or_unknown):
-            problem = f"local placement needs a running release after 0.2.0 on {', '.join(names)}"
-            if policy.local:
-                raise UnavailableError(problem, field="policy.locality")
-            _LOG.warning("namespace is spread over the zones: %s", problem)
+        if not await self._is_supported(policy, on_hosts=False):
             return policy
         return replace(
             policy, replicas=1, at_writer=True, local=True, prefer_latency=message.prefer_latency
         )
+
+    async def _is_supported(self, policy: Policy, *, on_hosts: bool) -> bool:
+        """Return whether all members know host or local placement; raise if `policy` needs it."""
+        members = self._membership
+        old = members.without_host_placement if on_hosts else members.without_local_placement
+        has_placement = attrgetter("on_hosts" if on_hosts else "local")
+        # An existing such namespace shows that the members without a heartbeat are upgraded.
+        or_unknown = not any(has_placement(one.policy) for one in self._node.driver.records())
+        while any(map(members.awaits_release, old(or_unknown=or_unknown))):  # noqa: ASYNC110  # ends by a member's timeout
+            await asyncio.sleep(_HEARTBEAT_POLL_S)
+        if not (names := old(or_unknown=or_unknown)):
+            return True
+        kind, release = ("host", "0.4.0") if on_hosts else ("local", "0.2.0")
+        problem = f"{kind} placement needs a running release after {release} on {', '.join(names)}"
+        if has_placement(policy):
+            raise UnavailableError(problem, field="policy.locality")
+        _LOG.warning("namespace is spread over the zones: %s", problem)
+        return False
 
     def _named(
         self,

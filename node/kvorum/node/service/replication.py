@@ -511,7 +511,10 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         name = self._peer(request.caller)
         self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
         self._membership.record_address(
-            name, request.address, has_local_placement=request.has_local_placement
+            name,
+            request.address,
+            has_local_placement=request.has_local_placement,
+            has_host_placement=request.has_host_placement,
         )
         return replication_pb2.HelloResponse(
             answerer=self._node.lifecycle.answerer(),

@@ -74,6 +74,7 @@ class ConnectorSettings:
         transport: see `ClientSettings`.
         one_sided_transport: see `ClientSettings`.
         bulk_channels_per_node: see `ClientSettings`.
+        host: see `ClientSettings`.
 
     Raises:
         InvalidArgumentError: a value is out of range.
@@ -98,6 +99,7 @@ class ConnectorSettings:
     transport: str = setting(DEFAULT_SETTINGS.transport, KEYWORD)
     one_sided_transport: str = setting(DEFAULT_SETTINGS.one_sided_transport, KEYWORD)
     bulk_channels_per_node: int = DEFAULT_SETTINGS.bulk_channels_per_node
+    host: str | None = setting(None, _NAME)
 
     def __post_init__(self) -> None:
         self._client_settings()
@@ -117,6 +119,7 @@ class ConnectorSettings:
             transport=self.transport,
             one_sided_transport=self.one_sided_transport,
             bulk_channels_per_node=self.bulk_channels_per_node,
+            host=self.host or "",
         )
 
     @classmethod

@@ -12,6 +12,7 @@ from kvorum.client.ops.planner.requests import BUSY_S, RequestPlanner
 from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
+    DrainingError,
     KvorumError,
     MapMismatchError,
     NamespaceNotFoundError,
@@ -37,6 +38,7 @@ class StorePlan:
     replicas: tuple[Member, ...]
     fallback_nodes: tuple[Member, ...] = ()
     strong: bool = False
+    is_home: bool = False
     _tried: set[str] = field(default_factory=set)
     _silent: dict[str, Member] = field(default_factory=dict)
     _rejections: int = 0
@@ -95,6 +97,11 @@ class StorePlan:
         self, member: Member, error: KvorumError | None, elapsed_s: float, *, closed: bool
     ) -> bool:
         """Record the end of an attempt; return False if only a newer cluster map can help."""
+        if self.is_home and (
+            isinstance(error, UnavailableError | DrainingError)
+            or self.planner.health.of(member.name).hung
+        ):
+            return False  # a refresh finds another host node
         if not (self.strong or closed) and self._is_silent(member, error, elapsed_s):
             self._silent[member.name] = member
             return True

@@ -170,7 +170,7 @@ class BulkTransport:
             self._first_round_done.set()
         if self._transport is Transport.GRPC or not (self.enabled or meta.strong):
             return
-        members = {(member.name, member.address): member for member in meta.nodes}
+        members = {(member.name, member.address): member for member in meta.data_nodes}
         for key in self._pools.keys() - members.keys():
             self._pools.pop(key).close()
         for key, member in members.items():

@@ -22,6 +22,9 @@ GENERATIONS_MAX: Final = 2**32 - 2
 LOCAL: Final = 2
 PREFERS_LATENCY: Final = 3
 """Values of `NamespacePolicy.at_writer` that releases up to 0.2.0 reject."""
+ON_HOSTS: Final = 4
+ON_HOSTS_PREFERS_LATENCY: Final = 5
+"""Those that releases up to 0.4.0 reject."""
 
 _POLICY: Final = struct.Struct("<BQQQBBBB")
 _MAGIC: Final = b"kvorum.fingerprint.v1\0"
@@ -40,7 +43,7 @@ class NamespacePolicy(NamedTuple):
         adaptive_ttl: 1 if a predictor chooses a lifetime between the two TTLs.
         tier: 1 for eventual, 2 for strong.
         at_writer: 1 if a block's only copy stays in its writer's zone, 2 for local placement, and
-            3 for local placement that prefers latency.
+            3 for local placement that prefers latency; 4 and 5 likewise for host nodes.
     """
 
     replicas: int
@@ -63,9 +66,11 @@ class NamespacePolicy(NamedTuple):
         adaptive = policy.adaptive_ttl <= (0 < policy.idle_ttl_ms <= policy.ttl_ms)
         in_range = 1 <= policy.replicas <= limits.REPLICAS_MAX and 1 <= policy.tier <= _TIERS_MAX
         locality_valid = not policy.at_writer or policy.replicas == policy.tier == 1
+        if policy.at_writer >= ON_HOSTS:
+            locality_valid = policy.tier == 1
         if not in_range or not policy.codec or not adaptive or policy.adaptive_ttl > 1:
             raise MalformedError(f"invalid policy {policy}")
-        if not locality_valid or policy.at_writer > PREFERS_LATENCY:
+        if not locality_valid or policy.at_writer > ON_HOSTS_PREFERS_LATENCY:
             raise MalformedError(f"invalid policy {policy}")
         return policy
 

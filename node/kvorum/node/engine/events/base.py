@@ -34,7 +34,7 @@ class Policy:
     between `idle_ttl_ms` and `ttl_ms`. `tier` is 1 for eventual and 2 for strong consistency; the
     engine holds no strong blocks. `at_writer` keeps a store in the writer's zone. With it,
     `local` lets other zones have their own copies, and `prefer_latency` lets clients read across
-    zones at any price.
+    zones at any price. `on_hosts` sends clients to host nodes; members treat it as spread.
     """
 
     replicas: int
@@ -47,6 +47,7 @@ class Policy:
     at_writer: bool = False
     local: bool = False
     prefer_latency: bool = False
+    on_hosts: bool = False
 
 
 @dataclass(frozen=True, slots=True)

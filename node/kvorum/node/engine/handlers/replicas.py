@@ -209,6 +209,8 @@ class ReplicaHandler:
             return True  # belongs to an earlier namespace of the same name
         if self.is_outdated(namespace, block):
             return True
+        if self._tombstones.is_overwritten(namespace, block.key, block.clock):
+            return True
         row = self._store.find(namespace, block.key)
         if row is None:
             return False

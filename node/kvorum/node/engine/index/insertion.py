@@ -88,6 +88,7 @@ class BlockInserter:
         self._parts = context.parts
         self._clock = context.clock
         self._reuse = context.reuse
+        self._key_listeners = context.key_listeners
         self._retention = retention
         self._history = history
         self._store = store
@@ -133,6 +134,8 @@ class BlockInserter:
         store.index_bytes += self._parts.cost_of_many(batch.runs)
         namespace.sums.add_many(keys, batch.slots, batch.groups)
         self._history.forget(namespace, keys)
+        for listener in self._key_listeners:
+            listener(namespace, keys, True)
         if batch.handles:
             store.copies.add_cold(rows, batch.handles)
             return

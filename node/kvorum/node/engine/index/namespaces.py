@@ -180,7 +180,7 @@ class Namespace:
         self.had_ttl |= self.has_ttl
         self.has_fast_path = policy.tier == EVENTUAL and self.parts == 1 and not self.has_ttl
         is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
-        self.is_keyed_per_zone = is_keyed and policy.at_writer
+        self.is_keyed_per_zone = is_keyed and (policy.at_writer or policy.on_hosts)
         self.adaptive = policy.adaptive_ttl and policy.ttl_ms > 0 and policy.idle_ttl_ms > 0
 
     def expires_ms(self, stored_ms: int, used_ms: int) -> int:

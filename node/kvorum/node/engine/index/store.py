@@ -68,6 +68,7 @@ class BlockStore:
         self._retention = retention
         self._history = history
         self._reuse = context.reuse
+        self._key_listeners = context.key_listeners
         self._effects = effects
         self.expiry = RowTimerHeap()
         self._drains: dict[int, _Drain] = {}
@@ -352,6 +353,8 @@ class BlockStore:
         keys = gather(table.key, rows)
         for key in keys:
             del namespace.rows[key]
+        for listener in self._key_listeners:
+            listener(namespace, keys, False)
         namespace.sums.add_many(keys, gather(table.slot, rows), gather(table.group, rows), -1)
         self._history.record(namespace, keys, Miss.INVALIDATED if namespace.deleted else reason)
         if reason is not Miss.EVICTED:

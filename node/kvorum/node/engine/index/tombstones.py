@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.node.engine.clock import Clock
+from kvorum.node.engine.clock import COUNTER_BITS, Clock
 from kvorum.node.engine.events import Effect, Event, NamespaceId, PersistTombstone
 from kvorum.node.engine.index.namespaces import Namespace
 
@@ -41,7 +41,12 @@ class RestoreTombstones(Event[None]):
 
 
 class Tombstones:
-    """Tombstones of all namespaces; `overflowed` counts those discarded before their TTL."""
+    """Tombstones of all namespaces.
+
+    Attributes:
+        overflowed: counts those discarded before their TTL.
+        watermark_ttl_ms: how long after its delete a watermark applies; 0 for ever.
+    """
 
     def __init__(
         self, tombstones_max: int, ttl_ms: int, clock: Clock, effects: list[Effect]
@@ -52,7 +57,9 @@ class Tombstones:
         self._effects = effects
         self._known: OrderedDict[bytes, tuple[int, int, int]] = OrderedDict()
         self._forgotten = array("Q", bytes(8 * limits.SLOTS))
+        self._overwritten: OrderedDict[bytes, int] = OrderedDict()
         self.overflowed = 0
+        self.watermark_ttl_ms = 0
 
     def __len__(self) -> int:
         return len(self._known)
@@ -108,7 +115,22 @@ class Tombstones:
 
     def may_cover(self, slot: int, hlc: int) -> bool:
         """Whether a discarded tombstone may cover a write to `slot` at `hlc`."""
-        return hlc <= self._forgotten[slot]
+        watermark = self._forgotten[slot]
+        if hlc > watermark:
+            return False
+        age_ms = self._clock.now_ms + self._clock.skew_ms - (watermark >> COUNTER_BITS)
+        return not 0 < self.watermark_ttl_ms < age_ms
+
+    def record_overwrite(self, namespace: Namespace, key: bytes, hlc: int) -> None:
+        """Remember a recent overwrite on another node, which leaves no block here."""
+        name = namespace.tag + key
+        self._overwritten[name] = max(hlc, self._overwritten.pop(name, 0))
+        if len(self._overwritten) > self._tombstones_max:
+            self._overwritten.popitem(last=False)
+
+    def is_overwritten(self, namespace: Namespace, key: bytes, hlc: int) -> bool:
+        """Whether `record_overwrite` has a later write than the one at `hlc`."""
+        return bool(self._overwritten) and self._overwritten.get(namespace.tag + key, 0) > hlc
 
     def expire(self, count_max: int) -> int:
         """Discard at most `count_max` expired tombstones; return how many."""

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvorum.client.cluster.discovery import first_success, successes
+from kvorum.client.cluster.attempts import first_success, successes
 from kvorum.core.errors import KvorumError, PermissionDeniedError, UnavailableError
 
 LONG_S = 60.0

@@ -1,0 +1,76 @@
+"""The host nodes of a cluster, as its members see them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from kvorum.client.cluster.attempts import successes
+from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core.errors import ProtocolVersionError
+from kvorum.placement import Member
+from kvorum.v1 import host_pb2
+
+_CONTROL_SHARD: Final = 0
+_GRACE_S: Final = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class HostInfo:
+    """A host node's latest report.
+
+    Attributes:
+        name: its name.
+        zone: its zone.
+        address: host:port of its gRPC server.
+        problem: why it does not serve; empty if it does.
+        silent_s: seconds since the report.
+        version: its Kvorum version.
+        http_url: URL of its probes and metrics; empty if it serves no HTTP.
+        counters: its use of memory and disk, its hits and its traffic, by name.
+    """
+
+    name: str
+    zone: str
+    address: str
+    problem: str
+    silent_s: float
+    version: str
+    http_url: str
+    counters: Mapping[str, int]
+
+
+async def list_hosts(rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) -> list[HostInfo]:
+    """Merge the lists of the control group's members, of which one may have just started."""
+    cluster_map, digest = await discovery.current(None)
+    request = host_pb2.ListHostsRequest(context=request_context(digest))
+
+    async def call(member: Member) -> host_pb2.ListHostsResponse:
+        method = rpc.link(member).directory.ListHosts
+        try:
+            return await rpc.unary_untracked(member.name, method, request, timeout_s)
+        except ProtocolVersionError:  # its release has no host nodes
+            return host_pb2.ListHostsResponse()
+
+    calls = [partial(call, member) for member in cluster_map.shard_members(_CONTROL_SHARD)]
+    states = [state for response in await successes(calls, _GRACE_S) for state in response.hosts]
+    states.sort(key=lambda state: (state.is_up, -state.silent_ms))
+    latest = {state.report.host.name: state for state in states}
+    return [_info(latest[name]) for name in sorted(latest)]
+
+
+def _info(state: host_pb2.HostState) -> HostInfo:
+    report = state.report
+    return HostInfo(
+        name=report.host.name,
+        zone=report.host.zone,
+        address=report.host.address,
+        problem=report.problem if state.is_up else "the host does not respond",
+        silent_s=state.silent_ms / 1000,
+        version=report.version,
+        http_url=report.http_url,
+        counters=dict(report.counters),
+    )

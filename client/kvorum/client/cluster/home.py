@@ -1,0 +1,149 @@
+"""Chooses the host node that a client uses, its *home*; see docs/design/hosts.md."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from kvorum.client.cluster.attempts import successes
+from kvorum.client.transport.bulk.endpoints import boot_id
+from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.placement import Member
+from kvorum.v1 import cluster_pb2, host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+SOCKET_DIRECTORY: Final = "/run/kvorum"
+"""Where the chart and the guide put a host node's socket."""
+_CALL_S: Final = 2.0
+_GRACE_S: Final = 0.1
+_PROBES_MAX: Final = 3
+
+
+class HomeFinder:
+    """Finds the client's own host node, or else another one.
+
+    Attributes:
+        is_waiting: whether the client lacks a node that it expects, and should soon look again.
+    """
+
+    def __init__(self, rpc: RpcClient, name: str, zone: str | None, *, loopback_only: bool) -> None:
+        self.is_waiting = False
+        self._rpc = rpc
+        self._name = name
+        self._zone = zone or ""
+        self._loopback_only = loopback_only
+        self._own: Member | None = None
+        self._logged = ""
+
+    @property
+    def expects_node(self) -> bool:
+        """Whether this machine is set up for a host node, even if that has not started yet."""
+        return os.path.isdir(SOCKET_DIRECTORY)  # noqa: PTH112  # never raises
+
+    async def find(
+        self, members: Sequence[Member], map_digest: bytes, current: Member | None
+    ) -> Member | None:
+        """Return the home; None if no host node serves. Raises if no member responds."""
+        is_usable = current is not None and await self._is_usable(current, map_digest)
+        if is_usable and current == self._own:
+            return current
+        own, others = await self._candidates(members, map_digest)
+        # The ranks of an engine must agree, so the order depends only on their machine.
+        candidates = [one for one in (*own, *others) if is_usable or one != current]
+        home = current if is_usable else None
+        for candidate in candidates[:_PROBES_MAX]:
+            if candidate == current or await self._probe(candidate, map_digest):
+                home = candidate
+                break
+        if home is not None and _exists(own.get(home, "")):
+            self._own = home
+        is_expected = bool(self._own or self._name) or self.expects_node
+        self.is_waiting = home is None or (is_expected and home != self._own)
+        self._log(home, own)
+        return home
+
+    async def _is_usable(self, home: Member, map_digest: bytes) -> bool:
+        health = self._rpc.health.of(home.name)
+        is_healthy = health.breaker.healthy and health.draining_until <= time.monotonic()
+        return is_healthy or await self._probe(home, map_digest)
+
+    async def _probe(self, host: Member, map_digest: bytes) -> bool:
+        request = cluster_pb2.GetTopologyRequest(context=request_context(map_digest))
+        try:
+            method = self._rpc.pool.link(host.address).cluster.GetTopology
+            response = await self._rpc.unary_untracked(host.name, method, request, _CALL_S)
+        except KvorumError as error:
+            _LOG.debug("host node does not serve: name=%s: %s", host.name, error)
+            return False
+        return response.answerer.node == host.name
+
+    async def _candidates(
+        self, members: Sequence[Member], map_digest: bytes
+    ) -> tuple[dict[Member, str], list[Member]]:
+        """Return the client's own host nodes with their sockets, and a few others."""
+        near = self._name or boot_id() or "unknown"
+        request = host_pb2.ListHostsRequest(
+            context=request_context(map_digest), near=near, zone=self._zone
+        )
+        # All are asked, because one that has just started knows no host yet.
+        responses = await successes(
+            [partial(self._list, one, request) for one in members], _GRACE_S
+        )
+        own: dict[Member, str] = {}
+        others: dict[Member, None] = {}
+        for response in sorted(responses, key=lambda one: -len(one.hosts)):
+            for report in (state.report for state in response.hosts):
+                if (host := self._parse(report.host)) is None:
+                    continue
+                if near in (host.name, report.boot_id):
+                    own[host] = report.unix_path
+                else:
+                    others[host] = None
+        # Containers that stand in for machines share a boot id.
+        visible = {host: path for host, path in own.items() if _exists(path)}
+        if visible or len(own) > 1:
+            return visible, [one for one in (*own, *others) if one not in visible]
+        return own, list(others)
+
+    async def _list(
+        self, member: Member, request: host_pb2.ListHostsRequest
+    ) -> host_pb2.ListHostsResponse:
+        method = self._rpc.pool.link(member.address).directory.ListHosts
+        return await self._rpc.unary_untracked(member.name, method, request, _CALL_S)
+
+    def _parse(self, host: host_pb2.Host) -> Member | None:
+        with contextlib.suppress(InvalidArgumentError):
+            member = Member(host.name, host.zone, 0, host.address)
+            if member.is_loopback or not self._loopback_only:
+                return member
+        return None
+
+    def _log(self, home: Member | None, own: dict[Member, str]) -> None:
+        level = logging.WARNING
+        if home is None:
+            message = "no host node is reachable, so blocks go to the cluster's members"
+        elif home not in own:
+            wanted = f"host node {self._name}" if self._name else "a host node on this machine"
+            message = f"cannot reach {wanted}, so blocks cross the network to {home.name}"
+        elif not _exists(own[home]):
+            message = (
+                f"no shared memory with host node {home.name}, so transfers are slower: "
+                f"its socket {own[home]} is not visible here"
+            )
+        else:
+            message = f"using host node {home.name}"
+            level = logging.WARNING if self._logged else logging.INFO
+        if message != self._logged:
+            _LOG.log(level, "%s", message)
+        self._logged = message
+
+
+def _exists(path: str) -> bool:
+    return os.path.exists(path)  # noqa: PTH110  # never raises

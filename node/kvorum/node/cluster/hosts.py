@@ -1,0 +1,249 @@
+"""The host nodes that poll this member, and their listings in its directory.
+
+None of it is persisted or agreed on: every member learns it from the hosts themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import heapq
+import logging
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, NoReturn
+
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.node.ipc.host_messages import HOST_POLL_S
+from kvorum.node.runtime import wait_for_event
+from kvorum.placement.directory import HOSTS_MAX, Directory
+from kvorum.v1 import host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+DOWN_AFTER_S: Final = HOST_POLL_S + 3.0
+FORGET_AFTER_S: Final = 600.0
+SETTLE_S_MAX: Final = 2.0
+"""How long a change waits for the hosts. One that is slower has it before its lease ends."""
+REQUESTS_PER_S_MAX: Final = 500
+"""Publications of all hosts together, and polls."""
+_CHECK_S: Final = 1.0
+_SWEEP_ENTRIES: Final = 8_192
+_SWEEP_PAUSE_S: Final = 0.005
+
+
+@dataclass(slots=True, eq=False)
+class HostEntry:
+    """One run of a host.
+
+    Attributes:
+        listing: the host's own number of its listing; 0 for none.
+        number: the directory's number of it.
+        is_listed: whether the listing is complete.
+    """
+
+    report: host_pb2.HostReport
+    seen_s: float
+    is_up: bool = False
+    listing: int = 0
+    number: int = -1
+    is_listed: bool = False
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether clients and other hosts should use it."""
+        return self.is_up and not self.report.problem
+
+
+class HostRegistry:
+    """Tracks the hosts, and lets a change wait until they have applied it.
+
+    Attributes:
+        hosts: by name.
+        listed: those with a listing, by its number in `directory`.
+        serial: counts the calls of `notify`.
+        version: changes whenever a host starts or stops serving.
+        is_partial: whether this member has started or been cut off so recently that it may lack
+            listings which the others have.
+    """
+
+    def __init__(self, directory_bytes: int) -> None:
+        self.directory = Directory(directory_bytes)
+        self.hosts: dict[str, HostEntry] = {}
+        self.listed: dict[int, HostEntry] = {}
+        self.serial = 0
+        self.version = 0
+        self.is_partial = True
+        self._alone_s = time.monotonic()
+        self._changed = asyncio.Event()
+        self._has_hosts = asyncio.Event()
+        self._settling: dict[asyncio.Event, tuple[int, set[HostEntry]]] = {}
+
+    @property
+    def pause_s(self) -> float:
+        """The least time between two requests of one kind from one host."""
+        return min(len(self.hosts) / REQUESTS_PER_S_MAX, HOST_POLL_S)
+
+    def counters(self) -> dict[str, int]:
+        """Return counters for the node's status; none if it has never had a host."""
+        if not self._has_hosts.is_set():
+            return {}
+        serving = sum(host.is_serving for host in self.hosts.values())
+        return {
+            "hosts_serving": serving,
+            "hosts_down": len(self.hosts) - serving,
+            "directory_locations": self.directory.entries,
+            "directory_capacity": self.directory.entries_max,
+            "directory_dropped": self.directory.dropped,
+        }
+
+    def find(self, host: host_pb2.Host) -> HostEntry | None:
+        """Return the entry of this run of a host."""
+        entry = self.hosts.get(host.name)
+        return entry if entry is not None and entry.report.host == host else None
+
+    def register(self, report: host_pb2.HostReport) -> HostEntry:
+        """Record a host's report.
+
+        Raises:
+            InvalidArgumentError: a later process has its name.
+            TooLargeError: there are too many hosts.
+        """
+        entry = self.find(report.host) or self._add(report)
+        was_serving = entry.is_serving
+        entry.report = report
+        entry.seen_s = time.monotonic()
+        entry.is_up = True
+        if entry.is_serving != was_serving:
+            self.version += 1
+        return entry
+
+    def _add(self, report: host_pb2.HostReport) -> HostEntry:
+        host = report.host
+        if (earlier := self.hosts.get(host.name)) is not None:
+            if earlier.is_up and earlier.report.host.incarnation > host.incarnation:
+                raise InvalidArgumentError(
+                    f"the host node at {earlier.report.host.address} is also named {host.name}",
+                    field="name",
+                )
+            self.remove(earlier)
+        if len(self.hosts) >= HOSTS_MAX:
+            raise TooLargeError("too many hosts", field="name", limit=f"{HOSTS_MAX} hosts")
+        _LOG.info("host registered: name=%s address=%s", host.name, host.address)
+        self.hosts[host.name] = entry = HostEntry(report, time.monotonic())
+        self._has_hosts.set()
+        return entry
+
+    def mark_down(self, entry: HostEntry) -> None:
+        """Stop using a host and waiting for it, until its next poll."""
+        if entry.is_serving:
+            self.version += 1
+        entry.is_up = False
+        self.confirm(entry, self.serial)
+
+    def remove(self, entry: HostEntry) -> None:
+        """Forget a host and its locations."""
+        self.mark_down(entry)
+        self._close_listing(entry)
+        del self.hosts[entry.report.host.name]
+
+    def start_listing(self, entry: HostEntry, listing: int) -> None:
+        """Replace a host's locations with an empty listing."""
+        self._close_listing(entry)
+        entry.number = self.directory.open()
+        entry.listing = listing
+        self.listed[entry.number] = entry
+
+    def _close_listing(self, entry: HostEntry) -> None:
+        if entry.listing:
+            del self.listed[entry.number]
+            self.directory.close(entry.number)
+        entry.listing = 0
+        entry.is_listed = False
+
+    def states(self, entries: Iterable[HostEntry] | None = None) -> list[host_pb2.HostState]:
+        """Describe some hosts, or all by name."""
+        if entries is None:
+            entries = [self.hosts[name] for name in sorted(self.hosts)]
+        now_s = time.monotonic()
+        return [
+            host_pb2.HostState(
+                report=one.report, is_up=one.is_up, silent_ms=round((now_s - one.seen_s) * 1000)
+            )
+            for one in entries
+        ]
+
+    def choose(self, seed: str, zone: str, count: int) -> list[HostEntry]:
+        """Return serving hosts by rendezvous hashing, those in `zone` first."""
+
+        def rank(entry: HostEntry) -> tuple[bool, bytes]:
+            host = entry.report.host
+            return host.zone != zone, hashlib.blake2s(f"{seed}/{host.name}".encode()).digest()
+
+        return heapq.nsmallest(count, [one for one in self.hosts.values() if one.is_serving], rank)
+
+    # Changes
+
+    def notify(self) -> None:
+        """End the waiting polls, because there is a change."""
+        self.serial += 1
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def wait_changed(self, serial: int) -> None:
+        """Hold the poll of a host that has the changes up to `serial`."""
+        earliest_s = time.monotonic() + self.pause_s
+        if serial == self.serial:
+            await wait_for_event(self._changed, HOST_POLL_S)
+        await asyncio.sleep(earliest_s - time.monotonic())
+
+    def confirm(self, entry: HostEntry, serial: int) -> None:
+        """Record that a host has applied the changes up to `serial`."""
+        for settled, (wanted, pending) in self._settling.items():
+            if serial >= wanted:
+                pending.discard(entry)
+            if not pending:
+                settled.set()
+
+    async def settle(self, deadline_s: float) -> list[str]:
+        """Wait until the serving hosts have this member's changes; return those that do not."""
+        self.notify()
+        settled, pending = asyncio.Event(), {one for one in self.hosts.values() if one.is_serving}
+        if pending:
+            self._settling[settled] = self.serial, pending
+            try:
+                await wait_for_event(settled, min(deadline_s / 2, SETTLE_S_MAX))
+            finally:
+                del self._settling[settled]
+        return sorted(one.report.host.name for one in pending)
+
+    # Upkeep
+
+    async def run(self) -> NoReturn:
+        """Expire silent hosts and sweep the directory, until cancelled."""
+        await self._has_hosts.wait()
+        while True:
+            self.expire(time.monotonic())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_S):
+                    while self.directory.needs_sweep:
+                        self.directory.sweep(_SWEEP_ENTRIES)
+                        await asyncio.sleep(_SWEEP_PAUSE_S)
+                    await asyncio.sleep(_CHECK_S)
+
+    def expire(self, now_s: float) -> None:
+        """Mark silent hosts as down, forget the long silent ones, and update `is_partial`."""
+        for name, entry in list(self.hosts.items()):
+            if now_s - entry.seen_s > FORGET_AFTER_S:
+                self.remove(entry)
+            elif entry.is_up and now_s - entry.seen_s > DOWN_AFTER_S:
+                _LOG.warning("host is silent: name=%s", name)
+                self.mark_down(entry)
+        connected = [entry for entry in self.hosts.values() if entry.is_up]
+        if not connected:
+            self.is_partial = True
+            self._alone_s = now_s
+        elif now_s - self._alone_s > DOWN_AFTER_S and all(one.is_listed for one in connected):
+            self.is_partial = False

@@ -1,0 +1,1 @@
+"""The host node, which holds the KV of one GPU host; see docs/design/hosts.md."""

@@ -1,0 +1,88 @@
+"""A host node's connections to the other hosts, which it opens on demand."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final, NoReturn
+
+from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.edge.follower import EdgeContext
+from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.mirror import Filler
+from kvorum.placement import Member
+from kvorum.v1 import common_pb2, edge_pb2, host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+_IDLE_S_MAX: Final = 300.0
+"""Longer than any call."""
+_AVOID_S: Final = 2.0
+
+
+class HostPeer:
+    """One other host. `context` makes a later run of it reject the call."""
+
+    def __init__(self, host: host_pb2.Host, node: EdgeContext, channels: PeerChannels) -> None:
+        self.member = Member(host.name, host.zone, 0, host.address)
+        self.context = request_context(node.lifecycle.identity.map_digest, host.incarnation)
+        self.rpc = channels.peer(self.member)
+        self.filler = Filler(self.member, node.driver, channels, channels.open(self.member))
+        self.used_s = 0.0
+
+
+class HostPeers:
+    """The hosts that this one has called recently."""
+
+    def __init__(self, node: EdgeContext, channels: PeerChannels) -> None:
+        self._node = node
+        self._channels = channels
+        self._peers: dict[str, HostPeer] = {}
+        self._failed_s: dict[str, float] = {}
+
+    def unreachable(self) -> set[str]:
+        """Return the hosts that have just failed. The members notice that only after seconds."""
+        since_s = time.monotonic() - _AVOID_S
+        self._failed_s = {name: at_s for name, at_s in self._failed_s.items() if at_s > since_s}
+        return set(self._failed_s)
+
+    @contextlib.contextmanager
+    def use(self, host: host_pb2.Host) -> Iterator[HostPeer]:
+        """Yield a host for one call, and note if that finds it unreachable."""
+        try:
+            yield self._peer(host)
+        except KvorumError as error:
+            _LOG.debug("call to a host failed: host=%s: %s", host.name, error)
+            if isinstance(error, UnavailableError | DeadlineError):
+                self._failed_s[host.name] = time.monotonic()
+            raise
+
+    def _peer(self, host: host_pb2.Host) -> HostPeer:
+        peer = self._peers.get(host.name)
+        if peer is None:
+            peer = self._peers[host.name] = HostPeer(host, self._node, self._channels)
+        elif peer.context.incarnation != host.incarnation:
+            peer.context.incarnation = host.incarnation
+            self._channels.addresses[host.name] = host.address
+            self._channels.reopen(host.name)
+        peer.used_s = time.monotonic()
+        return peer
+
+    async def run(self) -> NoReturn:
+        """Close idle connections until cancelled."""
+        while True:
+            await asyncio.sleep(_IDLE_S_MAX / 10)
+            for name, peer in list(self._peers.items()):
+                if time.monotonic() - peer.used_s > _IDLE_S_MAX:
+                    del self._peers[name]
+                    await self._channels.discard(peer.member)
+
+
+def blocks_message(record: NamespaceRecord, keys: Sequence[bytes]) -> edge_pb2.EdgeBlocks:
+    """Return blocks for a request to a host, which needs no slots."""
+    blocks = [common_pb2.BlockRef(key=key) for key in keys]
+    return edge_pb2.EdgeBlocks(tenant=record.id.tenant, namespace=record.id.name, blocks=blocks)

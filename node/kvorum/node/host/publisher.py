@@ -1,0 +1,177 @@
+"""Sends the locations of a host's blocks, and its clients' overwrites, to the members."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+from collections import defaultdict, deque
+from typing import Final, NoReturn
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.engine.events import Replicate
+from kvorum.node.ipc.host_messages import ListLocations, LocationChanges, TakeLocations
+from kvorum.placement import Member, SlotMap
+from kvorum.placement.directory import IDS_MAX, location_slot, pack_ids
+from kvorum.v1 import common_pb2, host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+PAUSE_S_MIN: Final = 0.05
+PENDING_MAX: Final = 1 << 16
+"""Ids that wait for one member, beyond which it gets a new listing instead; and overwrites."""
+_CALL_S: Final = 5.0
+_RETRY_S: Final = 0.5
+_TAKE_PAUSE_S: Final = 0.01
+
+
+class _Outbox:
+    """What one member lacks.
+
+    Attributes:
+        is_present: the changes since its listing began, by id.
+        is_started: whether the member has accepted that listing.
+        next_page: where the listing continues; None once it is complete.
+    """
+
+    def __init__(self, listing: int) -> None:
+        self.overwrites: deque[Replicate] = deque(maxlen=PENDING_MAX)
+        self.changed = asyncio.Event()
+        self.restart(listing)
+
+    def restart(self, listing: int) -> None:
+        """Begin a new listing."""
+        self.listing = listing
+        self.is_present: dict[int, bool] = {}
+        self.is_started = False
+        self.next_page: int | None = 0
+        self.changed.set()
+
+
+class Publisher:
+    """Keeps each member's listing equal to the host's blocks in that member's slots."""
+
+    def __init__(
+        self,
+        node: EdgeContext,
+        host: host_pb2.Host,
+        control: ControlFollower,
+        channels: PeerChannels,
+    ) -> None:
+        self._driver = node.driver
+        self._host = host
+        self._control = control
+        self._channels = channels
+        self._context = request_context(node.lifecycle.identity.map_digest)
+        self._listings = itertools.count(1)
+        self._outboxes: dict[Member, _Outbox] = {}
+        self._slots = control.map.slots
+
+    def check_listing(self, member: Member, listing: int) -> None:
+        """Contact a member that reports another listing, as after its restart."""
+        outbox = self._outboxes.get(member)
+        if outbox is not None and listing != outbox.listing:
+            outbox.changed.set()
+
+    async def collect(self) -> NoReturn:
+        """Distribute the data process's changes to the outboxes, until cancelled."""
+        while True:
+            try:
+                changes = await self._driver.apply(TakeLocations())
+            except KvorumError as error:
+                _LOG.warning("cannot read the changed locations: %s", error)
+                changes = LocationChanges([], [], [], has_overflowed=True)
+                await asyncio.sleep(_RETRY_S)
+            self._follow_slots(self._control.map.slots)
+            self._distribute(changes)
+            await asyncio.sleep(_TAKE_PAUSE_S)
+
+    def _follow_slots(self, slots: SlotMap) -> None:
+        if slots is self._slots:
+            return
+        pairs = set(zip(self._slots.owners, slots.owners, strict=True))
+        changed = {shard for pair in pairs if pair[0] != pair[1] for shard in pair}
+        self._slots = slots
+        for member, outbox in self._outboxes.items():
+            if member.shard in changed:
+                outbox.restart(next(self._listings))
+
+    def _distribute(self, changes: LocationChanges) -> None:
+        owners, by_shard = self._slots.owners, defaultdict[int, dict[int, bool]](dict)
+        for ids, is_present in ((changes.added, True), (changes.removed, False)):
+            for block_id in ids:
+                by_shard[owners[location_slot(block_id)]][block_id] = is_present
+        for member, outbox in self._outboxes.items():
+            outbox.is_present.update(by_shard[member.shard])
+            outbox.overwrites += [x for x in changes.overwrites if owners[x.slot] == member.shard]
+            if changes.has_overflowed or len(outbox.is_present) > PENDING_MAX:
+                outbox.restart(next(self._listings))
+            if outbox.is_present or outbox.overwrites:
+                outbox.changed.set()
+
+    async def publish(self, member: Member) -> NoReturn:
+        """Send one member its outbox until cancelled."""
+        outbox = self._outboxes[member] = _Outbox(next(self._listings))
+        outbox.changed.clear()  # until the first poll has registered the host
+        try:
+            while True:
+                await outbox.changed.wait()
+                outbox.changed.clear()
+                try:
+                    pause_s = await self._send(member, outbox)
+                except KvorumError as error:
+                    _LOG.debug("publication failed: node=%s: %s", member.name, error)
+                    pause_s = (error.retry_after_s or _RETRY_S) * random.uniform(0.5, 1.5)  # noqa: S311  # jitter
+                if outbox.is_present or outbox.overwrites or outbox.next_page is not None:
+                    outbox.changed.set()
+                await asyncio.sleep(max(pause_s, PAUSE_S_MIN))
+        finally:
+            del self._outboxes[member]
+
+    async def _send(self, member: Member, outbox: _Outbox) -> float:
+        """Send one request, and return the pause before the next. A failure loses nothing."""
+        listing, next_page = outbox.listing, outbox.next_page
+        changes = dict(itertools.islice(outbox.is_present.items(), IDS_MAX // 2))
+        overwrites = list(itertools.islice(outbox.overwrites, limits.BATCH_ITEMS_MAX))
+        added = [block_id for block_id, is_present in changes.items() if is_present]
+        # The page is newer than `changes`. The first request has none: the member may be down.
+        if next_page is not None and outbox.is_started:
+            ids, next_page = await self._driver.apply(ListLocations(next_page))
+            added += [x for x in ids if self._slots.owners[location_slot(x)] == member.shard]
+        request = host_pb2.PublishRequest(
+            context=self._context,
+            host=self._host,
+            listing=listing,
+            is_first=not outbox.is_started,
+            is_complete=next_page is None,
+            removed=pack_ids(x for x, is_present in changes.items() if not is_present),
+            added=pack_ids(added),
+            overwrites=map(_overwrite_message, overwrites),
+        )
+        peer = self._channels.peer(member)
+        response = await peer.call(peer.directory.Publish, request, _CALL_S)
+        for overwrite in overwrites:
+            if outbox.overwrites[0] is overwrite:  # unless the queue has overflowed meanwhile
+                outbox.overwrites.popleft()
+        if response.listing != listing:
+            outbox.restart(next(self._listings))
+        elif outbox.listing == listing:
+            outbox.is_started = True
+            outbox.next_page = next_page
+            for block_id, is_present in changes.items():
+                if outbox.is_present[block_id] is is_present:
+                    del outbox.is_present[block_id]
+        return response.pause_ms / 1000
+
+
+def _overwrite_message(write: Replicate) -> host_pb2.Overwrite:
+    return host_pb2.Overwrite(
+        tenant=write.namespace.tenant,
+        namespace=write.namespace.name,
+        block=common_pb2.BlockRef(key=write.key, slot=write.slot),
+        clock=write.clock,
+    )

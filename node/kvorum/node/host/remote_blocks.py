@@ -1,0 +1,245 @@
+"""Finds blocks on other hosts, and copies them to this one when a client fetches them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, OrderedDict
+from collections.abc import AsyncIterator, Sequence
+from itertools import groupby, takewhile
+from typing import Final, NamedTuple
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.core.keys import blocks_per_segment
+from kvorum.core.lookup_mode import LookupMode
+from kvorum.node.driver import EngineClient
+from kvorum.node.engine.events import Lookup, NamespaceId, NamespaceRecord, Stat, Touch
+from kvorum.node.host.locator import Locator
+from kvorum.node.host.peers import HostPeers, blocks_message
+from kvorum.node.rpc.proto_conversion import block_stat
+from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
+
+SOURCES_MAX: Final = 65_536
+"""Blocks whose holder is remembered from their lookup to their fetch."""
+_ROUNDS_MAX: Final = 16
+"""Hosts that one lookup of a prompt asks."""
+_ATTEMPTS: Final = 2
+"""Holders from which one block is requested."""
+_DESCRIBE_S: Final = 1.0
+_BATCH: Final = limits.BATCH_ITEMS_MAX
+
+
+class FoundRun(NamedTuple):
+    """Consecutive blocks on one host, from position `first` of the keys that were looked up."""
+
+    host: str
+    first: int
+    stats: Sequence[cache_pb2.BlockStat]
+
+
+class _Source(NamedTuple):
+    """A block's holder, and the keys of its segment."""
+
+    host: host_pb2.Host
+    segment: Sequence[bytes]
+
+
+class RemoteBlocks:
+    """Lookups and copies between hosts.
+
+    Attributes:
+        counters: for the node's status.
+    """
+
+    def __init__(
+        self, own: host_pb2.Host, driver: EngineClient, locator: Locator, peers: HostPeers
+    ) -> None:
+        self.counters = Counter(received_bytes=0, failed_copies=0, stale_locations=0)
+        self._own = own
+        self._driver = driver
+        self._locator = locator
+        self._peers = peers
+        self._sources: OrderedDict[tuple[NamespaceId, bytes], _Source] = OrderedDict()
+        self._copying: dict[tuple[NamespaceId, bytes], asyncio.Event] = {}
+
+    # Lookups
+
+    async def find_prefix(
+        self, record: NamespaceRecord, keys: Sequence[bytes], first: int, lease_ms: int
+    ) -> AsyncIterator[FoundRun]:
+        """Yield the blocks of a prompt from position `first` on, up to one that no host has."""
+        unreachable, lacking = self._peers.unreachable(), set[str]()
+        size = blocks_per_segment(record.fingerprint.block_tokens)
+        for _ in range(_ROUNDS_MAX):
+            if first == len(keys):
+                return
+            host = await self._locator.furthest(record, keys[first:], unreachable | lacking)
+            if host is None:
+                return
+            stats = _leading(await self._describe(host, record, keys[first:][:_BATCH], lease_ms))
+            if not stats:
+                self.counters["stale_locations"] += 1
+                lacking.add(host.name)
+                continue
+            end = first + len(stats)
+            for start in range(first - first % size, end, size):
+                source = _Source(host, keys[start : start + size])
+                self._remember(record, keys[max(start, first) : min(start + size, end)], source)
+            yield FoundRun(host.name, first, stats)
+            # This host may have the continuation, which the missing blocks made unreachable.
+            await self._announce(record, keys)
+            if own := _leading(await self.describe_own(record, keys[end:][:_BATCH], lease_ms)):
+                yield FoundRun(self._own.name, end, own)
+            first = end + len(own)
+            lacking.clear()
+
+    async def find_each(
+        self, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int
+    ) -> AsyncIterator[FoundRun]:
+        """Yield those of up to `BATCH_ITEMS_MAX` independent blocks that other hosts have."""
+        missing, excluded = dict(enumerate(keys)), self._peers.unreachable()
+        for _ in range(_ATTEMPTS):
+            holders = await self._locator.each(record, list(missing.values()), excluded)
+            calls = (self._describe(host, record, some, lease_ms) for host, some in holders)
+            found: dict[bytes, tuple[str, cache_pb2.BlockStat]] = {}
+            stale = set()
+            for (host, some), stats in zip(holders, await asyncio.gather(*calls), strict=True):
+                present = {key: x for key, x in zip(some, stats, strict=False) if not x.miss}
+                self._remember(record, list(present), _Source(host, ()))
+                found |= {key: (host.name, stat) for key, stat in present.items()}
+                if len(present) < len(set(some)):
+                    stale.add(host.name)
+            for at in [at for at, key in missing.items() if key in found]:
+                name, stat = found[missing.pop(at)]
+                yield FoundRun(name, at, (stat,))
+            if not stale:
+                return
+            self.counters["stale_locations"] += len(stale)
+            excluded |= stale
+
+    async def describe_own(
+        self, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int
+    ) -> list[cache_pb2.BlockStat]:
+        """Describe and lease this host's blocks, whether or not it has their ancestors."""
+        if not keys:
+            return []
+        digest = record.fingerprint.digest()
+        if lease_ms:
+            await self._driver.apply(Touch(record.id, digest, tuple(keys), lease_ms))
+        return list(map(block_stat, await self._driver.apply(Stat(record.id, digest, tuple(keys)))))
+
+    async def _describe(
+        self, host: host_pb2.Host, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int
+    ) -> Sequence[cache_pb2.BlockStat]:
+        """Call `describe_own` on another host; return nothing if that fails."""
+        try:
+            with self._peers.use(host) as peer:
+                request = host_pb2.DescribeRequest(
+                    context=peer.context,
+                    blocks=blocks_message(record, keys),
+                    created=record.created,
+                    lease_ms=lease_ms,
+                )
+                response = await peer.rpc.call(peer.rpc.host.Describe, request, _DESCRIBE_S)
+        except KvorumError:
+            return ()
+        return response.stats[: len(keys)]
+
+    async def _announce(self, record: NamespaceRecord, keys: Sequence[bytes]) -> None:
+        """Give the engine the prompt's order, so that copies do not evict their own prefix."""
+        size, digest = (
+            blocks_per_segment(record.fingerprint.block_tokens),
+            record.fingerprint.digest(),
+        )
+        event = Lookup(record.id, digest, tuple(keys), (True,) * len(keys), 0, describe=False)
+        event.mode = LookupMode.ANNOUNCE
+        event.successors = tuple(keys[size::size])
+        await self._driver.apply(event)
+
+    def _remember(self, record: NamespaceRecord, keys: Sequence[bytes], source: _Source) -> None:
+        for key in keys:
+            self._sources[record.id, key] = source
+            self._sources.move_to_end((record.id, key))
+        while len(self._sources) > SOURCES_MAX:
+            self._sources.popitem(last=False)
+
+    # Copies
+
+    async def copy(
+        self, record: NamespaceRecord, keys: Sequence[bytes], source: host_pb2.Host | None = None
+    ) -> None:
+        """Copy the absent blocks in order, from `source` or else from any host that has them.
+
+        Ranks fetch the same blocks at once, and a rank's threads fetch a prompt's windows in any
+        order. So a copy includes the start of its segment, and waits for those that overlap it.
+        """
+        if keys and (known := self._sources.get((record.id, keys[0]))) is not None:
+            keys = [*takewhile(keys[0].__ne__, known.segment), *keys]
+        if source is not None:
+            self._remember(record, keys, _Source(source, ()))
+        names = list(dict.fromkeys((record.id, key) for key in keys))
+        while running := next(filter(None, map(self._copying.get, names)), None):
+            await running.wait()
+        done = asyncio.Event()
+        self._copying.update(dict.fromkeys(names, done))
+        try:
+            for start in range(0, len(names), _BATCH):
+                await self._copy_batch(record, [key for _, key in names[start : start + _BATCH]])
+        finally:
+            for name in names:
+                del self._copying[name]
+            done.set()
+
+    async def _copy_batch(self, record: NamespaceRecord, keys: list[bytes]) -> None:
+        stats = await self.describe_own(record, keys, 0)
+        absent = {key: None for key, stat in zip(keys, stats, strict=True) if stat.miss}
+        excluded = self._peers.unreachable()
+        for _ in range(_ATTEMPTS):
+            holders = await self._holders(record, list(absent), excluded)
+            absent = {key: None for key in absent if key in holders}
+            for host, run in groupby(list(absent), holders.__getitem__):
+                if not await self._fill(host, record, list(run), absent):
+                    return  # there is no room here
+            excluded |= {holders[key].name for key in absent}
+
+    async def _holders(
+        self, record: NamespaceRecord, keys: Sequence[bytes], excluded: set[str]
+    ) -> dict[bytes, host_pb2.Host]:
+        """Prefer the lookup's holders: a fetch reads only the version that the lookup found."""
+        holders = {}
+        for key in keys:
+            source = self._sources.get((record.id, key))
+            if source is not None and source.host.name not in excluded:
+                holders[key] = source.host
+        unknown = [key for key in keys if key not in holders]
+        for host, some in await self._locator.each(record, unknown, excluded):
+            holders |= dict.fromkeys(some, host)
+        return holders
+
+    async def _fill(
+        self,
+        host: host_pb2.Host,
+        record: NamespaceRecord,
+        keys: Sequence[bytes],
+        absent: dict[bytes, None],
+    ) -> bool:
+        """Copy blocks and remove them from `absent`; return False if this host rejected one."""
+
+        def on_block(position: int, size_bytes: int) -> None:
+            absent.pop(keys[position], None)
+            self.counters["received_bytes"] += size_bytes
+
+        is_accepted = True
+        with contextlib.suppress(KvorumError), self._peers.use(host) as peer:
+            request = edge_pb2.FillRequest(
+                context=peer.context, blocks=blocks_message(record, keys)
+            )
+            is_accepted = await peer.filler.fill(request, on_block)
+        if not is_accepted or not absent.keys().isdisjoint(keys):
+            self.counters["failed_copies"] += 1
+        return is_accepted
+
+
+def _leading(stats: Sequence[cache_pb2.BlockStat]) -> list[cache_pb2.BlockStat]:
+    return list(takewhile(lambda stat: not stat.miss, stats))

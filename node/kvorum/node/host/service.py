@@ -1,0 +1,146 @@
+"""A host node's handlers of `CacheService` and `HostService`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping, Sequence
+from operator import attrgetter
+
+from kvorum.core import limits
+from kvorum.core.block_states import STATE
+from kvorum.core.errors import NamespaceConflictError
+from kvorum.core.validation import check_count, check_range
+from kvorum.node.engine.events import PINS_MAX, MergePins, NamespaceId, NamespaceRecord, PinMark
+from kvorum.node.host.pins import PinCopies
+from kvorum.node.host.remote_blocks import FoundRun, RemoteBlocks
+from kvorum.node.rpc.context import ReadContext
+from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.rpc.proto_conversion import check_lease
+from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
+from kvorum.v1 import cache_pb2, common_pb2, host_pb2
+
+
+class HostBlocks(EventualBlocks):
+    """Serves this host's blocks, and those of the others through it."""
+
+    def __init__(
+        self,
+        node: ReadContext,
+        policies: Mapping[str, bytes],
+        part_bytes_max: int,
+        remote: RemoteBlocks,
+        pins: PinCopies,
+    ) -> None:
+        super().__init__(node, policies, part_bytes_max)
+        self._remote = remote
+        self._pins = pins
+
+    async def LookupRemote(
+        self, request: host_pb2.LookupRemoteRequest, context: Context
+    ) -> host_pb2.LookupRemoteResponse:
+        """Continue a lookup on other hosts."""
+        name = self._node.authorizer.namespace(request.context, request.namespace, context)
+        record, keys = self._driver.namespace(name), tuple(request.keys)
+        check_digest(request.namespace.fingerprint_digest, record)
+        check_lease(request.lease_ms)
+        keys_max = limits.BATCH_ITEMS_MAX if request.independent else limits.LOOKUP_BLOCKS_MAX
+        check_count(keys, keys_max, "keys")
+        check_range(request.first, 0, len(keys) - 1, "first")
+        for size in set(map(len, keys)):
+            check_range(size, limits.KEY_BYTES, limits.KEY_BYTES, "keys", "bytes")
+        if request.independent:
+            search = self._remote.find_each(record, keys, request.lease_ms)
+        else:
+            search = self._remote.find_prefix(record, keys, request.first, request.lease_ms)
+        response = host_pb2.LookupRemoteResponse()
+        for host, first, stats in await _in_time(search, context):
+            states = [STATE.pack(0, 0, one.parts, one.size_bytes, one.group) for one in stats]
+            response.runs.add(host=host, first=first, states=b"".join(states))
+        return response
+
+    async def Stat(
+        self, request: cache_pb2.StatRequest, context: Context
+    ) -> cache_pb2.StatResponse:
+        """Describe blocks, also those that only other hosts have."""
+        response = await super().Stat(request, context)
+        record = self._driver.namespace(self._namespace(request, context))
+        if request.namespace.fingerprint_digest != record.fingerprint.digest():
+            return response
+        absent = [at for at, stat in enumerate(response.stats) if stat.miss]
+        search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
+        for run in await _in_time(search, context):
+            response.stats[absent[run.first]].CopyFrom(run.stats[0])
+        return response
+
+    async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
+        """Pin blocks here and on one other host."""
+        response = await super().Pin(request, context)
+        record = self._driver.namespace(self._namespace(request, context))
+        await self._pins.send_new(record, COPY_SHARE * remaining_s())
+        return response
+
+    async def Describe(
+        self, request: host_pb2.DescribeRequest, context: Context
+    ) -> host_pb2.DescribeResponse:
+        """Describe and lease blocks for another host."""
+        record = self._peer_record(request, context)
+        check_lease(request.lease_ms)
+        keys = [block.key for block in request.blocks.blocks]
+        stats = await self._remote.describe_own(record, keys, request.lease_ms)
+        return host_pb2.DescribeResponse(stats=stats)
+
+    async def HoldPins(
+        self, request: host_pb2.HoldPinsRequest, context: Context
+    ) -> host_pb2.HoldPinsResponse:
+        """Take another host's pins. They go first, so that each copy is pinned as it arrives."""
+        record = self._peer_record(request, context)
+        self._node.lifecycle.require_serving()
+        check_count(request.marks, PINS_MAX, "marks")
+        check_count(request.blocks.blocks, limits.LOOKUP_BLOCKS_MAX, "blocks", low=0)
+        # A block that is only on the caller's disk has the size 0, for which no copy is requested.
+        marks = tuple(
+            PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
+            for one in request.marks
+        )
+        found = await self._driver.apply(MergePins(record.id, record.created, marks))
+        if found.lacking:
+            keys = [block.key for block in request.blocks.blocks]
+            await self._remote.copy(record, keys, request.host)
+        stats = await self._remote.describe_own(record, [mark.key for mark in marks], 0)
+        unheld = (at for at, stat in enumerate(stats) if not stat.pinned)
+        return host_pb2.HoldPinsResponse(refused=[at for at in unheld if at not in found.unpinned])
+
+    def _peer_record(
+        self, request: host_pb2.DescribeRequest | host_pb2.HoldPinsRequest, context: Context
+    ) -> NamespaceRecord:
+        self._node.authorizer.peer(request.context, context)
+        record = self._driver.namespace(
+            NamespaceId(request.blocks.tenant, request.blocks.namespace)
+        )
+        if record.created != request.created:
+            message = f"creation number mismatch: expected {record.created}, got {request.created}"
+            raise NamespaceConflictError(message, field="created")
+        return record
+
+    async def _copy_absent(
+        self,
+        namespace: NamespaceId,
+        blocks: Sequence[common_pb2.BlockRef],
+        *,
+        to_pin: bool,  # noqa: ARG002  # copies between hosts have no budget
+    ) -> None:
+        record = self._driver.namespace(namespace)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(COPY_SHARE * remaining_s()):
+                await self._remote.copy(record, [block.key for block in blocks])
+
+
+async def _in_time(search: AsyncIterator[FoundRun], context: Context) -> list[FoundRun]:
+    """Return what a search finds early enough for the response to reach the caller."""
+    runs: list[FoundRun] = []
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(COPY_SHARE * (context.time_remaining() or remaining_s())):
+            async for run in search:
+                runs.append(run)  # noqa: PERF401  # a timeout must keep the earlier ones
+    return sorted(runs, key=attrgetter("first"))

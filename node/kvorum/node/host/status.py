@@ -1,0 +1,108 @@
+"""What a host node reports about itself: to probes, to Prometheus and to the members."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from kvorum.client.transport.bulk.endpoints import boot_id
+from kvorum.core.disk_status import is_disk_counter
+from kvorum.node.edge.status import BaseStatus, StatusSources, status_metric
+from kvorum.node.host.changes import ChangeFollower
+from kvorum.v1 import cluster_pb2, host_pb2
+
+_REPORT_S: Final = 1.0
+"""How long the counters of a report are reused."""
+_PROBLEM_CHARS_MAX: Final = 1_024
+_REPORTED_FIELDS: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
+_REPORTED: Final = (
+    *("local_hit_blocks", "remote_hit_blocks", "missed_blocks"),
+    *("received_bytes", "sent_bytes", "single_pins"),
+)
+_metric: Final = partial(status_metric, "kvorum_host_")
+
+HOST_METRICS: Final = (
+    _metric("ready", "1 if the host node serves, and has restored its drives.", "ready"),
+    _metric("lease_seconds", "Time until its lease ends.", "lease_ms", 1e-3),
+    _metric("resident_memory_bytes", "Memory of both processes.", "resident_bytes"),
+    _metric("arena_size_bytes", "Size of the arena.", "arena_bytes"),
+    _metric("arena_used_bytes", "Arena bytes in use.", "used_bytes"),
+    _metric("arena_pinned_bytes", "Arena bytes of pinned prefixes.", "pinned_bytes"),
+    _metric("local_hit_blocks_total", "Looked-up blocks that it had.", "local_hit_blocks"),
+    _metric("remote_hit_blocks_total", "Those that another host had.", "remote_hit_blocks"),
+    _metric("missed_blocks_total", "Those that no host had.", "missed_blocks"),
+    _metric("evicted_blocks_total", "Blocks evicted for lack of room.", "evicted_blocks"),
+    _metric("received_bytes_total", "Payload copied from other hosts.", "received_bytes"),
+    _metric("sent_bytes_total", "Payload copied to other hosts.", "sent_bytes"),
+    _metric("failed_copies_total", "Copies that failed or did not fit.", "failed_copies"),
+    _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
+    _metric("single_pins", "Pinned blocks that no second host holds.", "single_pins"),
+)
+
+
+class HostStatus(BaseStatus):
+    """Handlers of a host's reports. `counters` returns those of its other components."""
+
+    kind = "host"
+    catalog = HOST_METRICS
+
+    def __init__(
+        self,
+        sources: StatusSources,
+        host: host_pb2.Host,
+        changes: ChangeFollower,
+        counters: Callable[[], Mapping[str, int]],
+    ) -> None:
+        super().__init__(sources)
+        self._changes = changes
+        self._other_counters = counters
+        self._report = host_pb2.HostReport(
+            host=host, boot_id=boot_id(), unix_path=sources.child.endpoints.unix_path
+        )
+        self._reported_s = -math.inf
+        self._is_restoring = True
+
+    async def report(self) -> host_pb2.HostReport:
+        """Return what the members should know."""
+        if time.monotonic() >= self._reported_s + _REPORT_S:
+            self._reported_s = time.monotonic()
+            status = await self._status()
+            self._report.version = status.version
+            self._report.http_url = status.http_url
+            counters = self._report.counters
+            counters.clear()
+            counters.update({name: getattr(status, name) for name in _REPORTED_FIELDS})
+            for name, count in status.counters.items():
+                if name in _REPORTED or is_disk_counter(name):
+                    counters[name] = count
+        report = host_pb2.HostReport(problem="; ".join(self.not_serving())[:_PROBLEM_CHARS_MAX])
+        report.MergeFrom(self._report)
+        return report
+
+    async def refresh(self) -> None:
+        """See `BaseStatus`."""
+        if self._is_restoring:
+            self._is_restoring = bool((await self._driver.status()).counters.get("cold_restoring"))
+
+    def _problems(self) -> Mapping[str, bool]:
+        reason = self._changes.problem or "too few members have responded"
+        return {f"the host has no lease: {reason}": not self._changes.lease_s}
+
+    def _startup_steps(self) -> Mapping[str, bool]:
+        return {
+            "the host is restoring its drives": self._is_restoring,
+            "the host is registering": not self._changes.is_announced,
+        }
+
+    def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
+        remote_hits = status.counters.get("remote_hit_blocks", 0)
+        return {
+            **self._other_counters(),
+            "lease_ms": round(self._changes.lease_s * 1000),
+            "local_hit_blocks": status.lookup_hits - remote_hits,
+            "remote_hit_blocks": remote_hits,
+            "missed_blocks": status.lookup_misses,
+        }
