@@ -176,12 +176,13 @@ def schema() -> Schema:
         "affinity": mapping,
         "priorityClassName": _text(f"|{dns_name}"),
     }
-    node = pod | {
+    host = pod | {
         "resources": _object("limits", requests=amounts, limits=amounts | {"required": ["memory"]}),
         "settings": _ref("nodeSettings"),
         "logLevel": {"enum": ["debug", "info", "warning", "error"]},
-        "antiAffinity": {"enum": ["preferred", "required", "none"]},
     }
+    node = host | {"antiAffinity": {"enum": ["preferred", "required", "none"]}}
+    host_path = _text(r"(/[\w.:@+-]+)+")  # also safe to quote in a shell script
     volume = {"size": quantity, "storageClass": _text(f"|{dns_name}")}
     shards = _integer(1, limits.SHARDS_MAX)
     path = "[a-z0-9]+([._-]+[a-z0-9]+)*"
@@ -216,9 +217,33 @@ def schema() -> Schema:
             **node,
             persistence=_object("size", **volume),
             coldTier=_object(
-                "size", enabled=flag, volumes=_integer(1, config.DRIVES_MAX), **volume
+                "size",
+                enabled=flag,
+                holdsState=flag,
+                volumes=_integer(1, config.DRIVES_MAX),
+                **volume,
             ),
             serviceAccountAnnotations=labels,
+        ),
+        host=_object(
+            *("resources", "logLevel", "statePath", "drives", "maxUnavailable"),
+            **host,
+            enabled=flag,
+            excludeMembers=flag,
+            lowPriority=flag,
+            statePath=host_path,
+            drives=_record(
+                paths={
+                    "type": "array",
+                    "items": host_path,
+                    "uniqueItems": True,
+                    "maxItems": config.DRIVES_MAX,
+                },
+                size=quantity,
+                requireMountPoints=flag,
+            ),
+            maxUnavailable=_text("([1-9][0-9]?|100)%")
+            | {"type": ["string", "integer"], "minimum": 1},
         ),
         edge=_object(
             "resources", "logLevel", "replicas", enabled=flag, replicas=_integer(0, 64), **node
@@ -273,7 +298,7 @@ def schema() -> Schema:
     # A key without a value removes the default, and the templates would fail on that obscurely.
     optional = {"shards", "global", "fullnameOverride", "imagePullSecrets", "commonLabels"}
     optional |= {"podSecurityContext", "securityContext", "resp", "backup"}
-    optional |= {"tolerations", "lowPriority"}
+    optional |= {"tolerations", "lowPriority", "host"}
     values["required"] = [name for name in values["properties"] if name not in optional]
     peer = _object(podSelector=mapping, namespaceSelector=mapping, ipBlock=mapping)
     definitions = {

@@ -47,12 +47,17 @@ spec:
           volumeMounts:
             - {name: kvorum, mountPath: /etc/kvorum/client, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
+            - {name: kvorum-host, mountPath: /run/kvorum, readOnly: true}
       volumes:
         - name: kvorum
           secret: {secretName: kvorum-client}
         - name: shm
           # Hybrid and sliding-window models use up to a quarter of it as a host cache.
           emptyDir: {medium: Memory, sizeLimit: 32Gi}
+        # The socket of this host's node, for shared memory. If the release has no host nodes,
+        # remove this volume and its mount: the connector takes the directory to mean that it has.
+        - name: kvorum-host
+          hostPath: {path: /run/kvorum, type: DirectoryOrCreate}
 ---
 apiVersion: v1
 kind: Service

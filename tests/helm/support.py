@@ -23,6 +23,15 @@ NEEDS_HELM = [
 ]
 ZONES = ["us-east-1a", "us-east-1b", "us-east-1c"]
 PRODUCTION = {"image.repository": "registry.example:5000/kvorum", "zones": ZONES}
+NODE_NAME = "ip-10-100-200-250.ap-southeast-2.compute.internal"
+_NOTES_AS_OBJECT = """
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: notes
+data:
+  text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
+"""
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
@@ -68,6 +77,14 @@ def render(
     return found
 
 
+def notes(folder: Path, values: Object, *flags: str) -> str:
+    """Return the notes of a release, from a copy of the chart in `folder`."""
+    # Only `helm install` prints them, and Helm 3 needs a cluster even for its dry run.
+    chart = shutil.copytree(CHART, folder / "chart", dirs_exist_ok=True)
+    (chart / "templates/notes.yaml").write_text(_NOTES_AS_OBJECT)
+    return render(values, *flags, chart=chart)["ConfigMap/notes"]["data"]["text"]
+
+
 def pods(objects: dict[str, Object]) -> dict[str, Object]:
     """Return each pod or pod template, by the key of its object."""
     found = {}
@@ -79,14 +96,17 @@ def pods(objects: dict[str, Object]) -> dict[str, Object]:
     return found
 
 
-def environment(stateful_set: Object, index: int = 0) -> dict[str, str]:
+def environment(workload: Object, index: int = 0) -> dict[str, str]:
     """Return the variables of one of its pods, expanded as the kubelet does."""
     fields = {
-        "metadata.name": f"{stateful_set['metadata']['name']}-{index}",
+        "metadata.name": f"{workload['metadata']['name']}-{index}",
         "metadata.labels['apps.kubernetes.io/pod-index']": str(index),
+        "metadata.labels['topology.kubernetes.io/zone']": "",
+        "spec.nodeName": NODE_NAME,
+        "status.podIP": "10.1.2.3",
     }
     found: dict[str, str] = {}
-    for one in stateful_set["spec"]["template"]["spec"]["containers"][0]["env"]:
+    for one in workload["spec"]["template"]["spec"]["containers"][0]["env"]:
         text = one["value"] if "value" in one else fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
         found[one["name"]] = re.sub(
             r"\$\$|\$\((\w+)\)", lambda m: found[m[1]] if m[1] else "$", text

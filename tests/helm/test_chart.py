@@ -14,7 +14,7 @@ from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration, parse_size
 from kvorum.node.config import load_config
-from kvorum.node.edge.server import edge_member
+from kvorum.node.edge.server import EdgeNode
 from kvorum.node.engine.settings import default_index_bytes
 from kvorum.node.memory_budget import (
     BUFFER_BYTES,
@@ -98,7 +98,7 @@ def test_the_hook_ends_in_time_for_the_drain_of_the_stop_signal(default, everyth
 
 def test_an_edge_loads_its_environment(everything):
     config = load_config({}, environment(everything["StatefulSet/kv-kvorum-edge"], 1))
-    assert edge_member(config).address == f"kv-kvorum-edge-1.{DOMAIN}:7411"
+    assert EdgeNode.member(config).address == f"kv-kvorum-edge-1.{DOMAIN}:7411"
 
 
 @smoke

@@ -12,7 +12,7 @@ image:
 imagePullSecrets: []
 
 # Required: three or more values of `zoneLabel`, such as [us-east-1a, us-east-1b, us-east-1c].
-# They cannot change after the first install. For a single zone, see values-gpu-hosts.yaml.
+# They cannot change after the first install. For a single zone, see values-host-nodes.yaml.
 zones: []
 # The label of Kubernetes nodes that holds their zone or rack. Empty lets any pod run on any node.
 zoneLabel: topology.kubernetes.io/zone
@@ -34,8 +34,8 @@ listenHost: 0.0.0.0
 commonLabels: {}
 # Tolerations of every pod, in addition to those of its component.
 tolerations: []
-# Gives every pod without a `priorityClassName` the priority -100: it preempts no pod, and pods of
-# the default priority preempt it. The PriorityClass is cluster-scoped.
+# Gives every pod without a `priorityClassName` the priority -100, or -10 for cache pods: it preempts
+# no pod, and pods of the default priority preempt it. The PriorityClasses are cluster-scoped.
 lowPriority:
   enabled: false
 
@@ -64,11 +64,14 @@ node:
     volumes: 1
     size: 100Gi
     storageClass: ""
+    # Takes `persistence.size` from the first of these volumes instead of claiming another. Set it if
+    # every volume is a whole drive.
+    holdsState: false
   # Whether cache pods avoid sharing a host: preferred, required or none.
   antiAffinity: preferred
-  # Also used by the edges. Annotate it to give `settings.cold_store` a cloud identity.
+  # Also used by host nodes and edges. Annotate it to give `settings.cold_store` a cloud identity.
   serviceAccountAnnotations: {}
-  # `edge`, `controller`, `autoscaler`, `test` and `chaos` accept the following keys too.
+  # `host`, `edge`, `controller`, `autoscaler`, `test` and `chaos` accept the following keys too.
   podLabels: {}
   podAnnotations: {}
   nodeSelector: {}
@@ -79,6 +82,37 @@ node:
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
+
+# A DaemonSet of host nodes, which hold the KV of their hosts' engines; see values-host-nodes.yaml.
+# It has hostPath volumes, so the namespace needs the Pod Security level `privileged`.
+host:
+  enabled: false
+  # Required: labels of the GPU hosts, such as {nvidia.com/gpu.present: "true"}.
+  nodeSelector: {}
+  # Keeps the cache pods, and so the Raft logs, off those hosts.
+  excludeMembers: false
+  # As `lowPriority.enabled`, for these pods only.
+  lowPriority: false
+  resources:
+    requests:
+      cpu: 4
+    limits:
+      # Also the request. Set it to what the engines' requests leave free on a host.
+      memory: 128Gi
+  settings: {}
+  logLevel: info
+  # A directory of the host that outlasts a reboot. Without its content, the drives start empty.
+  statePath: /var/lib/kvorum
+  drives:
+    # Where every host mounts its drives, such as [/mnt/nvme0, /mnt/nvme1]. Empty for memory only.
+    paths: []
+    # Of each drive. The node uses 90 % of it.
+    size: 1Ti
+    # Refuses a path that is not the root of a file system, so that the blocks of a drive that is not
+    # mounted do not fill the system disk.
+    requireMountPoints: true
+  # Pods that a rollout restarts at once: a number or a percentage.
+  maxUnavailable: 10%
 
 # Serves Redis clients on port 6379 of the Service NAME-resp; see docs/guides/redis.md.
 resp:

@@ -103,7 +103,9 @@ class ClusterCredentials:
     async def _issue_certificates(self, cluster: Cluster) -> None:
         name, spec = cluster.metadata.name, cluster.spec
         members = [cluster.member(zone, n) for zone in spec.zones for n in range(spec.max_shards)]
-        domains = [f"*.{spec.domain}", f"{name}-resp.{spec.domain.partition('.')[2]}"]
+        services = spec.domain.partition(".")[2]
+        pods = services.replace(".svc.", ".pod.", 1)  # the addresses of host nodes
+        domains = [f"*.{spec.domain}", f"{name}-resp.{services}", f"*.{pods}"]
         wanted = {f"{name}-node-tls": [*members, *domains], spec.tls.client_secret: []}
         found = {secret: await self._api.secret(secret) for secret in wanted}
 

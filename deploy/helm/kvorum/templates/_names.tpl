@@ -31,9 +31,15 @@
 {{ include "kvorum.name" . }}.{{ .Release.Namespace }}.kvorum.io
 {{- end -}}
 
-{{/* The release's own PriorityClass; empty for none. Values reused from an older chart have no `lowPriority`. */}}
+{{/*
+The release's PriorityClass for a component; empty for none. Takes root and component. Values reused
+from an older chart have no `lowPriority`.
+*/}}
 {{- define "kvorum.priorityClass" -}}
-{{- if (.Values.lowPriority | default dict).enabled }}{{ include "kvorum.clusterScopedName" . }}{{ end -}}
+{{- $isLowHost := and (eq .component "host") (include "kvorum.hasHosts" .root) .root.Values.host.lowPriority -}}
+{{- if or (.root.Values.lowPriority | default dict).enabled $isLowHost -}}
+{{ if eq .component "node" }}members.{{ end }}{{ include "kvorum.clusterScopedName" .root }}
+{{- end -}}
 {{- end -}}
 
 {{- define "kvorum.nodeSecret" -}}

@@ -1,4 +1,4 @@
-{{/* The pods of cache nodes and edges. Each template takes root and component. */}}
+{{/* The pods of cache nodes, host nodes and edges. Each template takes root and component. */}}
 
 {{/* "true" if the pods serve Redis clients. Values reused from an older chart have no `resp`. */}}
 {{- define "kvorum.resp" -}}
@@ -9,8 +9,9 @@
 {{- define "kvorum.coldVolumes" -}}
 {{- $names := list -}}
 {{- if and (eq .component "node") .root.Values.node.coldTier.enabled -}}
+{{- $first := ternary "data" "cold" (.root.Values.node.coldTier.holdsState | default false) -}}
 {{- range until (.root.Values.node.coldTier.volumes | default 1 | int) -}}
-{{- $names = append $names (ternary "cold" (printf "cold-%d" .) (eq . 0)) -}}
+{{- $names = append $names (ternary $first (printf "cold-%d" .) (eq . 0)) -}}
 {{- end -}}
 {{- end -}}
 {{- toJson $names -}}
@@ -18,8 +19,34 @@
 
 {{/* The bytes of the cold tier on all its volumes; 0 without one. The file systems need the rest. */}}
 {{- define "kvorum.coldBytes" -}}
-{{- $count := include "kvorum.coldVolumes" . | fromJsonArray | len -}}
-{{- div (mul $count (include "kvorum.bytes" .root.Values.node.coldTier.size) 9) 10 -}}
+{{- $volumes := include "kvorum.coldVolumes" . | fromJsonArray -}}
+{{- $size := include "kvorum.bytes" .root.Values.node.coldTier.size -}}
+{{- if eq .component "host" -}}
+{{- $volumes = .root.Values.host.drives.paths -}}
+{{- $size = include "kvorum.bytes" .root.Values.host.drives.size -}}
+{{- else if has "data" $volumes -}}
+{{- /* From every volume, because the tier fills them equally. */ -}}
+{{- $size = sub $size (include "kvorum.bytes" .root.Values.node.persistence.size) -}}
+{{- end -}}
+{{- div (mul (len $volumes) $size 9) 10 -}}
+{{- end -}}
+
+{{/* The component's `settings` as JSON, with the defaults that follow from the pod's sizes. */}}
+{{- define "kvorum.nodeSettings" -}}
+{{- $values := get .root.Values .component -}}
+{{- $settings := include "kvorum.flatten" $values.settings | fromJson -}}
+{{- $limitMib := div (include "kvorum.bytes" $values.resources.limits.memory) 1048576 -}}
+{{- if and (eq .component "host") (not (hasKey $settings "staging_max")) -}}
+{{- $_ := set $settings "staging_max" (div $limitMib 32 | max 256 | min 2048 | printf "%dMiB") -}}
+{{- end -}}
+{{- if and (eq .component "node") (include "kvorum.hasHosts" .root) (not $settings.directory_max) -}}
+{{- $_ := set $settings "directory_max" (div (sub $limitMib 512) 4 | max 16 | min 65536 | printf "%dMiB") -}}
+{{- end -}}
+{{- if and (has "data" (include "kvorum.coldVolumes" . | fromJsonArray)) (not $settings.payload_max) -}}
+{{- /* The node's own default would be half of the whole drive. */ -}}
+{{- $_ := set $settings "payload_max" (div (include "kvorum.bytes" $values.persistence.size) 2) -}}
+{{- end -}}
+{{- toJson $settings -}}
 {{- end -}}
 
 {{/*
@@ -28,7 +55,7 @@ docs/guides/kubernetes.md.
 */}}
 {{- define "kvorum.arena" -}}
 {{- $values := get .root.Values .component -}}
-{{- $settings := include "kvorum.flatten" $values.settings | fromJson -}}
+{{- $settings := include "kvorum.nodeSettings" . | fromJson -}}
 {{- $mib := 1048576 -}}
 {{- $limit := include "kvorum.bytes" $values.resources.limits.memory | int64 -}}
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
@@ -36,6 +63,7 @@ docs/guides/kubernetes.md.
 {{- $calls := add ($settings.concurrent_gets_max | default $known.concurrent_gets_max.default) ($settings.concurrent_puts_max | default $known.concurrent_puts_max.default) -}}
 {{- /* The node's two processes, a `kvorum` command such as the preStop hook, and RPC buffers. */ -}}
 {{- $fixed := add $memory.processes_bytes $memory.command_bytes (mul $calls $memory.call_bytes) (include "kvorum.bytes" ($settings.staging_max | default 0)) -}}
+{{- $fixed = add $fixed (include "kvorum.bytes" ($settings.directory_max | default 0)) -}}
 {{- if include "kvorum.resp" . -}}
 {{- /* The node-wide buffers of the RESP port, and those of each connection. */ -}}
 {{- $fixed = add $fixed $memory.resp_bytes (mul ($settings.resp_connections_max | default $known.resp_connections_max.default) $memory.resp_connection_bytes) -}}
@@ -83,6 +111,7 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- $all := .root.Values -}}
 {{- $values := get $all .component -}}
 {{- $isMember := eq .component "node" -}}
+{{- $isHost := eq .component "host" -}}
 {{- $address := printf "$(KVORUM_NODE_NAME).%s:7411" (include "kvorum.domain" .root) -}}
 {{- $settings := dict
   "address" $address
@@ -97,31 +126,52 @@ they take at most a quarter of the arena, and nothing that its settings require.
   "tls_ca" "/etc/kvorum/tls/ca.crt"
   "tls_cert" "/etc/kvorum/tls/tls.crt"
   "tls_key" "/etc/kvorum/tls/tls.key" -}}
+{{- $directories := list -}}
 {{- if $isMember -}}
 {{- $_ := set $settings "zone" .zone -}}
 {{- $_ := set $settings "state_dir" "/var/lib/kvorum/data/state" -}}
 {{- $_ := set $settings "discard_retired_state" true -}}
 {{- if include "kvorum.resp" . }}{{ $_ := set $settings "resp_port" 6379 }}{{ end -}}
 {{- $_ := set $settings "drain_s" .drain -}}
-{{- $directories := list -}}
 {{- range include "kvorum.coldVolumes" . | fromJsonArray -}}
 {{- $directories = append $directories (printf "/var/lib/kvorum/%s/blocks" .) -}}
+{{- end -}}
+{{- else if $isHost -}}
+{{- $storage := include "kvorum.hostStorage" .root | fromJson -}}
+{{- $_ := unset $settings "address" -}}
+{{- $_ := set $settings "state_dir" (printf "%s/state" $storage.state) -}}
+{{- $_ := set $settings "unix_dir" $storage.socket -}}
+{{- $_ := set $settings "drain_s" .drain -}}
+{{- range $storage.drives }}{{ $directories = append $directories (printf "%s/blocks" .) }}{{ end -}}
 {{- end -}}
 {{- if $directories -}}
 {{- $_ := set $settings "cold_dir" (join "," $directories) -}}
 {{- $_ := set $settings "cold_max" (include "kvorum.coldBytes" .) -}}
 {{- end -}}
-{{- end -}}
-{{- range $name, $value := omit (include "kvorum.flatten" $values.settings | fromJson) "memory" -}}
+{{- range $name, $value := omit (include "kvorum.nodeSettings" . | fromJson) "memory" -}}
 {{- /* Kubernetes expands $(NAME) in a variable, and turns $$ into $. */ -}}
 {{- $_ := set $settings $name (include "kvorum.text" $value | replace "$" "$$") -}}
 {{- end -}}
 args: [{{ .component }}]
+{{- if $isHost }}
+command: [sh, -ec, {{ include "kvorum.hostScript" .root | toJson }}, sh]
+{{- end }}
 env:
   - name: KVORUM_NODE_NAME
     valueFrom:
       fieldRef:
-        fieldPath: metadata.name
+        fieldPath: {{ ternary "spec.nodeName" "metadata.name" $isHost }}
+  {{- if $isHost }}
+  - name: POD_IP
+    valueFrom:
+      fieldRef:
+        fieldPath: status.podIP
+  {{- /* Empty unless Kubernetes copies the label from the Node. All hosts are then in one zone. */}}
+  - name: KVORUM_NODE_ZONE
+    valueFrom:
+      fieldRef:
+        fieldPath: metadata.labels['topology.kubernetes.io/zone']
+  {{- end }}
   {{- if $isMember }}
   - name: KVORUM_NODE_SHARD
     valueFrom:
@@ -186,29 +236,36 @@ lifecycle:
 {{- end }}
 {{- end -}}
 
-{{/* The pod template of a StatefulSet. For cache pods, it also takes zone. */}}
+{{/* The pod template of a StatefulSet or of the DaemonSet. For cache pods, it also takes zone. */}}
 {{- define "kvorum.nodePod" -}}
 {{- $name := include "kvorum.name" .root -}}
 {{- $values := get .root.Values .component -}}
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
 {{- $arenaGib := div (include "kvorum.arena" .) 1073741824 -}}
 {{- /* A drain ends when its work does. By default it has time to copy the arena at 1 GiB/s. */ -}}
-{{- $drain := dig "drain_s" (max $known.drain_s.default (ternary $arenaGib 0 (eq .component "node"))) (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil | int64 -}}
+{{- $drain := dig "drain_s" (max $known.drain_s.default (ternary $arenaGib 0 (ne .component "edge"))) (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil | int64 -}}
 {{- $hook := min 60 (max 1 $drain) -}}
+{{- $labels := dict "kvorum.io/service" (printf "%s-nodes" $name) -}}
 {{- $mounts := list -}}
-{{- if .zone -}}
-{{- $mounts = append $mounts (dict "name" "data" "mountPath" "/var/lib/kvorum/data") -}}
-{{- range include "kvorum.coldVolumes" . | fromJsonArray -}}
+{{- $ofHost := dict -}}
+{{- if eq .component "host" -}}
+{{- $storage := include "kvorum.hostStorage" .root | fromJson -}}
+{{- $hook = 0 -}}
+{{- $labels = dict -}}
+{{- $mounts = $storage.mounts -}}
+{{- $ofHost = dict "volumes" $storage.volumes "init" (include "kvorum.hostInit" .root) -}}
+{{- else if .zone -}}
+{{- range prepend (include "kvorum.coldVolumes" . | fromJsonArray) "data" | uniq -}}
 {{- $mounts = append $mounts (dict "name" . "mountPath" (printf "/var/lib/kvorum/%s" .)) -}}
 {{- end -}}
 {{- end -}}
 {{- $secrets := dict "cluster" (printf "%s-cluster" $name) "metrics" (printf "%s-metrics" $name) "tls" (include "kvorum.nodeSecret" .root) -}}
 metadata:
-  {{- include "kvorum.podMetadata" (merge (dict "labels" (dict "kvorum.io/service" (printf "%s-nodes" $name))) .) | nindent 2 }}
+  {{- include "kvorum.podMetadata" (merge (dict "labels" $labels) .) | nindent 2 }}
 spec:
   {{- /* The hook drains, and SIGTERM drains what is left. Freeing the arena takes up to 0.5 s per GiB. */}}
   terminationGracePeriodSeconds: {{ add $hook $drain 40 (div $arenaGib 2) }}
-  {{- include "kvorum.podSpec" (merge (dict "container" (include "kvorum.nodeContainer" (merge (dict "drain" $drain "hook" $hook) .)) "secrets" $secrets "mounts" $mounts) .) | nindent 2 }}
+  {{- include "kvorum.podSpec" (merge (dict "container" (include "kvorum.nodeContainer" (merge (dict "drain" $drain "hook" $hook) .)) "secrets" $secrets "mounts" $mounts) $ofHost .) | nindent 2 }}
 {{- end -}}
 
 {{/* The volumes of a cache pod by name, as JSON. Takes the root context. */}}

@@ -14,6 +14,7 @@ annotations:
 {{/*
 A pod's spec, with one container. Also takes:
   container    YAML of the container's own fields
+  init         the same for an init container
   secrets      Secret names by the directory in /etc/kvorum at which they are mounted
   configMaps   the same for ConfigMaps
   volumes      further volumes
@@ -42,6 +43,9 @@ A pod's spec, with one container. Also takes:
 {{- $_ := set $nodeSelector $all.zoneLabel .zone -}}
 {{- end -}}
 {{- $affinity := deepCopy ($values.affinity | default dict) -}}
+{{- if and (eq .component "node") (include "kvorum.hasHosts" .root) $all.host.excludeMembers -}}
+{{- $affinity = merge $affinity (dict "nodeAffinity" (include "kvorum.offHosts" .root | fromJson)) -}}
+{{- end -}}
 {{- if not $affinity.podAntiAffinity -}}
 {{- $peers := include "kvorum.selector" (omit . "zone") | fromYaml -}}
 {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $peers) -}}
@@ -68,7 +72,7 @@ enableServiceLinks: false
   "affinity" $affinity
   "imagePullSecrets" $all.imagePullSecrets
   "nodeSelector" $nodeSelector
-  "priorityClassName" ($values.priorityClassName | default (include "kvorum.priorityClass" .root))
+  "priorityClassName" ($values.priorityClassName | default (include "kvorum.priorityClass" .))
   "securityContext" $all.podSecurityContext
   "tolerations" (concat ($all.tolerations | default list) ($values.tolerations | default list))
   "topologySpreadConstraints" $values.topologySpreadConstraints
@@ -76,6 +80,13 @@ enableServiceLinks: false
 {{- if $value }}
 {{ dict $key $value | toYaml }}
 {{- end }}
+{{- end }}
+{{- with .init }}
+initContainers:
+  - image: {{ quote $image }}
+    imagePullPolicy: {{ $all.image.pullPolicy }}
+    terminationMessagePolicy: FallbackToLogsOnError
+    {{- . | nindent 4 }}
 {{- end }}
 containers:
   - name: {{ .component }}

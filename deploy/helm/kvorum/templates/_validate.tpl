@@ -13,7 +13,7 @@
 {{- fail (printf "fullnameOverride or the release name gives the name %q: it must be lower-case letters, digits and '-', and start with a letter" $name) -}}
 {{- end -}}
 {{- if lt (len $values.zones) 3 -}}
-{{- fail (printf "zones has %d entries: at least 3 are needed to keep a majority while one restarts, such as --set 'zones={us-east-1a,us-east-1b,us-east-1c}'. In a single zone, set zoneLabel to the hosts' rack label and list three racks, or use values-gpu-hosts.yaml, which needs only three hosts; see docs/guides/kubernetes.md#a-single-zone-on-gpu-hosts" (len $values.zones)) -}}
+{{- fail (printf "zones has %d entries: at least 3 are needed to keep a majority while one restarts, such as --set 'zones={us-east-1a,us-east-1b,us-east-1c}'. In a single zone, set zoneLabel to the hosts' rack label and list three racks, or use values-host-nodes.yaml or values-gpu-hosts.yaml, which need only three machines; see docs/guides/kubernetes.md#host-nodes" (len $values.zones)) -}}
 {{- end -}}
 {{- if has "edge" $values.zones -}}
 {{- fail "zones contains \"edge\", which is the name of the edges' StatefulSet" -}}
@@ -42,8 +42,15 @@
 {{- if and $values.node.coldTier.enabled (lt (include "kvorum.bytes" $values.node.coldTier.size | int64) 268435456) -}}
 {{- fail (printf "node.coldTier.size is %v: it must be at least 256Mi" $values.node.coldTier.size) -}}
 {{- end -}}
+{{- if $values.node.coldTier.holdsState -}}
+{{- $left := sub (include "kvorum.bytes" $values.node.coldTier.size) (include "kvorum.bytes" $values.node.persistence.size) -}}
+{{- if or (not $values.node.coldTier.enabled) (lt $left 268435456) -}}
+{{- fail "node.coldTier.holdsState needs node.coldTier.enabled, and a node.coldTier.size of at least 256Mi more than node.persistence.size" -}}
+{{- end -}}
+{{- end -}}
 {{- include "kvorum.validateTls" $values.tls -}}
 {{- include "kvorum.validateNode" (dict "root" . "component" "node") -}}
+{{- if include "kvorum.hasHosts" . }}{{ include "kvorum.validateHosts" . }}{{ end -}}
 {{- if $values.edge.enabled }}{{ include "kvorum.validateNode" (dict "root" . "component" "edge") }}{{ end -}}
 {{- if $values.autoscaler.enabled }}{{ include "kvorum.validateAutoscaler" . }}{{ end -}}
 {{- include "kvorum.validateInstalled" . -}}
@@ -66,6 +73,23 @@
 {{- end -}}
 {{- end -}}
 
+{{- define "kvorum.validateHosts" -}}
+{{- $host := .Values.host -}}
+{{- if not $host.nodeSelector -}}
+{{- fail "host.nodeSelector is required: set it to a label of the GPU hosts, such as {nvidia.com/gpu.present: \"true\"}" -}}
+{{- end -}}
+{{- if and $host.excludeMembers (dig "nodeAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" (.Values.node.affinity | default dict)) -}}
+{{- fail "host.excludeMembers conflicts with the required nodeAffinity in node.affinity: exclude the GPU hosts there, and set it to false" -}}
+{{- end -}}
+{{- if lt (include "kvorum.bytes" $host.drives.size | int64) 268435456 -}}
+{{- fail (printf "host.drives.size is %v: it must be at least 256Mi" $host.drives.size) -}}
+{{- end -}}
+{{- if ($host.settings | default dict).cold_store -}}
+{{- fail "host.settings.cold_store is set, but host nodes have no remote store" -}}
+{{- end -}}
+{{- include "kvorum.validateNode" (dict "root" . "component" "host") -}}
+{{- end -}}
+
 {{/* Takes root and component. */}}
 {{- define "kvorum.validateNode" -}}
 {{- $values := get .root.Values .component -}}
@@ -76,8 +100,8 @@
 {{- end -}}
 {{- end -}}
 {{- range $name, $unset := dict "cold_store" "" "cold_daily_max" "0" -}}
-{{- if and (ne (include "kvorum.text" (dig $name $unset $settings)) $unset) (not ($values.coldTier | default dict).enabled) -}}
-{{- fail (printf "%s.settings.%s needs a cold tier, which cache pods have with node.coldTier.enabled" $.component $name) -}}
+{{- if and (ne (include "kvorum.text" (dig $name $unset $settings)) $unset) (eq (include "kvorum.coldBytes" $) "0") -}}
+{{- fail (printf "%s.settings.%s needs a cold tier, which cache pods have with node.coldTier.enabled, and host nodes with host.drives.paths" $.component $name) -}}
 {{- end -}}
 {{- end -}}
 {{- if ne (eq ($settings.consensus | default "") "etcd") (not (empty $settings.etcd_endpoints)) -}}
@@ -166,15 +190,17 @@ under `helm template`; the API server then refuses most of these while they are 
 {{- end -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" $name (first $zones)) -}}
 {{- $claims := include "kvorum.claims" $ | fromJson -}}
-{{- if ne (len .spec.volumeClaimTemplates) (len $claims) -}}
-{{- fail "node.coldTier.enabled cannot change, nor can node.coldTier.volumes: the volumes of a StatefulSet are immutable" -}}
+{{- $installed := list -}}
+{{- range .spec.volumeClaimTemplates }}{{ $installed = append $installed .metadata.name }}{{ end -}}
+{{- if ne (sortAlpha $installed | join ",") (keys $claims | sortAlpha | join ",") -}}
+{{- fail "node.coldTier.enabled cannot change, nor can node.coldTier.volumes or holdsState: the volumes of a StatefulSet are immutable" -}}
 {{- end -}}
 {{- range .spec.volumeClaimTemplates -}}
 {{- $claim := get $claims .metadata.name -}}
 {{- $size := .spec.resources.requests.storage -}}
 {{- $class := .spec.storageClassName | default "" -}}
 {{- if or (ne (include "kvorum.bytes" $claim.size) (include "kvorum.bytes" $size)) (ne ($claim.storageClass | default "") $class) -}}
-{{- fail (printf "node.%s cannot change from size %s and storageClass %q: the volumes of a StatefulSet are immutable; resize the claims instead" (ternary "persistence" "coldTier" (eq .metadata.name "data")) $size $class) -}}
+{{- fail (printf "node.%s cannot change from size %s and storageClass %q: the volumes of a StatefulSet are immutable; resize the claims instead" (ternary "persistence" "coldTier" (and (eq .metadata.name "data") (not $.Values.node.coldTier.holdsState))) $size $class) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

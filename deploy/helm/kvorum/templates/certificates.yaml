@@ -6,6 +6,9 @@
 {{- if include "kvorum.resp" (dict "root" . "component" "node") -}}
 {{- $dnsNames = append $dnsNames (printf "%s-resp.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain) -}}
 {{- end -}}
+{{- if include "kvorum.hasHosts" . -}}
+{{- $dnsNames = append $dnsNames (printf "*.%s" (include "kvorum.podDomain" .)) -}}
+{{- end -}}
 {{- range $set := include "kvorum.statefulSets" . | fromJsonArray -}}
 {{- range until (int $.Values.maxShards) }}{{ $dnsNames = append $dnsNames (printf "%s-%d" $set .) }}{{ end -}}
 {{- end -}}

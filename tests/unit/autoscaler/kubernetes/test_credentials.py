@@ -30,6 +30,16 @@ def rejections(api, shard):
     return problems(TlsMaterial(data["ca.crt"], data["tls.crt"], data["tls.key"]), names)
 
 
+@pytest.mark.parametrize("namespace", ["ml", "svc"])
+async def test_the_node_certificate_covers_the_address_of_a_host_node(namespace):
+    api = FakeKubernetes()
+    api.edit(domain=f"kvorum-nodes.{namespace}.svc.cluster.local")
+    await changed(api)
+    data = api.secrets["kvorum-node-tls"].data
+    material = TlsMaterial(data["ca.crt"], data["tls.crt"], data["tls.key"])
+    assert not problems(material, [f"10-1-2-3.{namespace}.pod.cluster.local"])
+
+
 async def test_secrets_are_created_once_and_follow_max_shards():
     api = FakeKubernetes()
     assert await changed(api) == {"cluster", "metrics", "ca", "node-tls", "client"}

@@ -1,0 +1,178 @@
+"""What the chart renders for host nodes."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+import yaml
+
+from deploy.helm.generate import CHART, DEPLOY
+from kvorum.cli.commands.host import host_config
+from kvorum.client.cluster.home import SOCKET_DIRECTORY
+from kvorum.node.config import load_config
+from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes, chart_arena_bytes, chart_cold_max
+from tests.helm.support import NEEDS_HELM, NODE_NAME, HelmError, environment, notes, pods, render
+from tests.k8s.kubelet.spec import expand
+
+pytestmark = NEEDS_HELM
+
+MIB, GIB = 1 << 20, 1 << 30
+FILE = f"--values={CHART / 'values-host-nodes.yaml'}"
+SITE = {"zones": ["a", "b", "c"], "host.nodeSelector": {"gpu": "true", "pool": "serving"}}
+DRIVES = {"host.drives.paths": ["/mnt/a", "/mnt/b"], "host.drives.size": "1000Gi"}
+HOSTS, MEMBERS = "DaemonSet/kv-kvorum-host", "StatefulSet/kv-kvorum-a"
+POD_DOMAIN = "ml.pod.cluster.local"
+
+
+@pytest.fixture(scope="module")
+def objects():
+    others = {"tls.mode": "certManager", "monitoring.serviceMonitor.enabled": True}
+    return render(SITE | DRIVES | others, FILE)
+
+
+def config_of(objects):
+    return host_config({}, environment(objects[HOSTS]), "")
+
+
+def test_they_are_off_by_default_and_with_the_values_of_an_older_chart():
+    default = render()
+    assert "hostPath" not in str(default)
+    assert render({"host": None, "node.coldTier.holdsState": None}) == default
+
+
+@pytest.mark.smoke
+def test_a_host_node_has_the_name_and_the_directories_of_its_host(objects):
+    config, spec = config_of(objects), pods(objects)[HOSTS]["spec"]
+    volumes = {one["name"]: one.get("hostPath") for one in spec["volumes"]}
+    mounts = spec["containers"][0]["volumeMounts"]
+    assert config.name == NODE_NAME
+    assert [
+        volumes[mount["name"]]
+        for path in (config.state_dir, config.unix_dir, *config.cold_dirs)
+        for mount in mounts
+        if path.startswith(mount["mountPath"] + "/")
+    ] == [
+        {"path": "/var/lib/kvorum", "type": "DirectoryOrCreate"},
+        {"path": SOCKET_DIRECTORY, "type": "DirectoryOrCreate"},
+        {"path": "/mnt/a", "type": "Directory"},
+        {"path": "/mnt/b", "type": "Directory"},
+    ]
+    assert config.memory // GIB == config.drain_s < spec["terminationGracePeriodSeconds"]
+
+
+def test_the_members_limit_covers_their_peak(objects):
+    config = load_config({}, environment(objects[MEMBERS]))
+    assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit
+
+
+def test_two_releases_share_no_directory(objects):
+    first, second = config_of(objects), config_of(render(SITE | DRIVES, FILE, namespace="n" * 63))
+    for name in ("state_dir", "unix_dir", "cold_dir"):
+        assert getattr(first, name) != getattr(second, name)
+
+
+@pytest.mark.parametrize(("limit_gib", "staging_mib"), [(16, 512), (512, 2_048)])
+def test_the_arena_leaves_room_for_staging_and_the_drives(limit_gib, staging_mib):
+    limit = {"host.resources.limits.memory": f"{limit_gib}Gi"}
+    config = config_of(render(SITE | DRIVES | limit, FILE))
+    assert (config.staging_max, config.cold_max) == (staging_mib * MIB, chart_cold_max(2_000 * GIB))
+    assert config.memory == chart_arena_bytes(limit_gib * GIB - config.staging_max, 2_000 * GIB)
+    assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit
+
+
+@pytest.mark.parametrize(("setting", "directory_mib"), [(None, 896), ("2GiB", 2_048)])
+def test_a_members_arena_leaves_room_for_the_directory(setting, directory_mib):
+    objects = render(
+        SITE | {"node.settings.directory_max": setting, "node.settings.memory": None}, FILE
+    )
+    config = load_config({}, environment(objects[MEMBERS]))
+    assert config.directory_max == directory_mib * MIB
+    assert config.memory == chart_arena_bytes(4 * GIB - config.directory_max)
+
+
+@pytest.mark.parametrize(
+    ("address", "label"),
+    [("10.1.2.3", "10-1-2-3"), ("fd00::a:1", "fd00--a-1"), ("fd00:1::", "fd00-1--0")],
+)
+def test_the_address_must_resolve_and_the_certificate_covers_it(objects, tmp_path, address, label):
+    (container,) = pods(objects)[HOSTS]["spec"]["containers"]
+    variables = {"POD_IP": address, "PATH": f"{tmp_path}:/usr/bin:/bin"}
+    command = [expand(word, variables) for word in container["command"] + container["args"]]
+
+    def start(resolver):
+        for name, script in {"kvorum": 'echo "$@"', "getent": resolver}.items():
+            (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+            (tmp_path / name).chmod(0o755)
+        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    assert start("exit 0").stdout == f"host --address {label}.{POD_DOMAIN}:7411\n"
+    assert f"*.{POD_DOMAIN}" in objects["Certificate/kv-kvorum-node-tls"]["spec"]["dnsNames"]
+    refused = start("exit 2")
+    assert (refused.returncode, refused.stdout) == (1, "")
+    assert "pod records" in refused.stderr
+
+
+def test_only_the_init_container_is_root_and_it_has_no_secret(objects):
+    host, member = pods(objects)[HOSTS]["spec"], pods(objects)[MEMBERS]["spec"]
+    assert host["securityContext"] == member["securityContext"]
+    assert host["containers"][0]["securityContext"] == member["containers"][0]["securityContext"]
+    mounted = {mount["name"] for mount in host["initContainers"][0]["volumeMounts"]}
+    assert mounted == {volume["name"] for volume in host["volumes"] if "hostPath" in volume}
+
+
+def test_members_avoid_the_gpu_hosts_and_only_host_nodes_yield_to_engines(objects):
+    host, member = pods(objects)[HOSTS]["spec"], pods(objects)[MEMBERS]["spec"]
+    assert objects[f"PriorityClass/{host['priorityClassName']}"]["value"] < 0
+    assert not {"priorityClassName", "tolerations"} & member.keys()
+    required = member["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert [term["matchExpressions"] for term in required["nodeSelectorTerms"]] == [
+        [{"key": key, "operator": "NotIn", "values": [value]}]
+        for key, value in host["nodeSelector"].items()
+    ]
+
+
+def test_they_are_scraped_and_under_the_network_policy_but_not_under_the_budget(objects):
+    labels = pods(objects)[HOSTS]["metadata"]["labels"].items()
+    service, policy = objects["Service/kv-kvorum-hosts"], objects["NetworkPolicy/kv-kvorum"]["spec"]
+    monitored = objects["ServiceMonitor/kv-kvorum"]["spec"]["selector"]["matchLabels"]
+    assert monitored.items() <= service["metadata"]["labels"].items()
+    assert service["spec"]["selector"].items() <= labels
+    for peer in (policy, policy["ingress"][0]["from"][0]):
+        assert peer["podSelector"]["matchLabels"].items() <= labels
+    budget = objects["PodDisruptionBudget/kv-kvorum-nodes"]["spec"]["selector"]["matchLabels"]
+    assert not budget.items() <= labels
+    assert not objects["Service/kv-kvorum-nodes"]["spec"]["selector"].items() <= labels
+
+
+def test_the_notes_name_the_security_level_and_what_an_own_certificate_needs(tmp_path):
+    tls = {"tls.mode": "existing", "tls.existing": {"nodeSecret": "n", "clientSecret": "c"}}
+    text = notes(tmp_path, SITE | tls, FILE)
+    for expected in ("enforce=privileged", f"*.{POD_DOMAIN}", SOCKET_DIRECTORY, "no drives"):
+        assert expected in text
+
+
+def test_the_vllm_example_mounts_the_socket():
+    text = (DEPLOY.parent / "examples/kubernetes/vllm.yaml").read_text()
+    pod = next(yaml.safe_load_all(text))["spec"]["template"]["spec"]
+    (volume,) = (one for one in pod["volumes"] if "hostPath" in one)
+    mounts = {one["name"]: one["mountPath"] for one in pod["containers"][0]["volumeMounts"]}
+    assert volume["hostPath"]["path"] == mounts[volume["name"]] == SOCKET_DIRECTORY
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("host.nodeSelector", {}),
+        ("host.resources.limits.memory", "640Mi"),
+        ("host.drives.paths", ["/mnt/it's"]),
+        ("host.drives.size", "1Mi"),
+        ("host.maxUnavailable", 0),
+        ("host.settings.cold_store", "s3://bucket"),
+        ("host.settings.cold_daily_max", "1TiB"),
+        ("podSecurityContext.runAsUser", None),
+    ],
+)
+def test_a_refusal_names_the_value(field, value):
+    with pytest.raises(HelmError, match=field):
+        render(SITE | {field: value}, FILE)
