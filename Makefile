@@ -84,6 +84,7 @@ test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control p
 	@$(PYTEST) tests/helm tests/k8s >&2
 	@$(BIN)/python -m tests.k8s $(ARGS)
 	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario gpu-hosts)
+	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario host-nodes)
 
 k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers from conda-forge, unless they are on PATH
 	@$(call PROVIDE,$(K8S),helm kubectl kube-apiserver kube-controller-manager kube-scheduler,\

@@ -16,10 +16,15 @@ from pathlib import Path
 from tests.k8s import sandbox
 from tests.k8s.cluster import NAMESPACE, Cluster
 from tests.k8s.gpu_hosts import GpuHosts
+from tests.k8s.host_nodes import HostNodes
 from tests.k8s.scenario import Scenario
 from tests.k8s.three_zones import ThreeZones
 
-SCENARIOS: dict[str, type[Scenario]] = {"three-zones": ThreeZones, "gpu-hosts": GpuHosts}
+SCENARIOS: dict[str, type[Scenario]] = {
+    "three-zones": ThreeZones,
+    "gpu-hosts": GpuHosts,
+    "host-nodes": HostNodes,
+}
 
 
 def main() -> int:

@@ -6,10 +6,20 @@ import json
 import re
 from typing import ClassVar
 
-from tests.k8s import traffic
+from tests.k8s import engine, traffic
 from tests.k8s.api import Object, has_condition
 from tests.k8s.cluster import check
-from tests.k8s.kubelet.hosts import GPU, MEMORY_MIB, ZONES, Host, gpu_host
+from tests.k8s.host_nodes import ALLOW_HOST_PATHS, HOST_VALUES, complete
+from tests.k8s.kubelet.hosts import (
+    CPU_HOSTS,
+    DRIVES,
+    GPU,
+    HOST_LABEL,
+    MEMORY_MIB,
+    ZONES,
+    Host,
+    gpu_host,
+)
 from tests.k8s.release import NAME, WAIT, uids
 from tests.k8s.sandbox import ROOT
 from tests.k8s.scenario import Scenario
@@ -39,16 +49,20 @@ class GpuHosts(Scenario):
         "lost-host",
         "new-host",
         "upgrade",
+        "move",
     )
     NEEDS: ClassVar[dict[str, str]] = {"new-host": "lost-host"}
 
     def install(self) -> None:
         self._shards = _SHARDS
         self._release.files = ["values-gpu-hosts.yaml"]
-        self._install({"shards": _SHARDS, "node.coldTier.size": "1Gi"})
+        drives = {"volumes": len(DRIVES), "size": "21Gi", "holdsState": "true"}
+        self._install({"shards": _SHARDS} | {f"node.coldTier.{key}": drives[key] for key in drives})
+        claims = self._release.objects("persistentvolumeclaims")
+        check(len(claims) == len(DRIVES) * len(self._release.pods()), f"claims: {list(claims)}")
         hosts = [pod["spec"]["nodeName"] for pod in self._release.pods().values()]
         check(len(set(hosts)) == len(hosts), f"cache pods share a host: {hosts}")
-        self.traffic = traffic.Traffic(self._cluster, NAME, self.HOSTS[0])
+        self.traffic = traffic.Traffic(self._cluster, self.HOSTS[0])
 
     def diagnose(self) -> None:
         """The layout is the intended one, and no command complains about it."""
@@ -106,6 +120,28 @@ class GpuHosts(Scenario):
         with self.traffic.expect_absent(*before), self._release.one_zone_at_a_time():
             self._release.helm("upgrade", {"image.tag": "next"}, *WAIT)
         check(uids(before).isdisjoint(uids(self._release.pods())), "a pod was not replaced")
+
+    def move(self) -> None:
+        """Follow the guide to host nodes. To save CPU time, only the worker's host gets one."""
+        self.backup()
+        for machine in CPU_HOSTS:
+            self._cluster.kubelet.add_host(machine)
+        self._kubectl(*ALLOW_HOST_PATHS)
+        release, host = self._release, self.HOSTS[0]
+        obsolete = ("shards", "node.coldTier.")
+        kept = {key: value for key, value in release.values.items() if not key.startswith(obsolete)}
+        selector = "host.nodeSelector." + HOST_LABEL.replace(".", r"\.")
+        release.files = ["values-host-nodes.yaml"]
+        release.values = kept | HOST_VALUES | {selector: host.name}
+        self._reinstall()
+        machines = set(map(self._host_of, release.pods()))
+        check(machines == {one.name for one in CPU_HOSTS}, f"the members are on {machines}")
+        self.traffic.pause()
+        release.kvorum("namespace", "update", "k8s-eventual", "--locality=host", "--tenant=default")
+        self.traffic.resume_after_restore()
+        pod = traffic.ClientPod(self._cluster, _ENGINE, engine, host, has_socket=True)
+        stored = pod.send("store moved")
+        check(stored == complete(host), f"a restarted engine stored {stored}")
 
     def _lose_host(self, name: str, replacement: Host | None) -> None:
         """Power off a pod's host, wait until Kubernetes has noticed, and follow the runbook."""

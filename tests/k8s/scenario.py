@@ -19,6 +19,7 @@ FAILED_IN_FLIGHT_MAX = 4
 IMAGE = "registry.example.com/kvorum"
 MEMORY = "640Mi"
 
+_BACKUPS = "backups"
 _SAMPLE_PROMPTS = 50
 
 
@@ -79,6 +80,37 @@ class Scenario:
 
     def helm_test(self) -> None:
         self._cluster.run("helm", "test", NAME, "--logs", WAIT[1])
+
+    def backup(self) -> None:
+        """Run the backup CronJob once, with a volume as its location."""
+        size = {"requests": {"storage": "256Mi"}}
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": size}
+        metadata = {"apiVersion": "v1", "metadata": {"name": _BACKUPS}}
+        self._cluster.apply({**metadata, "kind": "PersistentVolumeClaim", "spec": spec})
+        values = {"backup.enabled": "true", "backup.volumeClaim": _BACKUPS, "backup.keep": 1}
+        self._release.helm("upgrade", values, *WAIT)
+        self._run_job("backup")
+
+    def _reinstall(self) -> None:
+        """Back up, delete the release and its volumes, and restore with the current values."""
+        self.traffic.pause()
+        self._run_job("backup")
+        self._is_installed = False
+        self._cluster.run("helm", "uninstall", NAME, *WAIT)
+        self._kubectl("delete", "pvc", "--selector", f"kvorum.io/cluster={NAME}", WAIT[1])
+        check(
+            self._release.objects("persistentvolumeclaims").keys() == {_BACKUPS}, "volumes remain"
+        )
+        self._shards = 1
+        self._release.helm("install", {"backup.suspend": "true"}, *WAIT)
+        self._run_job("restore")
+        self._release.helm("upgrade", {"backup.suspend": "false"}, *WAIT)
+        self.traffic.resume_after_restore()
+
+    def _run_job(self, name: str) -> None:
+        self._kubectl("create", "job", name, f"--from=cronjob/{NAME}-{name}")
+        self._kubectl("wait", f"job/{name}", "--for=condition=complete", WAIT[1])
+        self._kubectl("delete", "job", name, "--cascade=foreground")
 
     def _install(self, values: dict[str, object]) -> None:
         self._cluster.monitors.append(self._pod_failures)

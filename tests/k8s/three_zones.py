@@ -16,7 +16,6 @@ from tests.k8s.release import NAME, RESOURCE, WAIT, is_up, uids
 from tests.k8s.sandbox import CommandError
 from tests.k8s.scenario import IMAGE, MEMORY, Scenario
 
-_BACKUPS = "backups"
 _RATED_BYTES_PER_S = 256 << 10
 _FORCE = ("--force", "--grace-period=0")
 _KILLED = 128 + signal.SIGKILL
@@ -51,7 +50,7 @@ class ThreeZones(Scenario):
 
     def install(self) -> None:
         self._install({"zones": f"{{{','.join(ZONES)}}}"})
-        self.traffic = traffic.Traffic(self._cluster, NAME, WORKER_HOST, zone=ZONES[0])
+        self.traffic = traffic.Traffic(self._cluster, WORKER_HOST, zone=ZONES[0])
 
     def scale_out(self) -> None:
         self._shards = self._shards_max
@@ -123,42 +122,15 @@ class ThreeZones(Scenario):
             self._kubectl("uncordon", host)
             self._release.wait_until_ready(self._shards)
 
-    def backup(self) -> None:
-        """Run the backup CronJob once, with a volume as its location."""
-        size = {"requests": {"storage": "256Mi"}}
-        spec = {"accessModes": ["ReadWriteOnce"], "resources": size}
-        metadata = {"apiVersion": "v1", "metadata": {"name": _BACKUPS}}
-        self._cluster.apply({**metadata, "kind": "PersistentVolumeClaim", "spec": spec})
-        values = {"backup.enabled": "true", "backup.volumeClaim": _BACKUPS, "backup.keep": 1}
-        self._release.helm("upgrade", values, *WAIT)
-        self._run_job("backup")
-
     def restore(self) -> None:
         """Lose every volume, and follow the guide. The worker keeps running."""
-        self.traffic.pause()
-        self._run_job("backup")
-        self._is_installed = False
-        self._cluster.run("helm", "uninstall", NAME, *WAIT)
-        self._kubectl("delete", "pvc", "--selector", f"kvorum.io/cluster={NAME}", WAIT[1])
-        check(
-            self._release.objects("persistentvolumeclaims").keys() == {_BACKUPS}, "volumes remain"
-        )
-        self._shards = 1
         scaling = ("autoscaler.", "edge.", "shards")
         self._release.values = {
             name: value
             for name, value in self._release.values.items()
             if not name.startswith(scaling)
         }
-        self._release.helm("install", {"backup.suspend": "true"}, *WAIT)
-        self._run_job("restore")
-        self._release.helm("upgrade", {"backup.suspend": "false"}, *WAIT)
-        self.traffic.resume_after_restore()
-
-    def _run_job(self, name: str) -> None:
-        self._kubectl("create", "job", name, f"--from=cronjob/{NAME}-{name}")
-        self._kubectl("wait", f"job/{name}", "--for=condition=complete", WAIT[1])
-        self._kubectl("delete", "job", name, "--cascade=foreground")
+        self._reinstall()
 
     def scale_in(self) -> None:
         """Kill the controller while slots move, and its successor while shards retire."""

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from tests.k8s.api import Api, Informer, Object, key, timestamp
 from tests.k8s.kubelet import dns, logs
-from tests.k8s.kubelet.hosts import Host
+from tests.k8s.kubelet.hosts import DRIVE_SIZE, Host
 from tests.k8s.kubelet.network import GATEWAY
 from tests.k8s.kubelet.pod import PodWorker
-from tests.k8s.kubelet.storage import Provisioner
+from tests.k8s.kubelet.storage import Provisioner, host_path, mount_tmpfs
 
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _RENEW_S = 10.0
@@ -65,6 +65,8 @@ class Kubelet:
         name = host.name
         taints = [{"key": host.taint, "effect": "NoSchedule"}] if host.taint else []
         self._hosts[name] = host
+        for drive in host.drives:
+            mount_tmpfs(host_path(name, drive), DRIVE_SIZE, 0o755)
         times = dict.fromkeys(("lastHeartbeatTime", "lastTransitionTime"), timestamp())
         status = {
             "capacity": host.capacity,

@@ -22,7 +22,8 @@ class Container:
     """One run of a pod's container.
 
     Args:
-        pod: the pod, which has one container.
+        pod: the pod.
+        container: the spec of its container, or of an init container.
         variables: the environment that the container declares.
         mounts: the source of each mount point, and whether it is read-only.
         network: the path of the pod's network namespace.
@@ -32,12 +33,12 @@ class Container:
     def __init__(
         self,
         pod: Object,
+        container: Object,
         variables: Mapping[str, str],
         mounts: Mapping[str, tuple[Path, bool]],
         network: str,
         log: Path,
     ) -> None:
-        (container,) = pod["spec"]["containers"]
         security = pod["spec"]["securityContext"] | container.get("securityContext", {})
         hostname = pod["spec"].get("hostname", pod["metadata"]["name"])
         variables = {**_API_ENVIRONMENT, **variables}
@@ -117,11 +118,12 @@ def _bind(flag: str, source: str, target: str) -> list[str]:
 
 
 def _as_user(security: Object) -> list[str]:
-    """Return the prefix of a command that runs as the container's user, without capabilities."""
+    """Return the prefix of a command that runs with the container's user and capabilities."""
     user = security.get("runAsUser", image.USER)
     group = security.get("runAsGroup", image.GROUP if user == image.USER else 0)
+    added = "".join(f",+{name.lower()}" for name in security.get("capabilities", {}).get("add", []))
     return [
         *("setpriv", f"--reuid={user}", f"--regid={group}"),
         f"--groups={security.get('fsGroup', group)}",
-        *("--no-new-privs", "--inh-caps=-all", "--bounding-set=-all", "--"),
+        *("--no-new-privs", "--inh-caps=-all", f"--bounding-set=-all{added}", "--"),
     ]

@@ -1,7 +1,8 @@
-"""Cluster DNS: the A records of headless Services, from their EndpointSlices."""
+"""Cluster DNS: the A records of pods, and of headless Services, from their EndpointSlices."""
 
 from __future__ import annotations
 
+import re
 import socket
 import struct
 
@@ -49,6 +50,8 @@ def _response(query: bytes, slices: Informer) -> bytes:
 def _addresses(name: str, slices: Informer) -> list[str]:
     if name == f"kubernetes.default.svc.{CLUSTER_DOMAIN}":
         return [API_ADDRESS]
+    if pod := re.fullmatch(rf"(\d+(-\d+){{3}})\.[^.]+\.pod\.{CLUSTER_DOMAIN}", name):
+        return [pod[1].replace("-", ".")]
     found = []
     for one in slices.items():
         namespace, labels = one["metadata"]["namespace"], one["metadata"].get("labels", {})

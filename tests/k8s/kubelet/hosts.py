@@ -11,6 +11,9 @@ HOST_LABEL = "kubernetes.io/hostname"
 ZONES = ("a", "b", "c")
 GPU = "nvidia.com/gpu"
 """The taint and the resource of a GPU host."""
+GPU_LABEL = "accelerator"
+DRIVES = ("/mnt/nvme0", "/mnt/nvme1")
+DRIVE_SIZE = "1Gi"
 MEMORY_MIB = 256 << 10
 
 _WORKER_POOL = "test.kvorum.io/workers"
@@ -19,15 +22,17 @@ _HOSTS_PER_ZONE = 4
 
 
 class Host(NamedTuple):
-    """A Node. `taint` is the key of its NoSchedule taint; empty for none."""
+    """A Node. `taint` is the key of its NoSchedule taint, if any. `drives` are mount points."""
 
     name: str
     zone: str
     taint: str = ""
+    drives: tuple[str, ...] = ()
 
     @property
     def labels(self) -> dict[str, str]:
-        return {ZONE_LABEL: self.zone, HOST_LABEL: self.name, "kubernetes.io/os": "linux"}
+        common = {ZONE_LABEL: self.zone, HOST_LABEL: self.name, "kubernetes.io/os": "linux"}
+        return common | ({GPU_LABEL: "gpu"} if self.taint == GPU else {})
 
     @property
     def capacity(self) -> dict[str, str]:
@@ -42,9 +47,10 @@ class Host(NamedTuple):
 
 
 def gpu_host(number: int) -> Host:
-    return Host(f"gpu{number}", "us-east-1a", GPU)
+    return Host(f"gpu{number}", "us-east-1a", GPU, DRIVES)
 
 
+CPU_HOSTS = tuple(Host(f"cpu{number}", "us-east-1a") for number in range(len(ZONES)))
 WORKER_HOST = Host("workers", ZONES[0], _WORKER_POOL)
 """Reserved for clients."""
 THREE_ZONES = (

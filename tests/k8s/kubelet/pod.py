@@ -6,6 +6,7 @@ import contextlib
 import signal
 import threading
 import time
+import uuid
 from pathlib import Path
 
 from tests.k8s.api import Api, ApiError, Object, key, timestamp
@@ -89,6 +90,7 @@ class PodWorker:
                 network = PodNetwork()
                 stack.callback(network.remove)
                 self._address = network.address
+                self._initialize(network.path)
                 self._run_containers(network.path)
         self.is_finished = True
         self._report("Succeeded" if self.exit_codes[-1:] == [0] else "Failed")
@@ -113,6 +115,16 @@ class PodWorker:
             self._warn("FailedMount", str(error))
             return False
         return True
+
+    def _initialize(self, network: str) -> None:
+        """Run each init container until it succeeds, unless the pod is deleted first."""
+        for init in self.pod["spec"].get("initContainers", []):
+            log = Path(f"{self._log_prefix}-{self._uid[:4]}-{init['name']}.log")
+            while not self._deleted.is_set():
+                if Container(self.pod, init, {}, self._mounts(init), network, log).wait(None) == 0:
+                    break
+                self._warn("BackOff", f"init container failed: {log.read_text()}")
+                self._deleted.wait(_BACKOFF_S)
 
     def _run_containers(self, network: str) -> None:
         """Run the container until the pod is deleted or its restart policy ends it."""
@@ -154,13 +166,15 @@ class PodWorker:
                 self._deleted.wait(_TICK_S)
                 continue
             log = Path(f"{self._log_prefix}-{self._uid[:4]}-{len(self.logs)}.log")
-            self.container = Container(pod, variables, self._mounts(), network, log)
+            self.container = Container(
+                pod, self._spec, variables, self._mounts(self._spec), network, log
+            )
             self.logs.append(log)
             self._state = {"running": {"startedAt": self.container.started_at}}
             return self.container
         return None
 
-    def _mounts(self) -> dict[str, tuple[Path, bool]]:
+    def _mounts(self, container: Object) -> dict[str, tuple[Path, bool]]:
         namespace, name = key(self.pod)
         names = self.pod["spec"].get("hostname", name)
         if subdomain := self.pod["spec"].get("subdomain"):
@@ -168,7 +182,10 @@ class PodWorker:
         (self._folder / "hosts").write_text(f"127.0.0.1 localhost\n{self._address} {names}\n")
         (self._folder / "resolv.conf").write_text(dns.resolv_conf(namespace))
         mounts = {f"/etc/{file}": (self._folder / file, True) for file in ("hosts", "resolv.conf")}
-        for mount in self._spec.get("volumeMounts", []):
+        boot_id = self._folder / "boot_id"  # by which a client recognizes the node of its host
+        boot_id.write_text(f"{uuid.uuid5(uuid.NAMESPACE_DNS, self.pod['spec']['nodeName'])}\n")
+        mounts["/proc/sys/kernel/random/boot_id"] = boot_id, True
+        for mount in container.get("volumeMounts", []):
             is_read_only = mount.get("readOnly") or mount["name"] in self._volumes.read_only
             mounts[mount["mountPath"]] = self._volumes.paths[mount["name"]], is_read_only
         return mounts

@@ -54,7 +54,7 @@ _CONTAINER = {
         "readOnlyRootFilesystem": ...,
         "allowPrivilegeEscalation": (False,),
         "privileged": (False,),
-        "capabilities": {"drop": ("ALL",)},
+        "capabilities": {"drop": ("ALL",), "add": ...},
     },
 }
 _POD = {
@@ -69,11 +69,13 @@ _POD = {
     "dnsPolicy": ("ClusterFirst",),
     "securityContext": {**_IDENTITY, **_any("fsGroup", "fsGroupChangePolicy")},
     "containers": _CONTAINER,
+    "initContainers": {name: _CONTAINER[name] for name in _CONTAINER.keys() - {"env", "envFrom"}},
     "volumes": {
         "name": ...,
         "secret": {"secretName": ..., **_FILES},
         "configMap": {"name": ..., **_FILES},
         "downwardAPI": _DOWNWARD,
+        "hostPath": {"path": ..., "type": ("Directory", "DirectoryOrCreate")},
         "emptyDir": _any("medium", "sizeLimit"),
         "persistentVolumeClaim": _any("claimName"),
         "projected": {

@@ -25,6 +25,11 @@ def mount_tmpfs(path: Path, size: str, mode: int) -> None:
     run("mount", "-t", "tmpfs", "-o", options, "tmpfs", path)
 
 
+def host_path(host: str, path: str) -> Path:
+    """Return where a path of a Node is."""
+    return STATE / "hosts" / host / path.lstrip("/")
+
+
 class Provisioner:
     """Each volume is a file system of the requested size, which one pod can use at a time."""
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.k8s.api import Api, Object, key
 from tests.k8s.kubelet import spec
-from tests.k8s.kubelet.storage import Provisioner, mount_tmpfs
+from tests.k8s.kubelet.storage import Provisioner, host_path, mount_tmpfs
 
 Files = dict[str, tuple[bytes, int]]
 """Contents and mode by relative path."""
@@ -50,7 +50,9 @@ class Volumes:
         """
         for volume in self._pod["spec"].get("volumes", []):
             name = volume["name"]
-            if "emptyDir" not in volume and "persistentVolumeClaim" not in volume:
+            if "hostPath" in volume:
+                self.paths[name] = self._on_host(volume["hostPath"])
+            elif "emptyDir" not in volume and "persistentVolumeClaim" not in volume:
                 self._project(name, self._files(volume))
             elif name not in self.paths:
                 self.paths[name] = self._writable(volume)
@@ -58,6 +60,15 @@ class Volumes:
     def release(self) -> None:
         while self._attached:
             self._provisioner.detach(self._attached.pop())
+
+    def _on_host(self, source: Object) -> Path:
+        """Return a directory of the Node. It belongs to root, whatever the pod's fsGroup is."""
+        path = host_path(self._pod["spec"]["nodeName"], source["path"])
+        if source["type"] == "DirectoryOrCreate":
+            path.mkdir(0o755, parents=True, exist_ok=True)
+        if not path.is_dir():
+            raise spec.MissingObjectError(f"{source['path']} is not a directory")
+        return path
 
     def _writable(self, volume: Object) -> Path:
         if "emptyDir" in volume:

@@ -1,0 +1,204 @@
+"""The life of a release with values-host-nodes.yaml, whose GPU hosts come and go."""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import socket
+import ssl
+
+from tests.k8s import engine
+from tests.k8s.api import Object
+from tests.k8s.cluster import NAMESPACE, WAIT_S, Cluster, check
+from tests.k8s.kubelet.hosts import CPU_HOSTS, DRIVE_SIZE, DRIVES, GPU_LABEL, Host, gpu_host
+from tests.k8s.kubelet.storage import host_path, mount_tmpfs
+from tests.k8s.release import NAME, WAIT, is_up, uids
+from tests.k8s.scenario import Scenario
+from tests.k8s.traffic import ClientPod
+
+HOST_VALUES = {
+    "node.settings.memory": "64MiB",
+    f"host.nodeSelector.{GPU_LABEL}": "gpu",
+    "host.resources.limits.memory": "1Gi",
+    "host.drives.paths": "{" + ",".join(DRIVES) + "}",
+    "host.drives.size": DRIVE_SIZE,
+}
+ALLOW_HOST_PATHS = (
+    *("label", "namespace", NAMESPACE, "--overwrite"),
+    "pod-security.kubernetes.io/enforce=privileged",
+)
+
+_FIRST, _SECOND = gpu_host(0), gpu_host(1)
+_RETURN_S = 120.0
+
+
+class HostNodes(Scenario):
+    """Three members, and two GPU hosts with an engine each. No request may fail."""
+
+    HOSTS = (*CPU_HOSTS, _FIRST, _SECOND)
+    STEPS = (
+        "install",
+        "helm-test",
+        "remote-hit",
+        "restart",
+        "crash",
+        "member-restart",
+        "upgrade",
+        "add-host",
+        "lost-host",
+    )
+
+    def __init__(self, cluster: Cluster, shards: int) -> None:
+        super().__init__(cluster, shards)
+        self._engines: dict[Host, ClientPod] = {}
+        self._counts: dict[Host, dict[str, int]] = {}
+        self._batches = itertools.count(1)
+
+    def run(self, step: str, *, is_last: bool) -> None:  # noqa: ARG002  # all steps check the same
+        getattr(self, step.replace("-", "_"))()
+        self._release.wait_until_ready(self._shards)
+        for host, pod in self._engines.items():
+            self._expect_hits(host, self._store(host), holder=host)
+            self._counts[host] = pod.send("stats")
+        figures = self.figures()
+        check(not figures["failed_requests"] and not figures["wrong_blocks"], str(figures))
+
+    def figures(self) -> dict[str, float | None]:
+        return {name: sum(one[name] for one in self._counts.values()) for name in engine.COUNTERS}
+
+    def install(self) -> None:
+        self._kubectl(*ALLOW_HOST_PATHS)
+        self._release.files = ["values-host-nodes.yaml"]
+        # With this toleration, only the chart's affinity keeps the members off the GPU hosts.
+        self._install(HOST_VALUES | {"node.tolerations[0].operator": "Exists"})
+        machines = {pod["spec"]["nodeName"] for pod in self._release.pods().values()}
+        check(machines == {host.name for host in CPU_HOSTS}, f"the members are on {machines}")
+        for host in (_FIRST, _SECOND):
+            self._start_engine(host)
+
+    def remote_hit(self) -> None:
+        """A prompt crosses the network once, and is then local."""
+        batch = self._store(_FIRST)
+        self._wait_until_published(_FIRST, reader=_SECOND)
+        self._expect_hits(_SECOND, batch, holder=_FIRST)
+        self._expect_hits(_SECOND, batch, holder=_SECOND)
+        hits = self._metric(_SECOND, "kvorum_host_remote_hit_blocks_total")
+        check(hits >= engine.BATCH_PROMPTS, f"the metrics have {hits} remote hits")
+
+    def restart(self) -> None:
+        """No other host has read these batches, so they can return only from the drives."""
+        for_own, for_other = self._store(_FIRST), self._store(_FIRST)
+        self._kubectl("delete", "pod", self._pod(_FIRST)["metadata"]["name"])
+        self._wait_until_published(_FIRST, reader=_SECOND)
+        self._expect_hits(_FIRST, for_own, holder=_FIRST)
+        self._expect_hits(_SECOND, for_other, holder=_FIRST)
+
+    def crash(self) -> None:
+        """The engine outlives a host node that is killed, and maps the arena of the next one."""
+        self._kubectl("delete", "pod", self._pod(_SECOND)["metadata"]["name"], "--force")
+        self._wait_until_published(_SECOND, reader=_FIRST)
+
+    def member_restart(self) -> None:
+        """Remote lookups hit while a member is down."""
+        batch = self._store(_SECOND)
+        self._wait_until_published(_SECOND, reader=_FIRST)
+        self._kubectl("delete", "pod", f"{NAME}-b-0")
+        self._expect_hits(_FIRST, batch, holder=_SECOND)
+
+    def upgrade(self) -> None:
+        """A rolling update of the DaemonSet loses no block, and restarts no member."""
+        batches = {host: self._store(host) for host in self._engines}
+        hosts, members = uids(self._release.pods("host")), uids(self._release.pods())
+        self._release.helm("upgrade", {"host.resources.limits.memory": "1100Mi"}, *WAIT)
+        check(hosts.isdisjoint(uids(self._release.pods("host"))), "a pod was not replaced")
+        check(members == uids(self._release.pods()), "a member was replaced")
+        for host, batch in batches.items():
+            self._store(host)
+            self._expect_hits(host, batch, holder=host)
+
+    def add_host(self) -> None:
+        """A new host's node waits for a drive, while its engine already uses another host."""
+        host, batch = gpu_host(2)._replace(drives=DRIVES[:1]), self._store(_FIRST)
+        mount_point = host_path(host.name, DRIVES[1])
+        mount_point.mkdir(parents=True)
+        self._cluster.kubelet.add_host(host)
+        self._start_engine(host)
+        pod = self._cluster.until("the new host has a pod", lambda: self._pod(host))
+        worker = self._release.worker(pod["metadata"]["name"])
+        self._cluster.until(
+            "the pod names the missing drive",
+            lambda: f"no drive is mounted at {DRIVES[1]}" in str(worker.warnings),
+        )
+        check(not any(mount_point.iterdir()), "the pod wrote to the empty mount point")
+        stored = self._engines[host].send("store early")
+        is_elsewhere = stored["nodes"] in ([_FIRST.name], [_SECOND.name])
+        check(is_elsewhere and "shm" not in stored["transports"], f"the fallback: {stored}")
+        mount_point.rmdir()
+        mount_tmpfs(mount_point, DRIVE_SIZE, 0o755)
+        self._store(host)
+        self._expect_hits(host, batch, holder=_FIRST)
+
+    def lost_host(self) -> None:
+        """A host is powered off and its Node deleted. Only what it alone had is lost."""
+        copied, lost = self._store(_SECOND), self._store(_SECOND)
+        self._wait_until_published(_SECOND, reader=_FIRST)
+        self._expect_hits(_FIRST, copied, holder=_SECOND)
+        self._counts[_SECOND] = self._engines.pop(_SECOND).send("stats")
+        self._cluster.kubelet.power_off(_SECOND.name)
+        self._kubectl("delete", "node", _SECOND.name)
+        self._expect_hits(_FIRST, copied, holder=_FIRST)
+        loaded = self._engines[_FIRST].send(f"load {lost}")
+        check(not loaded["prompts"], f"a second host had the prompts: {loaded}")
+
+    def _start_engine(self, host: Host) -> None:
+        name = f"engine-{host.name}"
+        self._engines[host] = ClientPod(self._cluster, name, engine, host, has_socket=True)
+
+    def _pod(self, host: Host) -> Object | None:
+        pods = self._release.pods("host").values()
+        return next((pod for pod in pods if pod["spec"].get("nodeName") == host.name), None)
+
+    def _store(self, host: Host) -> int:
+        """Return a new batch, once the host's engine stores on its own node in shared memory."""
+        self._cluster.until(
+            f"the node of {host.name} is ready", lambda: (pod := self._pod(host)) and is_up(pod)
+        )
+
+        def attempt() -> int | None:
+            batch = next(self._batches)
+            return batch if self._engines[host].send(f"store {batch}") == complete(host) else None
+
+        return self._cluster.until(f"{host.name} stores in shared memory", attempt, _RETURN_S)
+
+    def _wait_until_published(self, host: Host, reader: Host) -> None:
+        """Wait until another host finds a batch that is newer than all others."""
+        command = f"load {self._store(host)}"
+        self._cluster.until(
+            f"{reader.name} finds the blocks of {host.name}",
+            lambda: self._engines[reader].send(command)["prompts"] == engine.BATCH_PROMPTS,
+            _RETURN_S,
+        )
+
+    def _expect_hits(self, host: Host, batch: int, holder: Host) -> None:
+        loaded = self._engines[host].send(f"load {batch}")
+        check(loaded == complete(holder), f"{host.name} got {loaded}: expected {complete(holder)}")
+
+    def _metric(self, host: Host, name: str) -> float:
+        """Scrape a pod with the CA, the server name and the token of the ServiceMonitor."""
+        secrets = self._release.objects("secrets")
+        authority = base64.b64decode(secrets[f"{NAME}-client"]["data"]["ca.crt"]).decode()
+        token = base64.b64decode(secrets[f"{NAME}-metrics"]["data"]["token"]).decode()
+        server = f"{NAME}-a-0.{self._release.resource()['spec']['domain']}"
+        address = self._pod(host)["status"]["podIP"]
+        headers = f"Host: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close"
+        with ssl.create_default_context(cadata=authority).wrap_socket(
+            socket.create_connection((address, 9411), WAIT_S), server_hostname=server
+        ) as connection:
+            connection.sendall(f"GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+            lines = connection.makefile().readlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+
+def complete(holder: Host) -> Object:
+    """Return an engine's response for a batch that is all on one host, with shared memory."""
+    return {"prompts": engine.BATCH_PROMPTS, "nodes": [holder.name], "transports": ["shm"]}
